@@ -72,6 +72,8 @@ _REMEDIES = {
     "LockLost": "Stop the work that the lock protects. Reacquire the lock to continue.",
     "LockHeld": "Wait longer, or retry later. `lock_status` names the holder. "
     "From `get_or_make`: another caller did not produce the plan within `timeout` seconds (600).",
+    "JobFailed": "Fix the cause, and call `retry_dead` or submit the job again.",
+    "JobCancelled": "Submit the job again if it is still needed.",
     "JobLost": "Stop this job. Another worker is running it or has completed it.",
     "NotFound": "Create the session, register the skill, or define the collection first.",
     "AlreadyExists": "Choose another id. Plans without an id get a new one.",

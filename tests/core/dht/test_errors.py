@@ -51,6 +51,8 @@ CODES = {
     "NotFound": (47, 1, False),
     "AlreadyExists": (48, 1, False),
     "JobLost": (49, 1, False),
+    "JobFailed": (101, 1, False),
+    "JobCancelled": (102, 1, False),
     "ClockSkew": (41, 16, True),
     "StaleEpoch": (42, 12, True),
     "ClusterError": (50, 17, False),

@@ -128,7 +128,7 @@ async def test_jobs_of_a_dead_worker_go_to_others(client: DHTClient) -> None:
     await dead.add_many([b"job"])
     job = await dead.take()
     assert job is not None
-    job._delivery.worker._steps = None  # type: ignore[assignment]  # It cannot renew its lease any more.
+    job._delivery.worker._lease._steps = None  # type: ignore[assignment]  # It cannot renew its lease any more.
     taking = asyncio.create_task(living.take())
     again = await taking
     assert again is not None and (again.body, again.tries) == (b"job", 1)

@@ -30,9 +30,8 @@ from agi.core.dht.client.queues.results import encode_result
 from agi.core.dht.client.queues.submissions import JobOptions
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.queues.backup import QueueDump
-from agi.core.dht.queues.operations import QueueSteps
-from agi.core.dht.queues.records import job_id_of, record_of
-from agi.core.dht.queues.submitted import JobRecords, LaneSteps
+from agi.core.dht.queues.records import JobRecord, job_id_of, record_of
+from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.queues.tickets import TicketLine
 from agi.core.dht.runtime.tasks import cancel_all
 
@@ -577,7 +576,7 @@ async def test_a_job_that_is_cancelled_after_it_was_taken_does_not_start(cluster
         return await start(attempt)
 
     with mock.patch.object(Attempt, "start", start_late):
-        assert await queue.work(function := mock.AsyncMock(), idle=0) == 0
+        assert await queue.work(function := mock.AsyncMock(return_value=None), idle=0) == 0
     assert not function.called and (await handle.status()).attempts == 0
 
 
@@ -588,6 +587,10 @@ async def write_blindly(self, entry, transition, known=None):
     record = transition(known or await self.of_entry(entry))
     await self._store.put({self.key_of(job_id_of(entry)): record.encode()})
     return record
+
+
+async def start_unrecorded(self):
+    return True
 
 
 async def tick_without_advancing(self, name):
@@ -602,8 +605,8 @@ TICK = Settings.tick
     ("owner", "name", "mutant", "test"),
     [
         (JobRecords, "change", write_blindly, test_either_a_cancellation_or_the_result_wins),
-        (LaneSteps, "_load", QueueSteps._load, test_a_job_whose_result_is_stored_does_not_run_again),
-        (Attempt, "_change", mock.AsyncMock(), test_a_job_that_is_cancelled_after_it_was_taken_does_not_start),
+        (JobRecord, "is_pending", True, test_a_job_whose_result_is_stored_does_not_run_again),
+        (Attempt, "start", start_unrecorded, test_a_job_that_is_cancelled_after_it_was_taken_does_not_start),
         (TicketLine, "turns_ahead", lambda *_: 0, test_workers_share_a_limit_on_running_jobs),
         (Settings, "tick", tick_without_advancing, test_each_tick_makes_one_job_however_many_workers_run),
     ],
