@@ -140,6 +140,7 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
 async def semaphores(client: DHTClient, n: int) -> None:
     async with client.semaphore(f"slots-{n}", 2), client.semaphore(f"slots-{n}", 2):
         assert await client.semaphore(f"slots-{n}", 2).try_acquire() is None
+    await (await client.semaphore(f"slots-{n}", 2).acquire()).release()
 
 
 @feature

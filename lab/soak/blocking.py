@@ -54,7 +54,7 @@ class Awaited:
             return attribute
         if inspect.iscoroutinefunction(getattr(unwrap(self._target), name)):
             return functools.partial(self._call, attribute)
-        return lambda *args, **kwargs: self._result(attribute(*args, **kwargs))
+        return lambda *args, **kwargs: self._result(attribute(*map(self._argument, args), **kwargs))
 
     # A `PairedMapping` recognises `dict(mapping)` by its caller's frame, so these two must not add one.
     keys = property(lambda self: self._target.keys)
@@ -74,6 +74,8 @@ class Awaited:
     def _argument(self, value: Any) -> Any:
         if inspect.iscoroutinefunction(value):
             return functools.partial(self._call_back, value)
+        if isinstance(value, list):
+            return list(map(self._argument, value))
         return value._target if isinstance(value, Awaited) else value
 
     def _call_back(self, function: Callable[[Any], Coroutine[Any, Any, Any]], argument: Any) -> Any:
@@ -86,12 +88,14 @@ class Awaited:
     def _result(self, value: Any) -> Any:
         if isinstance(value, SyncWrapper):
             return Awaited(value, self._threads)
+        if isinstance(value, list):
+            return list(map(self._result, value))
         return self._iterate(value) if isinstance(value, Iterator) else value
 
     async def _iterate(self, items: Iterator[Any]) -> AsyncIterator[Any]:
         while chunk := await self._threads.run(lambda: [item for _, item in zip(range(CHUNK), items, strict=False)]):
             for item in chunk:
-                yield item
+                yield self._result(item)
 
 
 async def sequential(caller: Caller) -> None:

@@ -22,7 +22,7 @@ LEAVE_NOTHING = {
     "DHTClient": "get_entries get_entry history locate open_reader spans stats status topology wait_healthy "
     "wait_replaced cancel_change compact leave plan recover remove repair set_weight snapshot spread",
     "LiveCopy": "changed",
-    "Queue": "repair status",
+    "Queue": "limits repair schedules status",
     "Transaction": "expect",
     "ValueReader": "read read_into write_to",
     "ValueWriter": "write_from",

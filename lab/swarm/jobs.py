@@ -1,0 +1,65 @@
+"""The calls of the mix for submitted jobs and semaphores."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+
+from agi.core.dht import errors
+from agi.core.dht.client import Queue
+from agi.core.dht.queues.keys import PRIORITIES
+from lab.swarm.caller import Caller
+
+PERMITS = 2
+
+
+def _queue(caller: Caller) -> Queue:
+    return caller.client.queue("submitted", lease=max(1.0, caller.timeout))
+
+
+async def follow_jobs(caller: Caller) -> None:
+    """Submits jobs that return their bodies, cancels one, and works until they have ended."""
+    queue, rng, bodies = _queue(caller), caller.rng, [caller.value() for _ in range(3)]
+
+    async def run(body: bytes) -> bytes:
+        await queue.current_job().report(len(body))
+        return body
+
+    handles = await queue.submit_many(bodies[:2], priority=rng.choice(PRIORITIES), timeout=caller.timeout)
+    handles.append(await queue.submit(bodies[2], delay=rng.choice((0.0, 0.1)), timeout=caller.timeout))
+    wanted = {handle.id: body for handle, body in zip(handles, bodies, strict=True)}
+    cancelled = handles[0].id if await queue.handle(handles[0].id).cancel() else None
+    with contextlib.suppress(TimeoutError):  # Other callers may never let it become idle.
+        async with asyncio.timeout(1.0):
+            await queue.work(run, concurrency=2, idle=0.1, grace=0.01)
+    with contextlib.suppress(errors.TimedOut, errors.JobFailed):
+        async for handle in queue.as_completed(handles, timeout=0.1):
+            if ((state := (await handle.status()).state) == "cancelled") != (handle.id == cancelled):
+                caller.world.find("model", f"job {handle.id} is {state}, but cancel() has said otherwise")
+            elif state != "cancelled" and await handle.result(caller.timeout) != wanted[handle.id]:
+                caller.world.find("model", f"job {handle.id} has the result of another job")
+
+
+async def configure_queue(caller: Caller) -> None:
+    queue, rng = _queue(caller), caller.rng
+    await queue.set_limits(running=rng.choice((None, 1, 3)), per_second=rng.choice((None, 100)))
+    if (running := (await queue.limits()).running) not in (None, 1, 3):
+        caller.world.find("model", f"the queue has a limit of {running}, which nobody has set")
+    await (queue.schedule("tick", every=0.5) if rng.random() < 0.5 else queue.unschedule("tick"))
+    if (names := [each.name for each in await queue.schedules()]) not in ([], ["tick"]):
+        caller.world.find("model", f"the queue has the schedules {names}")
+
+
+async def hold_permit(caller: Caller) -> None:
+    world, semaphore = (
+        caller.world,
+        caller.client.semaphore("slots", PERMITS, ttl=caller.timeout, timeout=caller.timeout),
+    )
+    if (permit := await (semaphore.acquire() if caller.rng.random() < 0.7 else semaphore.try_acquire())) is not None:
+        async with permit:
+            if permit.slot >= PERMITS or permit.token == world.tokens[permit.name]:
+                world.find("model", f"{permit.name} was granted with the token {permit.token}")
+            world.tokens[permit.name] = permit.token
+            permit.check()
+        if caller.rng.random() < 0.2 and (permit := await semaphore.try_acquire()) is not None:
+            await permit.release()
