@@ -1,0 +1,165 @@
+"""Measures the time from submitting a job to having its result, beside RQ and Celery on a real Redis.
+
+    python -m bench.jobs [--callers 1,32] [--seconds 5] [--nodes 1,3] [--json FILE]
+
+Each caller submits a job of 100 bytes, waits for its result, and repeats. The job returns its body. The CPU time is that
+of the callers, the workers and the servers together. Redis and the nodes sync each write. Each peer gets its cheapest
+worker: RQ's does not fork, and Celery's uses threads. Run it in the environment of `make test-redis`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Any
+
+from bench.machine import provenance
+from bench.queues import JOB, PROCESSES, WARM_S, redis_server
+
+from agi.core.dht import SyncDHTClient
+from agi.core.dht.local import LocalCluster
+
+RESULT_TIMEOUT_S = 60
+Call = Callable[[], object]
+
+
+def echo(body: bytes) -> bytes:
+    return body
+
+
+def celery_app(address: str) -> Any:
+    from celery import Celery
+
+    app = Celery(broker=address, backend=address)
+    app.conf.update(task_acks_late=True, broker_pool_limit=None)
+    app.task(name="echo")(echo)
+    return app
+
+
+# --- in the processes of workers
+
+
+def work(kind: str, address: str, concurrency: int) -> None:
+    if kind == "dht":
+        SyncDHTClient.open(address).queue("bench").work(echo, concurrency=concurrency)
+    elif kind == "rq":
+        from redis import Redis
+        from rq import SimpleWorker
+
+        SimpleWorker(["default"], connection=Redis.from_url(address)).work(logging_level="ERROR")
+    else:
+        quiet = ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=ERROR"]
+        celery_app(address).worker_main(["--quiet", "worker", "--pool=threads", f"--concurrency={concurrency}", *quiet])
+
+
+# --- the callers
+
+
+@contextmanager
+def caller_of(kind: str, address: str) -> Iterator[Call]:
+    """Yields a function, for any thread, that submits a job and returns its result."""
+    if kind == "dht":
+        with SyncDHTClient.open(address) as client:
+            queue = client.queue("bench")
+            yield lambda: queue.submit(JOB).result(RESULT_TIMEOUT_S)
+    elif kind == "rq":
+        from redis import Redis
+        from rq import Queue
+
+        jobs = Queue(connection=Redis.from_url(address))
+        yield lambda: jobs.enqueue("bench.jobs.echo", JOB).latest_result(RESULT_TIMEOUT_S).return_value
+    else:
+        app = celery_app(address)
+        yield lambda: app.send_task("echo", [JOB]).get(RESULT_TIMEOUT_S)
+
+
+def cpu_s() -> float:
+    """Returns the CPU time of this process and all its descendants."""
+    ticks, left = 0, [str(os.getpid())]
+    while left:
+        process = Path("/proc", left.pop())
+        ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
+        left += [child for path in process.glob("task/*/children") for child in path.read_text().split()]
+    return ticks / os.sysconf("SC_CLK_TCK")
+
+
+def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, float]:
+    latencies: list[float] = []
+    is_over = threading.Event()
+
+    def repeat(call: Call) -> None:
+        while not is_over.is_set():
+            began = time.monotonic()
+            if (result := call()) != JOB:
+                raise RuntimeError(f"a job must return its body; got {result!r:.40}")
+            latencies.append(time.monotonic() - began)
+
+    with ExitStack() as stack:
+        for _ in range(min(callers, PROCESSES) if kind == "rq" else 1):  # A worker of RQ runs one job at a time.
+            command = [sys.executable, "-m", "bench.jobs", "--as", kind, address, str(callers)]
+            stack.callback((worker := stack.enter_context(subprocess.Popen(command))).kill)
+        call = stack.enter_context(caller_of(kind, address))
+        call()
+        pool = stack.enter_context(ThreadPoolExecutor(callers))
+        stack.callback(is_over.set)
+        running = [pool.submit(repeat, call) for _ in range(callers)]
+        is_over.wait(2 * WARM_S)
+        first, before = len(latencies), cpu_s()
+        is_over.wait(seconds)
+        measured, spent_s = latencies[first:], cpu_s() - before
+        is_over.set()
+        for each in running:
+            each.result()
+        assert worker.poll() is None
+    return {
+        "jobs per second": round(len(measured) / seconds),
+        "median ms": round(1000 * statistics.median(measured), 1),
+        "CPU ms per job": round(1000 * spent_s / len(measured), 2),
+    }
+
+
+async def of_nodes(nodes: int, callers: int, seconds: float) -> dict[str, float]:
+    with tempfile.TemporaryDirectory() as directory:
+        async with LocalCluster(nodes, Path(directory)) as cluster:
+            return await asyncio.to_thread(measure, "dht", ",".join(cluster.addresses), callers, seconds)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
+    parser.add_argument("--callers", default="1,32")
+    parser.add_argument("--seconds", type=float, default=5)
+    parser.add_argument("--nodes", default="1,3")
+    parser.add_argument("--json", type=Path)
+    parser.add_argument("--as", dest="worker", nargs=3, help=argparse.SUPPRESS)
+    given = parser.parse_args()
+    if given.worker:
+        return work(given.worker[0], given.worker[1], int(given.worker[2]))
+    found = {}
+    for callers in map(int, given.callers.split(",")):
+        for nodes in map(int, given.nodes.split(",")):
+            found[f"{callers} callers, {nodes} nodes"] = asyncio.run(of_nodes(nodes, callers, given.seconds))
+        for kind in ("rq", "celery"):
+            with redis_server() as port:
+                found[f"{callers} callers, {kind}"] = measure(kind, f"redis://127.0.0.1:{port}", callers, given.seconds)
+    print(provenance())
+    for name, figures in found.items():
+        print(f"{name:24}", ", ".join(f"{value} {what}" for what, value in figures.items()))
+    if given.json:
+        given.json.write_text(json.dumps(found, indent=1), "utf-8")
+    return None
+
+
+if __name__ == "__main__":
+    main()
