@@ -267,7 +267,6 @@ write = @text=$$($(BIN)/python $2) && printf '%s\n' "$$text" >$1
 
 generate: proto  ## regenerate the gRPC code, the blocking client's methods and docstrings, the dashboards, and the reference pages
 	@$(BIN)/python scripts/sync_docstrings.py
-	@$(BIN)/ruff format -q src/agi/core/dht/client/sync
 	@$(BIN)/python scripts/dashboards.py configs/monitoring/grafana
 	$(call write,docs/configuration.md,-m agi.core.dht.config docs)
 	$(call write,configs/dht_config.yaml,-m agi.core.dht.config example)

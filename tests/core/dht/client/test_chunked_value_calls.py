@@ -42,7 +42,10 @@ SHORT = OLD[:5000]
 """A value that `put_large` splits once the fixture `small_chunks` is in use."""
 
 FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
-WITHOUT_VALUES = {"open", "connect", "close", "config", "ring", "on_member_status", "lock", "try_lock", "lock_status"}
+WITHOUT_VALUES = {
+    *("open", "connect", "close", "config", "ring", "on_member_status"),
+    *("lock", "try_lock", "lock_status", "semaphore"),
+}
 CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 """The check of each public call. It starts with OLD under KEY."""
 

@@ -145,8 +145,9 @@ class ErrorDetail(_message.Message):
     clock skew, 42 stale epoch, 43 condition not met (nothing was changed), 44 a later holder of the lock has used the
     key (nothing was changed), 45 lock lost, 46 lock held by another client, 49 the job may have been redelivered,
     50-56 cluster mismatch, 57 certificate refused, 60-66 storage, 70-74 transport, 100 access denied by the user's
-    roles. Nodes never send 20 configuration, 47 and 48 record missing or already present, 80 client closed, or 90
-    partial batch failure. A client treats an unknown code like the others in its group of ten.
+    roles. Nodes never send 20 configuration, 47 and 48 record missing or already present, 80 client closed, 90
+    partial batch failure, or 101 and 102 job failed or cancelled. A client treats an unknown code like the others in
+    its group of ten.
     """
     message: _builtins.str
     """A human-readable message, truncated to 2 KiB."""

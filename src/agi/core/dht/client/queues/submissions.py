@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import Context
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from agi.core.dht.client.api.transactions import Transaction, TransactionCalls, is_inside
@@ -51,7 +52,7 @@ class Submitter:
         """Submits jobs in order, and returns their ids. `seconds` applies to each transaction."""
         jobs = self._new_jobs(bodies, options)
         for batch in in_batches(jobs, BATCH_JOBS, BATCH_BYTES):
-            await self.transact(lambda tx, batch=batch: self._write(tx, batch, options), seconds)  # type: ignore[misc]
+            await self.transact(partial(self._write, jobs=batch, options=options), seconds)
         return [job_id_of(job.id) for job in jobs]
 
     async def submit_on_commit(self, tx: Transaction, bodies: list[bytes], options: JobOptions) -> list[str]:

@@ -235,10 +235,8 @@ class QueueWorker:
         self.must_register = False
         self.noticed = asyncio.Event()
         self._manager = manager
-        self._clock = manager.core.clock
         self._view = view
-        self._steps = view.lanes.plain
-        self._lease = _Lease(manager, self._steps, self.name, lease_s)
+        self._lease = _Lease(manager, view.lanes.plain, self.name, lease_s)
         self._numbers = itertools.count(1)
         self._used_at = 0.0
         self._waiting: deque[asyncio.Future[None]] = deque()
@@ -254,7 +252,7 @@ class QueueWorker:
         process may be the only one that asks."""
         await self._manager.keeper.start(self._lease.seconds)
         await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
-        self._used_at = self._clock.boottime()
+        self._used_at = self._manager.core.clock.boottime()
         await self._lease.renew()
         self._lease.protect()
         self.spawn(self._keep(), "keep")
@@ -274,7 +272,7 @@ class QueueWorker:
 
     def new_number(self) -> int:
         """Reserves and returns the number for the next job."""
-        self._used_at = self._clock.boottime()
+        self._used_at = self._manager.core.clock.boottime()
         self.held[number := next(self._numbers)] = None
         return number
 
@@ -328,7 +326,7 @@ class QueueWorker:
         try:
             while True:
                 await asyncio.sleep(min(SLICE_S, self._lease.seconds / 16))
-                now = self._clock.boottime()
+                now = self._manager.core.clock.boottime()
                 if not self.check_lease():
                     return
                 self._lease.check_keeper(now)
@@ -346,13 +344,13 @@ class QueueWorker:
             self._end()
             await cancel_all([*self._tasks[1:], *([renewing] if renewing is not None else [])])
             self._manager.workers.pop(self.name, None)
-        self._steps.store.later(self._leave())
+        self._manager.later(self._leave())
 
     async def _leave(self) -> None:
         for steps in self._view.known:
-            if steps is not self._steps:
+            if steps is not self._view.lanes.plain:
                 await steps.change(WorkersLeft([self.name], died=False))
-        await self._steps.leave(self.name)
+        await self._view.lanes.plain.leave(self.name)
 
     def _end(self) -> None:
         self.ended = True
@@ -385,7 +383,7 @@ class QueueWorker:
         """Relays abandoned outbox entries (Q12). This has its own task, because a scan must not delay a renewal."""
         while True:
             await asyncio.sleep(POLL_S)
-            relay = self._manager.relay(self._steps.relay_abandoned())
+            relay = self._manager.relay(self._view.lanes.plain.relay_abandoned())
             try:
                 await asyncio.wait([relay])
             finally:
@@ -439,14 +437,14 @@ class QueueWorker:
     async def _listen(self, listening: asyncio.Event) -> None:
         while True:
             try:
-                async with self._manager.client.watch(self._steps.keys.wake_key(self.name)) as watch:
+                async with self._manager.client.watch(self._view.lanes.plain.keys.wake_key(self.name)) as watch:
                     async for event in watch:
                         listening.set()
                         # A notice from before the lease was written has gone to other workers only.
                         if event.complete or (event.value or b"").startswith(NOTICE):
                             self.noticed.set()
                         if not event.complete and event.value is not None and not self.wake():
-                            self._steps.store.later(self.pass_on())
+                            self._manager.later(self.pass_on())
             except DHTError as error:
                 _log.info("a worker cannot watch its wake-up key: %s", error)
                 await asyncio.sleep(WATCH_RETRY_S)
