@@ -2,8 +2,8 @@
 
     python -m bench.jobs [--callers 1,32] [--seconds 5] [--nodes 1,3] [--json FILE]
 
-Each caller submits a job of 100 bytes, waits for its result, and repeats. The job returns its body. The CPU time is that
-of the callers, the workers and the servers together. Redis and the nodes sync each write. Each peer gets its cheapest
+Each caller submits a job of 100 bytes, waits for its result, and repeats. The job returns its body. The CPU time is
+that of the callers, workers and servers together. Redis and the nodes sync each write. Each peer gets its cheapest
 worker: RQ's does not fork, and Celery's uses threads. Run it in the environment of `make test-redis`.
 """
 

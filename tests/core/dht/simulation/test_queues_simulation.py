@@ -7,6 +7,7 @@ import pytest
 from mutants_queues import PLANTED, simulated
 
 from lab.queues import run_queues
+from lab.submitted_jobs import run_submitted
 
 SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay", "keeper-is-ignored", "suspects-never-part")
 SEEDS_MAX = 20
@@ -21,6 +22,14 @@ def test_no_job_is_lost_under_faults(seed: int) -> None:
     assert not report.findings, str(report)
     assert report.counts["acknowledged"] > 20
     assert run_queues(seed).hash == report.hash, "a seed replays"
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(600)
+def test_submitted_jobs_and_semaphores_keep_their_guarantees_under_faults() -> None:
+    report = run_submitted(1)
+    assert not report.findings, str(report)
+    assert all(report.counts[name] for name in ("acknowledged", "cancellations", "ticks", "permits")), str(report)
 
 
 @pytest.mark.parametrize(
