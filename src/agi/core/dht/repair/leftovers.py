@@ -77,7 +77,7 @@ class Leftovers:
         """Waits until this node can take part in the next membership change. Its store must accept writes and, if the
         node `gains` token ranges, have no leftover data of ranges that it does not own. The cleanup continues even if
         the caller gives up. Raises MakingRoom, StorageError kinds, TimeoutError."""
-        await self._forget_watermarks([])  # This write fails if the store accepts none.
+        await self._forget_watermarks([])  # Forgets nothing, but tests that the store accepts writes.
         if not gains:
             return
         dropping = self._start_dropping()
