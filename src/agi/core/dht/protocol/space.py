@@ -46,7 +46,8 @@ DELETE_MARK = b"\0deletes\0"
 KEY_OVERHEAD = 240
 """The bytes that a key takes besides its name and its value."""
 SMALL_BYTES = 4096
-"""A write that frees space may store this much. A disk regains the old space only later, so more counts as a move."""
+"""The most that a write may store and still count as freeing space. A disk regains the old space only later, so a
+larger write counts as moving data."""
 SLACK_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 
@@ -79,7 +80,8 @@ class Demand(NamedTuple):
         return self.growth > SLACK_BYTES
 
     def without(self, stored: Demand) -> Demand:
-        """Returns what is left of a transaction's demand once a part is stored. It is judged by the same rule."""
+        """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole adds
+        data, so does the rest, so that both are admitted by the same rule."""
         growth = max(self.growth - max(stored.growth, 0), SLACK_BYTES + 1) if self.adds else self.growth
         return Demand(growth, self.size - stored.size)
 
@@ -88,7 +90,7 @@ FREES = Demand(-1, 0)
 
 
 class Space(Protocol):
-    """The two questions that admission asks a store (storage/base.py). Each raises StorageFull."""
+    """The two checks of a store that `admit` uses (storage/base.py). Each raises StorageFull."""
 
     def check_room(self, growth: int) -> None: ...
 

@@ -287,8 +287,8 @@ class Bootstrap:
         return None
 
     def _hidden_cluster(self) -> NotYet | None:
-        """Returns why to wait if a name has enough addresses for a whole cluster that never replied. A cluster that
-        is being scaled up looks like that to its new nodes while the old ones are down."""
+        """Returns a reason to wait if a host name resolves to so many silent addresses that a whole cluster could be
+        behind them. A cluster that is being scaled up looks like that to its new nodes while the old ones are down."""
         for entry in self.addresses:
             for ipv6 in (False, True):  # A node may have an address of each family, and listen on only one.
                 places = [p for p in self.places(entry) if p.startswith("[") == ipv6 and p not in self._without]
@@ -474,7 +474,8 @@ class Bootstrap:
         return self._count_votes(self.vote, seen)
 
     def _vote_if_unanimous(self, seen: list[tuple[str, str]]) -> StoreVote | NotYet:
-        """A vote cannot be taken back, so it waits until every node has finished discovery with the same result."""
+        """Votes for the first topology once every node has finished discovery with the same result, and otherwise
+        returns why to wait. It waits because a vote cannot be taken back."""
         if (doubt := self._doubt()) is not None:
             return doubt
         unsure = [

@@ -12,7 +12,8 @@ _PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
 
 
 def place_of(part: bytes) -> bytes:
-    """Returns the prefix that the key of a chunk or work record shares with all others of its value's key, or b""."""
+    """Given the key of a chunk or work record, returns the prefix that it shares with all others that belong to the
+    same user key. Returns b"" for any other key."""
     return found[0] if (found := _PLACE.match(part)) else b""
 
 

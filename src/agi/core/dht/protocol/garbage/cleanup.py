@@ -69,7 +69,7 @@ class CleanupIndex:
         return [(first << CELL_BITS, (last + 1 << CELL_BITS) - 1) for first, last in runs]
 
     def due_share(self, now_ms: int) -> float:
-        """Returns the share of the noted cells that must be scanned at this time."""
+        """Returns the fraction of the cells in this index that are due for a scan at `now_ms`."""
         return sum(map(now_ms.__ge__, self.cells.values())) / max(1, len(self.cells))
 
     def due_times(self, until_ms: int) -> list[int]:

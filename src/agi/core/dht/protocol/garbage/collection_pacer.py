@@ -22,7 +22,7 @@ from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
 GROWTH_LEAST = 100_000
-"""Growth by fewer records than this is left to the periodic rounds."""
+"""A store must grow by more records than this to get an early round."""
 REMOVALS_PER_WRITE = 4
 """During a cycle, writers may add one further record for this many that were removed."""
 SLOWED_KEYS_PER_S = 500
@@ -41,7 +41,8 @@ def slowed_keys(ops: list[Op]) -> int:
 
 
 def may_slow(keys: list[bytes]) -> bool:
-    """Returns whether a plain write may be delayed. Like a lock's holder, a queue's worker renews a lease."""
+    """Returns whether a plain write of these keys may be delayed. That of a queue's worker may not, because it renews a
+    lease."""
     return not any(key.startswith(b"queue:") and b":worker" in key for key in keys)
 
 
@@ -74,8 +75,8 @@ class CollectionPacer:
         """When the last delayed reply is due. The next one queues behind it."""
 
     def observe(self, records: int, removed: int, flagged: int) -> None:
-        """Takes the number of stored records, and the running totals of records that collection has removed and of
-        writes whose records have an expiry, a tombstone or consensus state."""
+        """Records the latest counts: the stored records, the records that collection has removed so far, and the writes
+        so far whose records have an expiry, a tombstone or consensus state."""
         self._latest = _Counts(records, removed, flagged)
         if self._at_cycle_start is None:  # Before the first cycle, growth counts from startup.
             self._at_cycle_start = self._latest
@@ -122,8 +123,8 @@ class CollectionPacer:
         return delay_s
 
     def _has_grown(self, share: float, credit: float) -> bool:
-        """Whether the store has gained possible garbage of this share of its size since the cycle began. Each record
-        removed meanwhile allows `credit` further ones."""
+        """Whether the records added since the cycle began that may become garbage exceed `share` of the store's size at
+        that time. Each record removed meanwhile raises the threshold by `credit`."""
         start = self._at_cycle_start
         if start is None:
             return False

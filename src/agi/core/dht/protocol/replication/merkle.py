@@ -297,7 +297,8 @@ class MerkleTrees:
             self.wake()
 
     def _discount_unscanned(self, keys: list[bytes]) -> None:
-        """Marks the keys that a build has yet to reach as not counted, because it will not see one that is purged."""
+        """Marks those of these changed keys that a running tree build has not reached yet as absent from the tree. If
+        such a key is purged, the build never adds it, so its old record must not be subtracted."""
         for key, token in zip(keys, self._tokens(keys), strict=True):
             if (at := self.at(token)) >= 0 and (sums := self.trees[at].building) and (token, key) > sums.scanned:
                 self.pending[key] = 0

@@ -37,7 +37,7 @@ NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady,
 SUPERSEDED = "the key already has a newer value"
 """The error text by which a client recognizes that the versions which it gave a write were too low."""
 SPLIT_BYTES = 16 * 1024
-"""A replica that has no room for less than this is full, whichever keys it is asked to store."""
+"""If a replica has no room for a request smaller than this, it is simply full, so splitting the request cannot help."""
 
 
 def may_blame_one_key(error: DHTError | None, size: int = 0) -> bool:

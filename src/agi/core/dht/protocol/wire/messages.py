@@ -140,8 +140,8 @@ class Ping(Message):
 
 
 class Pong(Message):
-    """The reply to a Ping. With `receiving_s`, it instead reports that a message is still arriving, and has been for
-    that long since the last report."""
+    """The reply to a Ping. If `receiving_s` is set, it is instead a progress report: a slow message is still arriving,
+    and has been for that many seconds since the last report."""
 
     receiving_s: float = 0.0
 
@@ -407,7 +407,7 @@ class Follow(Request):
     living: bool = False
     """Whether that list may omit deleted and expired records (W8)."""
     asked_at: float | None = None
-    """The time by the client's clock, which the node returns at once."""
+    """The time of the request by the client's clock. The node echoes it in an immediate reply."""
 
 
 class Followed(Message):
