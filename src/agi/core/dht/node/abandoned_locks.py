@@ -19,7 +19,8 @@ from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.types import LOCK_PREFIX
 
 ABANDONED_MS = 86_400_000
-"""A held lock is looked at once its version is this old. Until then, its status names the crashed holder."""
+"""A held lock is checked for abandonment once its last write is this old. Until then, its status names the crashed
+holder."""
 PERIOD_S, RETRY_S = 6 * 3600.0, 60.0
 PAGE_KEYS = 256
 ANSWER_S = 5.0
@@ -37,7 +38,8 @@ class AbandonedLocks:
         return Chore("locks", self._sweep, PERIOD_S, RETRY_S, jitter=0, place=lambda: self._start, parses=True)
 
     async def _sweep(self) -> float:
-        """Returns the pause before the next sweep. Raises DHTError kinds, TimeoutError."""
+        """Releases the abandoned locks, and returns the pause before the next sweep. Raises DHTError kinds,
+        TimeoutError."""
         node, pause_s = self._node, PERIOD_S
         if not node.serving:
             return RETRY_S

@@ -34,12 +34,13 @@ from agi.core.dht.runtime.tasks import all_of
 
 NAME = "chunks"
 PERIOD_S = 50.0
-"""Below `chores.STORED_FROM_S`, so that an idle node writes nothing to its disk."""
+"""The shortest pause between sweeps. It is below `chores.STORED_FROM_S`, so that no due time is stored and an idle node
+writes nothing to its disk."""
 GRACE_S = 120.0
 """How long orphaned chunks are kept, so that open readers can finish."""
 IDLE_FACTOR, PAUSE_MAX_S = 10, 300.0
-"""With many large values, the pause is this multiple of the time that the search took. It is kept short, because a
-sweep must see a deleted key's tombstone before that is reclaimed."""
+"""With many large values, the pause between sweeps is IDLE_FACTOR times as long as the search for orphans took.
+PAUSE_MAX_S keeps it short, because a sweep must see a deleted key's tombstone before that is reclaimed."""
 PAGE_KEYS, READ_KEYS, DELETE_KEYS = 1000, 16, 16
 
 _PREFIX = CHUNK_PREFIX.encode()
@@ -47,7 +48,8 @@ _ENTRY = struct.Struct(">8sqQ")
 """An orphaned value: the hash of its chunk prefix, when it was first found orphaned, and its key's latest version,
 which a tombstone does not keep for long. A wrong clock only changes the grace period."""
 _POSITION = bytes(8)
-"""The name of a saved entry that has, in place of a version, the first 64 bits of the hash in a chunk's key."""
+"""The name of the saved entry that records the sweep's position instead of an orphan. Its version field holds the first
+64 bits of the hash in the chunk key that the sweep has reached."""
 
 
 class ChunkCollector(Sweep):
@@ -81,8 +83,9 @@ class ChunkCollector(Sweep):
         self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
-        """Saves all orphans and the progress, so that a short-lived node frees them too. Each takes 24 bytes, and holds
-        over 1 MiB. The position precedes the orphans of the current sweep."""
+        """Encodes the known orphans and the sweep's position for the next process, so that short-lived nodes free them
+        too. An orphan takes 24 bytes here, and stands for over 1 MiB of chunks. The orphans of earlier sweeps come
+        first, then the position, then those of the current sweep."""
         digits = re.match(rb"[0-9a-f]{16}", self._at.removeprefix(_PREFIX))
         at, found = int(digits[0], 16) if digits else 0, self._found.packed
         return self._known.packed + (_ENTRY.pack(_POSITION, 0, at) + found if at or found else b"")
@@ -117,7 +120,7 @@ class ChunkCollector(Sweep):
                     await self._collect(chunks, version)
             except DHTError as error:
                 failure = failure or error
-                for name in map(_name_of, some):  # They keep their age.
+                for name in map(_name_of, some):  # The orphans among them keep the time at which they were first found.
                     if noted := self._found.get(name) or self._known.get(name):
                         self._found.put(name, *noted)
         await asyncio.sleep(0)
@@ -134,8 +137,8 @@ class ChunkCollector(Sweep):
                 await self._delete_older(list(filter(self._node.leads, chunks)), version)
 
     async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
-        """Takes the chunks of a few values, and returns those of the values that have no writer and no manifest,
-        each with its key's version, or 0."""
+        """Returns the orphans among `values`, each of which is the list of one value's chunk keys. An orphan has no
+        running writer and no manifest. Each comes with the version of the key that it belonged to, or 0."""
         assert CHUNKS.kept_by is not None
         owners = {
             CHUNKS.kept_by(chunk): (key, chunks)

@@ -67,7 +67,8 @@ class NodeComponents(NodeBase):
     exposed = False
     restoring = ""
     impostor = ""
-    """Why the node, which stands in for a member of another cluster without its data, serves no requests (I1)."""
+    """Why the node serves no requests, if it has taken the place of another cluster's member without having that
+    member's data (I1). Otherwise empty."""
     on_pubsub: Callable[[bytes], None] | None = None
     wire: Transport
     _settled = _leaving = False

@@ -41,7 +41,7 @@ PART_BYTES = 2 * 1024 * 1024
 
 
 def _rank_of(label: bytes) -> int:
-    """Returns 0 if the label is damaged."""
+    """Returns the rank (`SnapshotInfo.rank`) in a snapshot's label, or 0 if the label is damaged."""
     try:
         return json_decoder(SnapshotInfo)(label).rank
     except UNREADABLE:
@@ -234,7 +234,7 @@ class NodeSnapshots:
         node = self._node
         if self._barrier is not None and not self._barrier.ended.is_set():
             raise Unavailable(f"snapshot {self._barrier.order.name} is in progress")
-        if node.stopping or node.restoring or node.stall.reason:  # A full disk is no obstacle.
+        if node.stopping or node.restoring or node.stall.reason:  # A full disk does not prevent a snapshot.
             raise node.not_ready()
         if damage := node.antientropy.scrubber.state():  # A restore could not use its checkpoint.
             alone = "; `agi-dht dump` exports its intact keys" if len(node.known_topology.members) == 1 else ""

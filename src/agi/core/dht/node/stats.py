@@ -109,7 +109,7 @@ class NodeStats:
 
 
 def _load(seconds: float, row: list[float]) -> RecentLoad:
-    """Names the differences between two results of `NodeStats._totals`."""
+    """Converts the difference between two results of `NodeStats._totals`, taken `seconds` apart, to a `RecentLoad`."""
     cpu_s, *rest = row
     reads, writes, read_keys, write_keys, failed, replica_operations, *buckets = map(int, rest)
     return {

@@ -20,8 +20,8 @@ ReadKeys = Callable[[list[str]], Awaitable[dict[str, bytes | None]]]
 
 
 class Candidates:
-    """A compact table of packed entries. Each starts with its name, an 8-byte hash that stands for a key. That also
-    keeps key names out of the metadata."""
+    """A compact table of the orphans that a collector may delete later. Each entry is packed, and starts with its name:
+    an 8-byte hash of a key. Hashing also keeps key names out of the metadata."""
 
     def __init__(self, entry: struct.Struct, packed: bytes = b"") -> None:
         self._entry = entry
