@@ -35,7 +35,8 @@ CHUNK_JOBS, JOB_CHUNK_BYTES = 512, 256 * 1024
 ADD_JOBS, ADD_BYTES = 4096, 4 * 1024 * 1024
 """Larger additions are split into several commands."""
 KEY_S = 86400.0
-"""How long an idempotency key is remembered, and a transaction's completion of a job after its acknowledgement."""
+"""How long an idempotency key is remembered. The mark of a job that a transaction completed is kept as long after the
+job's acknowledgement."""
 DONE, ADDED, NEW = b"done", b"added", b"new"
 """The states of an idempotency key, each followed by a job's id. Clients up to 0.7.1 omit it after ADDED and DONE."""
 TAKEOVER_S = 5.0
@@ -60,7 +61,8 @@ class AdditionSteps(CommandSteps):
         resumes, place, resume_at = bool(name) and delay_s <= 0 and len(parts) > 1, 0, 0
         for number, (part_name, part) in enumerate(parts):
             if resumes and number >= resume_at:
-                # The head record may have forgotten the first parts, but each part implies all those before it.
+                # The head record may have forgotten the ids of the first parts, but if it has one part's id, all
+                # earlier parts were added too.
                 added = set((await self.head()).added)
                 resume_at = max((at + 1 for at, (each, _) in enumerate(parts) if each in added), default=0)
             if number >= resume_at:
@@ -175,7 +177,8 @@ class AdditionSteps(CommandSteps):
 
 @contextlib.contextmanager
 def _after_storing() -> Iterator[None]:
-    """Replaces the errors which claim that nothing was written."""
+    """Turns Unavailable, which promises that nothing was written, into OutcomeUnknown. It is for the steps that follow
+    a write of the job."""
     try:
         yield
     except Unavailable as error:
@@ -183,7 +186,8 @@ def _after_storing() -> Iterator[None]:
 
 
 def _sortable(place: int) -> str:
-    """Formats a delayed job's place for its key. Small places have the form that older clients write."""
+    """Formats a delayed job's sequence number (its place) for its key, so that keys sort by it. Small numbers have the
+    form that older clients write."""
     return f"{place:03x}" if place < 1 << 12 else f"g{place:010x}"
 
 

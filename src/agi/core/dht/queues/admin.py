@@ -276,7 +276,7 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
     Returns the number of dead workers and of deleted chunks.
     """
     if await steps.store.first_key(steps.keys.prefix, steps.keys.prefix[:-1] + ";") is None:  # ";" follows ":".
-        return 0, 0  # A command would create the queue.
+        return 0, 0  # The queue does not exist, and a command would create it.
     dead = await steps.free_dead(await steps.head())
     left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_S
     while left and steps.store.boottime() < until:

@@ -184,7 +184,7 @@ class QueueDump:
         return NewJobs(_encode(head), own.loaded)
 
     async def _absent(self, run: Segment) -> list[Segment]:
-        """Returns the stretches of a segment whose jobs have not been read."""
+        """Returns the parts of a dumped segment whose jobs are not among those read from the live queue."""
         if run.level == MEMBERS:
             jobs = [job for job in run.members if job_of(job).id not in self._jobs]
             return [Segment(len(jobs), MEMBERS, run.id, run.start, jobs)] if jobs else []

@@ -43,7 +43,8 @@ KEYS = "queue:"
 NAME_BYTES_MAX = KEY_BYTES_MAX - 83
 """Leaves room for the rest of a queue's longest keys, those of delayed jobs and of gRPC workers."""
 ENTRY_PLACES = 1 << 24
-"""The places that each outbox entry of a transaction has for its delayed jobs. No entry has as many jobs."""
+"""Delayed jobs that are due together are ordered by a sequence number, their place. Each outbox entry of a transaction
+gets this many places, which is more than any entry has jobs."""
 ID_SIZE = 8
 """The length of a job's id. A producer that takes over an addition appends as many bytes again for its own copy."""
 PRIORITIES = "high", "normal", "low"

@@ -17,7 +17,8 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 SPARED_CRASHES = 3
 """Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
 REDELIVERY_S = 30 * 86400.0
-"""How long the marks that a crashed worker's job needs wait for the next worker."""
+"""The TTL of the marks that must last until a crashed worker's job is delivered again: those that excuse the crash, and
+those that record that a transaction has completed the job."""
 
 
 class WorkerLease(msgspec.Struct, array_like=True, frozen=True):

@@ -156,7 +156,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             return False
         if job.stored.key:
             await self.mark_done(job.stored)
-        await self.store.replace(self.keys.done(job.stored), DONE, b"", KEY_S)  # It is no longer needed for as long.
+        # The completion mark now needs only a short TTL.
+        await self.store.replace(self.keys.done(job.stored), DONE, b"", KEY_S)
         return True
 
     async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:

@@ -29,7 +29,8 @@ from agi.core.dht.runtime.tasks import all_of, first_of, stopping_gracefully
 from agi.core.dht.types import encode_key
 
 RELAY_S = 5.0
-"""An outbox entry is left to its client for this long after the commit, and to a relay after each renewal."""
+"""How long other processes leave an outbox entry alone: after its commit, so that its own client can relay it, and
+after each renewal of a relay's lease."""
 RELAY_END_S = 5.0
 """How long a cancelled relay may take to finish its current entry, whose jobs a successor might add again."""
 
@@ -190,7 +191,8 @@ class OutboxSteps(AdditionSteps):
         """Relays the outbox entries whose clients have crashed after the commit."""
         outbox, seen, self._outbox_seen = self.keys.outbox, self._outbox_seen, {}
 
-        def is_overdue(what: str | bytes) -> bool:  # The clock that wrote it may have been ahead.
+        # The time in the record is not enough, because its writer's clock may have been ahead.
+        def is_overdue(what: str | bytes) -> bool:
             self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
             return self.store.boottime() - since >= RELAY_S
 

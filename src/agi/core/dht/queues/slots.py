@@ -15,7 +15,8 @@ from agi.core.dht.protocol.registers.queues import AddJobs, QueueAnswer, QueueCo
 from agi.core.dht.protocol.registers.slot_table import Slot
 
 SLOTS_MAX = 512
-"""How many additions to one queue may be in flight. The others wait, so that one process cannot fill the table."""
+"""How many additions to one queue may be in flight. Further ones wait, so that one process cannot fill the queue's slot
+table."""
 
 
 class SlotPool:

@@ -39,7 +39,7 @@ class QueueStore(Protocol):
         """Counts the keys of a range, up to `most`."""
 
     async def older(self, start: str, end: str, before_ms: float) -> list[str]:
-        """Returns the keys of a range that were created before this time, and have no TTL."""
+        """Returns the keys with start <= key < end that have no TTL and were created before `before_ms`."""
 
     async def created_ms(self, key: str) -> int | None:
         """Returns when a key was created, or None if it is absent."""

@@ -19,7 +19,7 @@ SWEEP_JOBS = 500
 
 
 class SweepSteps(AdditionSteps):
-    """The operations on jobs that wait under keys of their own.
+    """The operations that move delayed and dead-lettered jobs from their own keys into the queue.
 
     Attributes:
         is_closing: returns whether a sweep should leave its remaining batches to another process.
