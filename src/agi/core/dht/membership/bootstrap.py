@@ -155,7 +155,8 @@ class Bootstrapper:
         _, finished = await state.load() or ("", True)
         if self._restoring:
             await state.store((self._restoring, False))
-        elif not finished and await self._node.ledger.restored.load() is None:  # It is left from an aborted join.
+        # The stored state is left over from an aborted join.
+        elif not finished and await self._node.ledger.restored.load() is None:
             await state.forget()
 
     async def _round(self) -> Topology | None:

@@ -81,7 +81,8 @@ class Recovery(Voter):
         return {self._node.node_id, *self._node.peers.usable}
 
     def _refuse_if_voters_reachable(self, base: Topology) -> None:
-        """Those voters can still decide epochs, so a recovery would start a second history beside theirs."""
+        """Raises ChangeRefused if this node reaches a majority of the voters. They can still decide epochs, so a
+        recovery would start a second history beside theirs."""
         reachable = [name for name in base.voters if name in self._reached()]
         if len(reachable) >= majority(len(base.voters)):
             raise ChangeRefused(
@@ -90,7 +91,8 @@ class Recovery(Voter):
             )
 
     def _refuse_if_connected(self, base: Topology, lost: Collection[str]) -> None:
-        """A node whose old disk is already lost may be connected with its new one, which has no say."""
+        """Raises ChangeRefused if a node that is to be declared lost is still connected. A node whose old disk is
+        already lost is exempt, because it may be connected with a new disk, which has no vote."""
         already = {member.node_id for member in base.lost}
         alive = sorted(name for name in lost if name in self._node.peers.connected and name not in already)
         if alive:
