@@ -253,7 +253,8 @@ class CheckpointDirectory(Checkpoints):
             return await self._run(partial(_checksum, read))
         status = await self._run(partial(image.status, file) if image else (self._root / name / file).stat)
         size = image.sizes.get(file) if image else status.st_size
-        version = file, status.st_dev, status.st_ino, size, status.st_mtime_ns  # It is the same for all of its links.
+        # This identity is the same for all hard links to the file.
+        version = file, status.st_dev, status.st_ino, size, status.st_mtime_ns
         if (found := self._checksums.get(version)) is None:
             if len(self._checksums) >= CHECKSUMS_CACHED:
                 del self._checksums[next(iter(self._checksums))]

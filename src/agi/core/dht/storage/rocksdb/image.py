@@ -96,7 +96,8 @@ class StoreImage:
     def _pin_immutable(self, name: str) -> None:
         try:
             if self.target.is_dir():
-                share(self._directory, self._directory / name)  # That is no longer possible once it has a second link.
+                # Access cannot be changed once the file has a second link.
+                share(self._directory, self._directory / name)
             os.link(self._directory / name, self.target / name)
         except OSError:  # There are no hard links here, no space for one, or no right to link another user's file.
             self._hold(name)

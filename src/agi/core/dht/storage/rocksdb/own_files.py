@@ -133,7 +133,8 @@ class OwnFiles:
                 if (now := self._newest_log()).number > before.number or (is_unchanged and now[:3] == before[:3]):
                     self._log = now
                     return True
-            if is_unchanged or self._directory.stat().st_mtime_ns == changed_at:  # Or the listing missed a new log.
+            # If the log and the directory have both changed, the listing may have missed a new log, so try again.
+            if is_unchanged or self._directory.stat().st_mtime_ns == changed_at:
                 return is_unchanged
 
     def _newest_log(self) -> _Log:

@@ -65,8 +65,8 @@ class ReserveKeeper:
     def spare_bytes(self, engine: Engine) -> int:
         """Returns how much of the released reserve is left for writes that free nothing. They may use half of it.
 
-        The free space shows what earlier runs and other programs have taken, and the growth of the store's files covers
-        the quotas that it ignores.
+        It takes the lower of two estimates. The disk's free space shows what earlier runs and other programs have
+        taken, but ignores quotas. The growth of the store's files covers that case.
         """
         try:
             data_bytes = self._data_bytes(engine)
@@ -151,7 +151,8 @@ class ReserveKeeper:
         compacts = not self._compactor.settled(engine) or engine.compacting
         if await in_thread(partial(self._reserve.restore, size, compacts=compacts)) and store.short is short:
             store.short = self._used_when_full = None
-            engine.pause_compactions(engine.compactions_paused)  # A full store runs no automatic ones.
+            # Automatic compactions were off while the store was full.
+            engine.pause_compactions(engine.compactions_paused)
 
     def _file_bytes(self, engine: Engine) -> int:
         logged = wal_check.wal_bytes(self._reserve.directory)

@@ -153,7 +153,8 @@ class ValueFileCollector:
                 self._files.live[number] = self._files.file_bytes  # Stop choosing this file first.
 
     async def _collect_active_file(self, share: int = 0) -> None:
-        """Closes and collects the active file if it holds half a full file's worth of garbage, or less on a full disk.
+        """Closes and collects the active value file if it has enough garbage: half the target file size, or less on a
+        full disk.
 
         Otherwise an emptied store would keep that file until more large records are written. With `share`, garbage of
         its size divided by that is enough.
