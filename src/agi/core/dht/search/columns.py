@@ -43,7 +43,8 @@ SLICE_ROWS = 2048
 SLICE_BYTES = 1 << 20
 """A filter also yields after decoding or searching this much metadata."""
 SHARED_BYTES = 256
-"""Metadata of this size or more is decoded once for all rows of its item. For less, tracking that does not pay."""
+"""Metadata of this size or more is decoded only once for all rows of its item. Smaller metadata is cheaper to decode
+again than to track."""
 ROW_BYTES, VALUE_BYTES = 48, 120
 """Approximate Python overhead per row, and per distinct value of a column."""
 UNREAD, ABSENT = 0, 1

@@ -126,8 +126,9 @@ class Filter:
         }
 
     def with_lists(self, *, basic: bool) -> bytes:
-        """Returns an encoded filter for the items that a node before `Hello.list_filters` may misjudge: at least those
-        with a list in a compared field (M11). `basic` selects the syntax of version 0.7."""
+        """Returns an encoded filter that selects the items that an older node, one without `Hello.list_filters`, may
+        match wrongly: at least those with a list in a compared field (M11). `basic` selects the syntax of version
+        0.7."""
         if basic:
             return encode({NESTED: {"$gte": ""}})
         branches = [reduce(lambda inner, name: {name: inner}, path[::-1], _NOT_SCALAR) for path in self.compared]

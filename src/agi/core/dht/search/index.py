@@ -36,8 +36,9 @@ key."""
 BULK_KEYS = 32
 """From this many records on, numpy decodes them together."""
 AHEAD_SHARE, AHEAD_PAGES = 32, 32
-"""Finding a page of a listing takes a pass over all rows. So that the cost per item does not grow with their number, a
-pass finds enough keys for one row in AHEAD_SHARE, but for at most AHEAD_PAGES pages."""
+"""How far a listing reads ahead. Finding a page takes a pass over all rows, so a pass also finds the keys of later
+pages, and the cost per item does not grow with the collection. It finds up to 1/AHEAD_SHARE of the rows, but at most
+AHEAD_PAGES pages."""
 
 _HEADS = np.dtype(
     {
@@ -71,7 +72,8 @@ class Candidates(NamedTuple):
 
 
 class _ListedAhead(NamedTuple):
-    """The keys from `start` up to `floor` that matched a listing at the time `now_ms`."""
+    """The matching keys that a listing found at the time `now_ms`, kept to serve its next pages. They begin at `start`.
+    `floor` is the rank of the first match after them, or None if there is none."""
 
     where: bytes
     start: bytes
@@ -362,7 +364,8 @@ class Index:
 
 
 def _page(keys: list[bytes], limit: int, floor: Rank | None) -> Candidates:
-    """Returns the first `limit` of these ascending keys. `floor` is the rank that follows the last of them all."""
+    """Returns the first `limit` of these ascending keys as a page. `floor` is the rank of the first match after all of
+    `keys`, or None."""
     return Candidates(keys[:limit], [0.0] * min(limit, len(keys)), (0.0, keys[limit]) if len(keys) > limit else floor)
 
 

@@ -49,8 +49,9 @@ class KeyOrder:
                     await asyncio.sleep(0)
 
     def ascending(self, mask: Array, count: int) -> Iterator[bytes]:
-        """Yields the keys of a mask's rows in order. They are sorted about `count` at a time, between bounds that a
-        merge of samples finds, so the rest cost next to nothing."""
+        """Yields the keys of the rows that a mask selects, in order. They are sorted lazily, about `count` at a time,
+        so keys that the caller never reaches cost almost nothing. The bounds of each batch come from merging samples of
+        the sorted blocks."""
         chosen = grown(mask, len(self._stale))
         stale = sorted(map(self._keys.__getitem__, np.flatnonzero(chosen & self._stale).tolist()))
         chosen &= ~self._stale
