@@ -32,7 +32,8 @@ class SystemClock:
 
 
 def origin_of(clock: Clock) -> str:
-    """Returns a name under which processes may compare their readings of `boottime`, or "" if the clock has none."""
+    """Returns an id of the instant from which the clock's `boottime` counts, or "" if it has none. Processes with the
+    same id may compare their readings."""
     return getattr(clock, "origin", str)()
 
 

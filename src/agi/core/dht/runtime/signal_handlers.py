@@ -84,7 +84,8 @@ def separate_handlers() -> Iterator[None]:
 
 
 def _is_asyncios(handler: object) -> bool:
-    """`asyncio.run` removes its handler of Ctrl-C only if it finds that very object, and it calls no application."""
+    """Whether this is the Ctrl-C handler of `asyncio.run`, which must not be wrapped: `asyncio.run` removes it only if
+    it finds that very object. It needs no wrapper either, because it calls no application code."""
     return isinstance(getattr(getattr(handler, "func", None), "__self__", None), asyncio.Runner)
 
 

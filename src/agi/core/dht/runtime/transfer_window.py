@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable
 from agi.core.dht.errors import OutcomeUnknown, TimedOut, Unavailable
 
 WINDOW_BYTES = 32 << 20
-"""One transfer is always admitted, however large."""
+"""The most bytes that may be in flight. A larger transfer is admitted when no other is in flight."""
 
 
 class TransferWindow:
@@ -30,8 +30,11 @@ class TransferWindow:
 
     @contextlib.asynccontextmanager
     async def room(self, size: int, timeout_s: float) -> AsyncIterator[None]:
-        """Waits until `size` more bytes fit. Raises TimedOut if that took over `timeout_s` and the last transfer failed
-        after half as long or more, because the timeouts would otherwise add up."""
+        """Waits until `size` more bytes fit in the window, and reserves them for the block.
+
+        Raises TimedOut if the wait took over `timeout_s`, and the last transfer failed after at least half of
+        `timeout_s`. The timeouts of the waiting transfers would otherwise add up.
+        """
         until = self._now() + timeout_s
         async with self._first:
             while self._in_flight and self._in_flight + size > self._bytes_max:
