@@ -293,7 +293,7 @@ class AuditLog:
                 if not self._removed:
                     _log.error("audit_log_removed", file=f"audit-{self._number:06}.log", folder=str(self._directory))
                 self._removed = True
-            elif self._removed:  # It is back.
+            elif self._removed:  # The file has been put back.
                 self._removed = False
                 return
             elif self._size < self._file_bytes:

@@ -140,8 +140,8 @@ class ClusterState:
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
     def _count_tolerated(self) -> int:
-        """Like `_tolerated`, but a replica counts only the replicas to which it is connected. A key has a quorum if one
-        of its replicas reaches a majority."""
+        """Returns how many more nodes may fail before some key has no quorum. Unlike in `_tolerated`, a replica counts
+        only the replicas to which it is connected, and a key has a quorum if one of its replicas reaches a majority."""
         up = self.serving()
         reach = {
             node["node_id"]: up
