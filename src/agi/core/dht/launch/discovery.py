@@ -81,8 +81,12 @@ class LaunchClaim:
     """
 
     def __init__(self, name: str | None, data: str, wait_s: float) -> None:
-        """Raises ConfigError if the name is unusable or another launch is using the data directory, and NotReady if
-        such a launch's nodes do not respond within `wait_s`."""
+        """Looks for a running cluster with this name, and sets `found`. If there is none, holds the locks on the name
+        and the data directory for this launch.
+
+        Raises ConfigError if the name is unusable or another launch is using the data directory, and NotReady if such a
+        launch's nodes do not respond within `wait_s`.
+        """
         self.found: Notice | None = None
         self._name, self._data = name, data
         self._files = [Path(data, BESIDE_DATA)] if data else []
@@ -219,7 +223,7 @@ def _is_valid(identity: str) -> bool:
 
 
 def _is_listening(address: str) -> bool:
-    """The kernel accepts a connection even for a process that is too busy to."""
+    """Whether an address accepts TCP connections. The kernel accepts them even if the process is too busy to answer."""
     try:
         socket.create_connection(parse_address(address), PROBE_TIMEOUT_S).close()
     except OSError:

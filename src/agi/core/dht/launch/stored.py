@@ -37,7 +37,7 @@ class StoredCluster:
         for directory in launched_nodes(Path(path)) if path else ():
             from agi.core.dht.storage.rocksdb.meta import read_meta  # A launch without data needs no RocksDB.
 
-            with contextlib.suppress(StorageError):  # That node will report it.
+            with contextlib.suppress(StorageError):  # The directory's own node reports the error.
                 name, topology = stored_cluster(partial(read_meta, directory))
                 self.name = self.name or name
                 topologies += [topology] if topology is not None else []
