@@ -173,7 +173,8 @@ class PlanCache(Generic[V]):
                 outcome = _Outcome(self._codec.encode(found))
             return found
         except DHTError as error:
-            outcome = None if error is late else _Outcome(error=error)  # The others have their own timeouts.
+            # Waiting callers do not share this call's timeout error, because they have their own timeouts.
+            outcome = None if error is late else _Outcome(error=error)
             raise
         finally:
             if not turns:
