@@ -143,7 +143,8 @@ class _LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        if args[:2] in (["lock", "status"], ["lock", "list"]) and "--" not in args:  # With `--`, it names a lock.
+        # With `--`, "status" or "list" is the name of a lock.
+        if args[:2] in (["lock", "status"], ["lock", "list"]) and "--" not in args:
             args = [" ".join(args[:2]), *args[2:]]
         if args[0] in FOREIGN_NAMES:
             ctx.fail(f"No such command {args[0]!r}. Did you mean {FOREIGN_NAMES[args[0]]!r}?")

@@ -19,7 +19,7 @@ SIZE = 10
 
 
 def show(entries: Iterable[tuple[Entry, int]]) -> None:
-    """Takes each entry with the size of its whole value."""
+    """Prints a table of a scan's entries. Each entry comes with the size of its whole value."""
     left = iter(entries)
     first = list(islice(left, READ_AHEAD))
     if not first:

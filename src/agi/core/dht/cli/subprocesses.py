@@ -36,8 +36,9 @@ FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTER
 _KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 _WITNESS = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
-"""Joins the command's group to observe the terminal's signals, which bypass us. It fails if it gets the keyboard's
-before its stdin ends. It stops when any member needs the terminal, unlike a leader such as `timeout`."""
+"""A helper process that joins the command's process group to observe the terminal's signals, which do not reach this
+process. It exits with 1 if it gets SIGINT or SIGQUIT before its stdin ends. It also stops whenever a member of the
+group needs the terminal, which a leader such as `timeout` does not."""
 
 
 class CommandResult(NamedTuple):
@@ -101,10 +102,11 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
 
 
 def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callable[[], bool], grace_s: float) -> bool:
-    """Like `_wait_while_allowed`, for the processes that outlive their group's leader.
+    """Waits for the processes that outlive their group's leader. Returns False as soon as `allowed` does.
 
     A group that has been signalled may be saving its state, so it has no time limit. Any other is terminated after
-    LINGER_S, and both are on Ctrl-C. The leader's exit code plays no part, because scripts can turn it into anything.
+    LINGER_S. Ctrl-C terminates either kind. The leader's exit code plays no part, because scripts can turn it into
+    anything.
     """
     group.interrupted = False
     note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + max(LINGER_S, grace_s)
@@ -156,7 +158,8 @@ class _ProcessGroup:
         self.send(number, only_leader=number in self._leader_first)
 
     def outlive_leader(self) -> None:
-        """Sends the group the signals that only its leader has had, which may have been a script around the program."""
+        """Sends the whole group the signals that so far went only to its leader. The leader has exited, and may have
+        been just a script around the real program."""
         self._leader_first = ()
         for number in sorted(self._withheld):
             self.send(number)

@@ -32,7 +32,7 @@ PROGRESS_S = 2.0
 
 @dataclass(slots=True)
 class _Row:
-    """A node's result. `error` is its first."""
+    """A node's result. `error` is the first error that it had."""
 
     node_id: str
     error: str | None = None

@@ -194,7 +194,8 @@ def _store(
 
 
 def _warn_about_all(uses_consensus: bool) -> None:
-    """Consensus satisfies every consistency level but ALL."""
+    """Warns that `--consistency ALL` has no effect on a request that uses consensus. Consensus satisfies all other
+    levels."""
     if uses_consensus and (connection_options().consistency or "").upper() == "ALL":
         options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
 

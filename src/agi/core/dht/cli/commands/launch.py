@@ -211,7 +211,8 @@ def _node_settings(given: _Options) -> tuple[Config, dict[str, str]]:
 
 
 def _launch_command(given: _Options, config: Config, chosen: Mapping[str, str]) -> LaunchCommand:
-    """Returns what each node is told. Unless the user has decided otherwise, the launch gets its own certificates."""
+    """Returns the configuration to send to each node. Unless the user has decided otherwise, the launch gets its own
+    certificates."""
     private = not (given.certs or given.is_open or "security.certs" in chosen)
     if private and config.network.transport == "ucx":
         output.note("other users of the hosts can reach the nodes: network.transport=ucx does not support certificates")

@@ -181,7 +181,8 @@ class _Request:
 
 def _open(client: SyncDHTClient, collection: str, dims: int | None, metric: str, model: str) -> SyncCollection:
     items = client.collection(collection, dims=dims, metric=metric, model=model)
-    if options.given("--metric") and items.definition.metric != metric:  # To the client, cosine stands for any.
+    # The client does not check this if the metric is cosine, its default.
+    if options.given("--metric") and items.definition.metric != metric:
         raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
     return items
 

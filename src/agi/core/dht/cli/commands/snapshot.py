@@ -295,7 +295,8 @@ def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     from agi.core.dht.backup.restore import roles_of
 
     directory = directory_of(connection_options()[0])
-    if opened.encrypted and directory is not None and not has_store(directory):  # Connecting would create one.
+    # Checked first, because connecting would create a store.
+    if opened.encrypted and directory is not None and not has_store(directory):
         raise KeyFileUnusable(f"the snapshot is encrypted, but {directory} would store it as plaintext: use --into")
     with connected(create=True) as client:
         run, core = runner_of(client), core_of(unwrap(client))

@@ -113,7 +113,8 @@ def recover(lost: str, confirm: str | None, wait: float) -> None:
 
     names = [name.strip() for name in lost.split(",") if name.strip()]
     with connected() as client:
-        gone = set(names).intersection(recovered_without(client.topology()["note"]))  # An earlier run has begun.
+        # An earlier run of the recovery has already removed these.
+        gone = set(names).intersection(recovered_without(client.topology()["note"]))
         names = [*sorted(gone), *node_ids(client, [name for name in names if name not in gone])]
         if confirm is not None:
             after = client.recover(names, confirm=confirm, timeout=wait, on_progress=ChangeProgress().show)

@@ -98,7 +98,7 @@ async def _run(recorder: SingleTraceRecorder, what: str, key: str, value: str | 
     from agi.core.dht.client import DHTClient
 
     connect, timeout, consistency = connection_options()
-    encode_key(key)  # Before a store is created.
+    encode_key(key)  # Reject an invalid key before a store is created.
     known = addresses(connect, create=what == "put")
     client = DHTClient(timeout=timeout, read_consistency=consistency, write_consistency=consistency)
     core_of(client).tracing = recorder

@@ -20,7 +20,8 @@ class MissingParts:
 
     def __init__(self) -> None:
         self._complete: set[str] = set()
-        """The imported parts, with everything below them, that no value has referenced yet."""
+        """The keys of the imported parts that no value has referenced yet, and whose own parts have all been
+        imported."""
         self._held: dict[str, tuple[LoadItem, list[str]]] = {}
 
     def holds(self, item: LoadItem) -> bool:
@@ -37,8 +38,11 @@ class MissingParts:
         return item.key in self._held
 
     def held(self, get_many: Callable[[Iterable[str]], Mapping[str, bytes | None]]) -> Iterator[LoadItem]:
-        """Yields the items that were held back, with an error if `get_many` does not find all their other parts. A
-        value that may have outlived its parts gets one only if it would replace another value."""
+        """Yields the items that were held back. An item gets an error if some of its parts were not imported, and
+        `get_many` does not find them in the cluster either.
+
+        If those parts may simply have expired, it gets the error only if it would replace a different value.
+        """
         for item, unseen in self._held.values():
             lacking = 0
             while unseen:

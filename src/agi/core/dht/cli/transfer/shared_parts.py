@@ -23,8 +23,11 @@ if TYPE_CHECKING:
 
 
 def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator[LoadItem]:
-    """Yields the items to import, with a renamed copy of each part that a live value may share. A manifest references
-    the copies if all of its parts precede it, as in a dump. The originals remain for any other manifest."""
+    """Yields the items to import, and adds a renamed copy of each part that a value in the cluster may also be using.
+
+    A manifest is rewritten to reference the copies if all of its parts came before it, as they do in a dump. The
+    original parts are imported too, for any other manifest.
+    """
     rename = partial(_masked, os.urandom(8))
     layouts = [(each, each.renamed) for each in (*declared(), backup.CHUNKS) if each.renamed is not None]
     in_use: dict[str, bool] = {}
@@ -57,7 +60,8 @@ def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator
 
 
 def _take_copies(copied: dict[str, list[str]], parts: list[str]) -> bool:
-    """Removes these parts and all below them from `copied`, and returns True, if there are some and it has them all."""
+    """Returns whether `parts` is not empty, and `copied` has all of them and all that they reference. If so, removes
+    those from `copied`."""
     needed: set[str] = set()
     while parts:
         if (part := parts.pop()) not in copied:
