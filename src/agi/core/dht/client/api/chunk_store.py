@@ -173,7 +173,7 @@ class ChunkStore:
         with contextlib.suppress(DHTError):
             try:
                 await self._remove(chunks, work)
-            except AccessDenied:  # Then it could not write the chunks either.
+            except AccessDenied:  # A user who may not delete chunks cannot have written any.
                 await self._remove([], work)
 
     async def _store(
@@ -264,7 +264,8 @@ class ChunkStore:
         return version, old
 
     async def _replicate(self, key: str) -> None:
-        """Consensus waits only for a majority. A read at ALL repairs the other replicas before it returns (P2)."""
+        """Brings all replicas of a key up to date after a consensus write, which waits only for a majority. It does so
+        with a read at ALL, which repairs the others before it returns (P2)."""
         try:
             await self._core.read_entry(key, Consistency.ALL, self._timeout)
         except AccessDenied:  # The user may only write the key.
@@ -273,8 +274,8 @@ class ChunkStore:
             raise OutcomeUnknown(f"the value is stored, but perhaps not on all replicas: {error.message}") from None
 
     async def _announce_delete(self, key: str) -> tuple[str, int]:
-        """Like `write_work_record`, before chunks are deleted. A full store gets no record, because the delete is what
-        frees its space."""
+        """Writes a work record before a key's chunks are deleted, as `write_work_record` does. If the store is full, it
+        returns an empty key instead of raising, because the delete is what frees space."""
         try:
             return await self.write_work_record(key, new_id(key, secrets.token_hex(8)))
         except StorageFull:

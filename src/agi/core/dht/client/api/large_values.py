@@ -73,7 +73,8 @@ CANCELLED_S = 1.0
 
 
 class _Refused(Exception):  # control flow, not an error
-    """Carries a VersionConflict of the caller's function past the retries."""
+    """Wraps a VersionConflict that the caller's function raised, so that the retry loop does not take it for its
+    own."""
 
 
 class LargeValueCalls(CallGroup):
@@ -386,7 +387,11 @@ class ValueWriter(Unsendable):
             await self.commit()
 
     def _may_clean_up(self) -> bool:
-        """Only the built-in roles are known to be allowed to list work records, and the nodes log each denial."""
+        """Whether this writer should look for the chunks that abandoned writes have left.
+
+        That means listing work records, which only the built-in roles are known to allow, and the nodes log each
+        denial. Other users therefore try only for a key whose orphans the nodes do not collect quickly.
+        """
         identity = self._core.session and self._core.session.connections.identity
         is_allowed = not identity or identity.principal.kind == NODE or {ADMIN, WRITER} & set(identity.principal.roles)
         return self._core.cleans_up and (bool(is_allowed) or not large.is_collectable(self.key))
@@ -475,7 +480,7 @@ class ValueWriter(Unsendable):
         if timer is not None:
             timer.cancel()
         if renewal is not None:
-            await renewal  # Otherwise it could restore the record after its deletion.
+            await renewal  # A renewal in flight could otherwise recreate the work record after its deletion.
 
 
 async def upload(client: KeyValueClient, key: str, value: bytes) -> tuple[bytes, str]:

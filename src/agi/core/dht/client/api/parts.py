@@ -246,7 +246,8 @@ class PartsStore:
         return [entry for entry in entries if not (entry.key.startswith(hidden) and is_part(entry.key, entry.value))]
 
     async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
-        """Lists a page of keys, and returns the ranges of those that may not be parts."""
+        """Lists the next page of keys, and returns a cursor for each stretch of them that is not known to consist of
+        parts."""
         runs = [list(run) for parts, run in groupby(await next_keys(self._core, span), is_part) if not parts]
         return [replace(span, low=run[0].encode(), high=run[-1].encode() + b"\0", over=False) for run in runs]
 

@@ -300,7 +300,7 @@ class SnapshotTransfer:
         taken = self._taken
         sizes = await taken.step("export", taken.info.nodes)
         self._total = sum(sum(files.values()) for files in sizes.values())
-        with contextlib.suppress(StorageError):  # `prune` reports it, once the snapshot is safe.
+        with contextlib.suppress(StorageError):  # `prune` reports the error, once the snapshot is safe.
             await self._delete_obsolete(sizes)
         try:
             files = await taken.gather(sizes, lambda node: self._copy_checkpoint(node, sizes[node]), None)
@@ -455,7 +455,7 @@ async def list_snapshots(core: ClientCore) -> tuple[list[SnapshotInfo], dict[str
                 )
                 continue
             known = found.get(info.name, msgspec.structs.replace(info, nodes=[]))
-            order_ms = max(known.order_ms, info.order_ms)  # A node of version 0.8.0 drops it.
+            order_ms = max(known.order_ms, info.order_ms)  # A node of version 0.8.0 does not keep this field.
             found[info.name] = msgspec.structs.replace(known, nodes=[*known.nodes, node], order_ms=order_ms)
     return sorted(found.values(), key=lambda info: info.rank), errors
 

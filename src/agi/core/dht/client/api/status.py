@@ -137,7 +137,8 @@ async def fetch_status(core: ClientCore) -> dict[str, NodeStatus]:
 async def fetch_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology as reported by any one node."""
     answer = await _query_any(core, "topology")
-    if answer["epoch"] > (session := core.live()).cluster.epoch:  # The next call must know the members that it lists.
+    # Adopt a newer topology now, so that the caller's next call knows the members that it lists.
+    if answer["epoch"] > (session := core.live()).cluster.epoch:
         session.topology.adopt(copy.deepcopy(answer))
     topology: ClusterTopology = answer
     return topology

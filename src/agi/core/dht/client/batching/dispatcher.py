@@ -496,8 +496,8 @@ class Dispatcher:
             batch.prolong(now, stall_s)
 
     def extend(self, node: Remote, since: float, now: float) -> None:
-        """Extends the deadlines of the batches that wait for a node by an interval in which its links were busy with a
-        slow message."""
+        """Gives the batches that are waiting for a node more time, because its links were busy with a slow message from
+        `since` until `now`."""
         coordinated = [batch for batch in self.coordinated.values() if batch.asked.node_id == node.node_id]
         direct = *self.reads.postpone(node, now), *self.puts.waiting_for(node)
         for batch in (*coordinated, *direct, *self.pacing.batches()):

@@ -23,7 +23,8 @@ from agi.core.dht.types import Consistency
 
 
 def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, rng: random.Random) -> None:
-    """Gives a plain put versions from within its lease, if it is unlikely to reach this coordinator in time."""
+    """Assigns a plain put's versions at the client, if the put is unlikely to reach this coordinator before the lease
+    ends. The versions date from within the lease, so the put loses to later writes."""
     if batch.kind is not PUT or batch.versions or batch.consistency is Consistency.LINEARIZABLE:
         return
     # A batch that has lost its versions may include a register, which only a coordinator can write.
@@ -37,8 +38,8 @@ def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, r
 
 
 def needs_higher_versions(batch: Batch, error: DHTError) -> bool:
-    """Whether a put under a lease has lost to a stored version the first time that it was written, and may therefore
-    be sent again with higher ones (V2)."""
+    """Whether a put under a lease may be sent again with higher versions (V2): it lost to a stored version, and no
+    earlier attempt can have taken effect."""
     return batch.lease is not None and not batch.unsure and SUPERSEDED in error.message
 
 

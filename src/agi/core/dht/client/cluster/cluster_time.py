@@ -12,7 +12,8 @@ from agi.core.dht.runtime.clock import Clock
 
 
 class ClusterTime:
-    """Each time is in milliseconds since the Unix epoch, and is 0 if no node is connected."""
+    """The client's estimates of the nodes' clocks. Each is in milliseconds since the Unix epoch, and is 0 if no node is
+    connected."""
 
     def __init__(self, cluster: ClusterView, clock: Clock) -> None:
         self._cluster = cluster

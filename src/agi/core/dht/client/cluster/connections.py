@@ -366,7 +366,7 @@ class Connections:
             link.close()
             raise ProtocolMismatch(f"the node at {address} should be {node.node_id}; got {hello.name}")
         needs_same_disk = len(self._cluster.nodes) > 1 or self._cluster.is_of_directory
-        if hello.disk_id != node.disk_id and needs_same_disk:  # It lacks the member's writes (I1).
+        if hello.disk_id != node.disk_id and needs_same_disk:  # Another disk lacks the member's writes (I1).
             link.close()
             self._cluster.outdated.set()  # The member may have been replaced.
             raise ProtocolMismatch(f"{node.node_id} at {address} should have disk {node.disk_id}; got {hello.disk_id}")

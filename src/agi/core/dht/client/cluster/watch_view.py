@@ -45,7 +45,8 @@ class ViewForWatches:
 
     @property
     def ring(self) -> Ring | JointRing | None:
-        """During a membership change, the ring comes from the last topology reply."""
+        """The current ring, or None if there is none. During a membership change, it comes from the last topology
+        reply."""
         cluster = self._cluster
         if cluster.steady:
             return cluster.ring

@@ -28,7 +28,8 @@ MEMBER_WAIT_S = 1.0
 
 
 class NoCurrentNode(OlderNode, ConnectFailed):
-    """An address has a node that is too old or another gRPC service. The two look alike, so this is both errors."""
+    """An address is served either by a node that is too old or by another gRPC service. The client cannot tell which,
+    so this error has both types."""
 
 
 async def find(session: ClientSession, addresses: list[str], deadline: float, *, identify: bool) -> None:

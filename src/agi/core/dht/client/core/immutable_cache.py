@@ -44,7 +44,8 @@ class WriteOnceCache:
         self._bytes_max = size
         self._bytes = 0
         self._clock = clock
-        self._values: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()  # A dict is slow to find its oldest.
+        # A plain dict is slow to find its oldest entry.
+        self._values: OrderedDict[bytes, tuple[bytes, float]] = OrderedDict()
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the cached value, or None on a miss."""

@@ -21,7 +21,7 @@ RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 SIGNAL_S = 0.25
 """How long a failure waits for a shutdown to begin, because a signal to all processes may end a job's child first."""
 WAITING_PER_TASK = 4
-"""How many failures wait at a time for each job that may run. A further one ends the wait of the oldest."""
+"""How many failures may be waiting for SIGNAL_S at a time, per unit of concurrency. One more ends the oldest wait."""
 COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
 
@@ -58,7 +58,8 @@ class Failures:
         resolve(self._shutdown, None)
 
     async def add(self, delivery: Delivery, error: str) -> None:
-        """Starts the verdict on a job. Waits if the worker's jobs fail faster than their failures are recorded."""
+        """Starts deciding, in the background, whether a job's failure uses up an attempt. Waits if the worker's jobs
+        fail faster than their failures are recorded."""
         self._waits.append(is_due := asyncio.get_running_loop().create_future())
         if len(self._waits) > WAITING_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)

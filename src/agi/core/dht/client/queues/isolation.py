@@ -18,7 +18,7 @@ from agi.core.dht import system
 from agi.core.dht.queues.leases import SPARED_CRASHES
 
 ISOLATE_S = 5.0
-"""A job that has run this long is not waited for, and holds up no other job."""
+"""A suspect does not wait for a job that has run this long. After this long, it also stops holding up other jobs."""
 SHARE_S = 1.0
 """How long a new `work` call waits for an earlier one to mark its running jobs as shared."""
 
@@ -45,7 +45,8 @@ class WorkCall:
 
 @dataclass(eq=False)
 class Suspect:
-    """A suspect that a `work` call has taken. `since` is when it was taken, and later when it started."""
+    """A job that was running when a worker crashed, and that a `work` call has now taken. `since` is when it was taken,
+    and later when it started."""
 
     call: WorkCall
     crashes: int
@@ -102,7 +103,8 @@ class Isolation:
         return bool(self._strays)
 
     def skips(self) -> int:
-        """Returns from how many crashes on the process must leave a job to others, or 0 if it may take any."""
+        """Returns a crash count: this process must leave jobs with at least that many crashes to other workers. 0 means
+        that it may take any job."""
         return SPARED_CRASHES if self._suspects and any(each.is_exclusive for each in self._live_suspects()) else 0
 
     def claim(self, call: WorkCall, crashes: int, now: float) -> Suspect | None:
@@ -136,8 +138,11 @@ class Isolation:
         return sum(call.engaged for call in calls) - long > 1
 
     def _isolates(self, suspects: list[Suspect], now: float) -> bool:
-        """Beside a long job no suspect is alone, and most first crashes are not a job's fault. Suspects then take turns
-        only from their second crash on."""
+        """Whether one of these suspects must run alone now.
+
+        After a single crash it need not if a long job is running, because it would not be alone anyway, and most first
+        crashes are not the job's fault. From its second crash on, it always must.
+        """
         crashes = max((each.crashes for each in suspects if now - each.since < ISOLATE_S), default=0)
         if crashes != 1:
             return crashes > 1

@@ -34,7 +34,8 @@ SHORT_LEASE_S = 10.0
 """A shorter lease leaves the keeper no time to connect on demand, so it connects before the first job."""
 READY_S = 15.0
 RELAYS_MAX, RELAY_KEPT_S = 128, 600.0
-"""How many relays the keeper protects, so that workers still find slots, and for how long if the process hangs."""
+"""The keeper protects at most RELAYS_MAX relays, so that slots remain for workers. If this process hangs, it protects
+each for RELAY_KEPT_S."""
 RESTART_S = 2.0
 """How often a worker checks that the keeper is alive."""
 

@@ -24,7 +24,8 @@ WIND_DOWN_S = 1.0
 """How long the tasks of a drained queue get to finish their requests."""
 ISOLATION_POLL_S = 0.02
 REFUSED_S = 1.0
-"""The pause after a suspect that the process cannot run now. An older node delivers it again."""
+"""The pause after this process has handed back a suspect (client/queues/isolation.py) that it cannot run now. An older
+node delivers the same job again."""
 
 
 class WrongFunctionKind(InvalidRequest):
