@@ -39,7 +39,7 @@ class Admission:
         self._waiting: list[int] = []
         self._line = TicketLine()
         self._changed = asyncio.Event()
-        worker.spawn(self._watch(), "tickets")
+        worker.spawn(self._follow(), "tickets")
 
     def new_ticket(self) -> int:
         number = self.worker.new_number()
@@ -133,6 +133,12 @@ class Admission:
         if (line := line_of(value)).serial > self._line.serial:
             self._line = line
             self.interrupt()
+
+    async def _follow(self) -> None:
+        try:
+            await self._watch()
+        finally:
+            self.interrupt()  # The worker has ended.
 
     async def _watch(self) -> None:
         while True:
