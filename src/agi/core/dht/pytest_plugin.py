@@ -47,7 +47,10 @@ class _SharedCluster:
         self.initial, _ = self.inspect()
 
     def inspect(self, *, delete: bool = False) -> tuple[object, list[str]]:
-        """Returns a summary of what deleting keys cannot undo, or None if a node does not answer, and the keys."""
+        """Returns a summary of the cluster's state that deleting keys cannot undo, and the cluster's keys.
+
+        The summary is None if a node does not answer.
+        """
         return self._threads._wait(self._inspect(delete))
 
     def keep_clients(self) -> None:
@@ -140,7 +143,10 @@ class _SharedCluster:
 
 
 def _wait_until_reconnected(client: SyncDHTClient) -> None:
-    """A client refuses nodes with new disks until it has learned that the whole cluster was recreated."""
+    """Waits until a client reaches the restarted cluster.
+
+    A client refuses nodes with new disks until it has learned that the whole cluster was recreated.
+    """
     from agi.core.dht.errors import DHTError, TransportError, Unavailable
 
     deadline = time.monotonic() + TIMEOUT_S

@@ -233,7 +233,8 @@ async def _share_data(source: StorageBackend, target: StorageBackend) -> bool:
 
 
 async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBackend) -> None:
-    """Copies an entry until the source's stays unchanged, and then deletes it there. It may stop at any step."""
+    """Moves one entry: copies it to the target and deletes it from the source, and repeats that if it has changed
+    meanwhile. It is safe to interrupt at any step."""
     key = entry.key
     intent_key = INTENT_PREFIX + _digest(key.encode()).hex()
     clustered = isinstance(source, ClusterBackend) or isinstance(target, ClusterBackend)

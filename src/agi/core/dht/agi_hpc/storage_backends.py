@@ -123,7 +123,10 @@ class StoredEntries(StorageBackend):
 
     @asynccontextmanager
     async def _changing(self) -> AsyncIterator[None]:
-        """Excludes other writers. It is reentrant, so that a conditional delete can call a subclass's `delete`."""
+        """Holds the store's write lock for the block.
+
+        The lock is reentrant, so that a conditional delete can call a subclass's `delete`.
+        """
         await self._ensure_open()
         if _LOCKED.get() is self:
             yield

@@ -237,7 +237,10 @@ class _Terminal:
         self._awaited = self._noted = self._last_chance = False
 
     def open(self) -> None:
-        """Opens the terminal, if there is one, and adds the witness to the group."""
+        """Opens the terminal, if there is one, and adds the witness to the command's process group.
+
+        The witness is an idle process whose exit status shows whether the group was signalled.
+        """
         if not _in_main_thread():
             return
         with contextlib.suppress(OSError):  # There is no terminal, or no shell.

@@ -285,7 +285,8 @@ class Sessions:
     # --- older turns
 
     async def _with_newest(self, session: Session) -> Session:
-        """Completes `recent` with those of the newest turns that were too large to stay in the main record."""
+        """Adds to `session.recent` those of the newest turns that were moved out of the main record because of their
+        size, and returns the session."""
         if len(session.recent) < min(NEWEST, session.turns):
             newest = [*await self._read(session, max(0, session.turns - NEWEST)), *session.recent]
             session.MergeFrom(Session(recent=newest))
@@ -420,7 +421,7 @@ def _key(session_id: str) -> str:
 
 
 def _movable(session: Session) -> int:
-    """Returns how many turns of a session's main record are not among the newest that it must keep."""
+    """Returns how many turns may move out of a session's main record. The newest turns must stay."""
     kept = size = 0
     for turn in reversed(session.recent[-NEWEST:]):
         size += turn.ByteSize()

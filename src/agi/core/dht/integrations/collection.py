@@ -114,7 +114,10 @@ class OwnCollection:
         fits: Callable[[CollectionItem], bool],
         after: str | None = None,
     ) -> list[CollectionItem]:
-        """Returns the first `limit` items that fit, in key order."""
+        """Returns, in key order, the first `limit` items for which `fits` returns True.
+
+        `where` lets the nodes filter them first.
+        """
         where = _for_nodes(where)
         sampled: Definition | None = None
 

@@ -216,7 +216,10 @@ class _Describer:
         return self.describe({name: self._input(each) for name, each in attributes.items() if name[:2] != "__"})
 
     def _input(self, value: Any, uses: frozenset[str] = frozenset((_AS_VALUE,))) -> object:
-        """Returns a variable's value, or only its type if the value does not affect the result given these `uses`."""
+        """Returns a variable's value, or only its type if the value must not affect the fingerprint.
+
+        `uses` are the ways in which the function uses the variable (see `_References`).
+        """
         if type(value) in (list, set, deque) and uses <= _ADDING:  # A log, which the function never reads.
             return type(value)
         if self._with_state or not isinstance(value, list | set | dict | deque) or callable(value):

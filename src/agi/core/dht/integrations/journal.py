@@ -359,7 +359,10 @@ def _is_final(run: RecordRun) -> bool:
 
 
 def _span_to_index(runs: Sequence[RecordRun]) -> slice | None:
-    """Returns the older segments up to the last final one, if there are enough of them for an index."""
+    """Returns the span of older segments to move into an index, or None if there are too few.
+
+    The span ends with a segment that is too large to be merged.
+    """
     stop = max(0, len(runs) - KEPT_SEGMENTS)
     while stop and not _is_final(runs[stop - 1]):
         stop -= 1

@@ -51,7 +51,10 @@ class ObservedLock(NamedTuple):
 
 
 def observed(before: ObservedLock | None, version: int, value: bytes | None, now: float) -> ObservedLock:
-    """Returns what is known of a lock after a read. An absent record has version 0. Raises InvalidRequest."""
+    """Returns the `ObservedLock` for a record that was just read, which is `before` if the version is unchanged.
+
+    An absent record has version 0. Raises InvalidRequest.
+    """
     if before is not None and before.version == version:
         return before
     return ObservedLock(version, LockRecord("", 0) if value is None else unpack_lock(value), now)
@@ -148,7 +151,7 @@ class Acquisition:
                 await pause(self._lease_ms)
 
     def _outlasts(self, error: DHTError) -> bool:
-        """Returns whether a waiter goes on after this error."""
+        """Returns whether to keep waiting for the lock after this error."""
         return is_transient(error)
 
     def _left_s(self, until: float | None) -> float:

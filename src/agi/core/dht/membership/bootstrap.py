@@ -149,8 +149,11 @@ class Bootstrapper:
             interval_s = min(ASK_INTERVAL_MAX_S, interval_s * 1.2)
 
     async def _inherit_restore(self) -> None:
-        """Stores whether the cluster is in the middle of a restore, so that this node does not serve half of it (B7).
-        It comes before the topology, which makes the node a member after a crash."""
+        """Stores whether the cluster is in the middle of a restore, so that this node does not serve half-restored data
+        (B7).
+
+        This must be stored before the topology, because a node that has stored a topology restarts as a member.
+        """
         state = self._node.ledger.restore_state
         _, finished = await state.load() or ("", True)
         if self._restoring:

@@ -128,7 +128,10 @@ class ChunkCollector(Sweep):
             raise failure
 
     async def _collect(self, chunks: list[bytes], found: int) -> None:
-        """Notes a value's orphaned chunks with the version of its key, and deletes them after the grace period."""
+        """Records a value's orphaned chunks, and deletes them once the grace period has passed.
+
+        `found` is the version of the value's key, or 0 if it is unknown.
+        """
         name, now_ms = _name_of(chunks), self._node.clock.wall_ms()
         since_ms, version = self._found.get(name) or self._known.get(name) or (now_ms, 0)
         if version := max(version, found):

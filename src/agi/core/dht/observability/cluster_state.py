@@ -338,7 +338,10 @@ def _tolerated(topology: Mapping[str, Any], up: frozenset[str]) -> int:
 
 
 def _quorum_ring(topology: Mapping[str, Any]) -> Ring | JointRing:
-    """Returns the ring whose replica sets need quorums."""
+    """Returns the ring in which every replica set must have a quorum.
+
+    If nodes have been declared lost, that is only the ring after the membership change.
+    """
     ring = Topology.from_reply(topology).ring()
     return ring.after if topology["lost"] and isinstance(ring, JointRing) else ring
 

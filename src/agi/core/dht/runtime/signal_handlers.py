@@ -44,7 +44,10 @@ def hide_from_handlers(variable: ContextVar[T | None]) -> None:
 
 
 class _Separate:
-    """Wraps a signal handler, and is equal to it."""
+    """Wraps a signal handler, so that the variables given to `hide_from_handlers` read as None in it.
+
+    The wrapper compares equal to the handler.
+    """
 
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
         self.handler = handler

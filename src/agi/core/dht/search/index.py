@@ -319,7 +319,10 @@ class Index:
         return Candidates([*best], [*best.values()], None)
 
     def first(self, moment: IndexSnapshot, limit: int) -> Candidates:
-        """Returns the lowest keys, all with a score of 0."""
+        """Returns the first `limit` matching keys in key order, all with a score of 0.
+
+        This serves a search without a vector.
+        """
         keys = [key for key, _ in islice(groupby(self._order.ascending(moment.fitting, limit + 1)), limit + 1)]
         return _page(keys, limit, None)
 

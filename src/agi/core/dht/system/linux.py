@@ -40,7 +40,10 @@ def boot_id() -> str:
 
 
 def boottime_origin() -> str:
-    """Returns a name under which `boottime` never gains on real time from one process to the next, or "" if unknown."""
+    """Returns an id of the instant from which `boottime` counts, or "" if it is unknown.
+
+    Between processes with the same id, `boottime` never gains on real time.
+    """
     offsets = Path("/proc/self/timens_offsets")  # A container may have its own time namespace.
     try:
         return boot_id() + (offsets.read_text("ascii") if offsets.exists() else "")

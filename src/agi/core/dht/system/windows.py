@@ -92,7 +92,7 @@ def run(work: Coroutine[Any, Any, _R]) -> _R:
 
 
 def close_inherited() -> None:
-    """A child process inherits only the standard streams here."""
+    """Does nothing, because on Windows a child process inherits only the standard streams."""
 
 
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:

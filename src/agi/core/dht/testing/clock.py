@@ -45,7 +45,7 @@ class SimClock:
         return self.monotonic() + self._slept_s
 
     def origin(self) -> str:
-        """Names this `boottime`, which all processes of the host share."""
+        """Identifies the instant from which `boottime` counts, which is the same for all processes of the host."""
         return f"{self.offset_s} {self.rate}"
 
     def sleep(self, seconds: float) -> None:

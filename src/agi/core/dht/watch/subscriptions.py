@@ -415,8 +415,11 @@ class Subscription:
         return has_quorum(ring.replicas(self.start), up) if self._is_of_key else has_all_quorums(ring, up)
 
     def _reached_by_enough(self, times: Mapping[str, float], names: Collection[str]) -> float:
-        """Returns a time that enough nodes have reached (W2), given each node's time. Enough means all but the spare
-        nodes, or all nodes in `names` if every write reaches one of them."""
+        """Returns a time that enough nodes have reached (W2), given each node's time.
+
+        Enough means all but as many as may be missing (`spare`), or all nodes in `names` if every write reaches one of
+        them.
+        """
         by_count = sorted(times.values())[min(self._owner.spare(len(times)), len(times) - 1)]
         by_name = min((times[name] for name in names), default=-inf)
         return by_name if by_name > by_count and self._are_enough(names) else by_count

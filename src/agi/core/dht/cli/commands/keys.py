@@ -179,7 +179,10 @@ def put(
 def _store(
     client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any], *, keep_ttl: bool, large: bool
 ) -> tuple[int, int]:
-    """Stores a value that starts with `data` and continues in `rest`. Returns its version, if known, and its size."""
+    """Stores a value that starts with `data` and continues in `rest`.
+
+    Returns its version (0 if unknown) and its size. `terms` are the keyword arguments for `put`.
+    """
     from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
 
     # A writer also escapes a value that looks like a manifest.

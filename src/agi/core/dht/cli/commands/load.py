@@ -278,7 +278,10 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
 
 
 def _commit(client: SyncDHTClient, found: dict[str, LoadItem]) -> None:
-    """Stores the keys in one transaction, in which the head records of queues are merged into the cluster's."""
+    """Stores the keys in one transaction.
+
+    A queue's head record is merged into the cluster's instead of replacing it.
+    """
     queues = {key: queue for key, item in found.items() if (queue := _queue_headed_by(item)) is not None}
 
     def put(new: dict[str, backup.NewJobs], tx: SyncTransaction) -> None:
@@ -433,7 +436,8 @@ def _queue_headed_by(item: LoadItem) -> QueueKeys | None:
 
 
 def _new_jobs(client: SyncDHTClient, keys: QueueKeys, dumped: bytes) -> backup.NewJobs:
-    """Returns the jobs of a dumped head record, without those that the queue has, for example from an earlier load."""
+    """Returns the jobs in a queue's dumped head record, except those that the queue already has, for example from an
+    earlier load."""
     from agi.core.dht.client.api.queue_store import ClientQueueStore  # The client is slow to import.
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
 

@@ -60,8 +60,10 @@ def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator
 
 
 def _take_copies(copied: dict[str, list[str]], parts: list[str]) -> bool:
-    """Returns whether `parts` is not empty, and `copied` has all of them and all that they reference. If so, removes
-    those from `copied`."""
+    """Removes `parts`, and all parts that they reference, from `copied`, and returns True.
+
+    Removes nothing and returns False if `parts` is empty or any of them is missing.
+    """
     needed: set[str] = set()
     while parts:
         if (part := parts.pop()) not in copied:

@@ -114,7 +114,11 @@ class ChunkStore:
                 raise VersionConflict(message, version=version)
 
     async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> int:
-        """Returns the latest time at which the value may expire for these chunks to outlive it, or 0 for any."""
+        """Stores chunks.
+
+        Returns the latest expiry time that their value may have without outliving them, in milliseconds, or 0 if they
+        never expire.
+        """
         try:
             async with self._core.uploads.room(sum(map(len, chunks.values())), self._core.seconds(self._timeout)):
                 left_s, ttl_seconds = self.left_s(terms), None
@@ -127,8 +131,11 @@ class ChunkStore:
         return physical_ms(min(versions.values())) + int(left_s * 1000) if left_s and ttl_seconds else 0
 
     async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
-        """Renews a work record, unless it is younger than `age_ms`, and returns the deadline for its manifest. Raises
-        Unavailable if it has been collected."""
+        """Renews the work record that protects an upload's chunks from garbage collection, unless it is younger than
+        `age_ms`. Returns the time by which the manifest must be written.
+
+        Raises Unavailable if the record has been collected.
+        """
         record = await self._core.read_entry(f"{work_under(key)}{name}", Consistency.QUORUM, self._timeout)
         collected = "the call took so long that its chunks were garbage-collected: retry it"
         if record is None:
@@ -203,7 +210,7 @@ class ChunkStore:
         await asyncio.sleep(PAUSE_S * min(attempts, ATTEMPTS) * (0.5 + self._core.rng.random()))
 
     def left_s(self, terms: WriteTerms) -> float | None:
-        """Returns what is left of the TTL, if there is one."""
+        """Returns the seconds left of the write's TTL, or None if it has none. Raises Unavailable if it has run out."""
         if not terms.until:
             return None
         left_s = terms.until - self._core.clock.monotonic()

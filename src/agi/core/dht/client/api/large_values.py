@@ -73,8 +73,8 @@ CANCELLED_S = 1.0
 
 
 class _Refused(Exception):  # control flow, not an error
-    """Wraps a VersionConflict that the caller's function raised, so that the retry loop does not take it for its
-    own."""
+    """Wraps a VersionConflict that the caller's function raised, so that the retry loop does not mistake it for a
+    conflict of the write."""
 
 
 class LargeValueCalls(CallGroup):

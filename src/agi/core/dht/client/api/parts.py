@@ -116,7 +116,7 @@ class PartsScan:
         return bool(self.spans or self.shared)
 
     def has_passed(self, queue: QueueKeys) -> bool:
-        """Returns whether the scan, which has reached this queue or lane, has no more keys of it."""
+        """Returns whether the scan has moved past the last key of a queue or lane that it had reached."""
         return not queue.owns(self.entries[0].key) if self.entries else not self.has_pages
 
 
@@ -308,7 +308,10 @@ class PartsStore:
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
 
     async def _finished_since(self, cursor: PartsScan, record: Entry) -> list[EntryWithParts]:
-        """Returns the current record of a job that the dump does not have, if the job has finished."""
+        """Rereads the record of a job that is missing from the dump.
+
+        Returns the record in a list if the job has finished, and otherwise an empty list.
+        """
         entry = (await self._queue_store(cursor).get_entries([record.key]))[record.key]
         return [] if entry is None or is_left_behind(entry, (), cursor.prefix) else [EntryWithParts(entry)]
 

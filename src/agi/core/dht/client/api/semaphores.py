@@ -49,7 +49,8 @@ class Permit(Lock):
 
 
 class _Holder(NamedTuple):
-    """The holder of a slot: the semaphore's size according to it, and whether its lease seems to have run out."""
+    """What is known about a slot's holder: the `n` with which it uses the semaphore (`size`), and whether its lease
+    seems to have run out."""
 
     size: int
     is_overdue: bool
@@ -118,7 +119,10 @@ class Semaphore(Unsendable):
             self._manager.spawn(_release(gate), f"release {gate.name}")
 
     async def _pass_gate(self, until: float) -> Lock | None:
-        """Waits for the gate. Even a caller without time waits while a slot is free, since the gate soon will be."""
+        """Acquires the gate, the lock that lets one waiter at a time look for a slot. Returns None on a timeout.
+
+        While a slot is free, it waits for a short time beyond `until`, because the gate will soon be free too.
+        """
         clock, lease_ms = self._manager.clock, min(self._lease_ms, GATE_LEASE_MS)
         while True:
             wait_s = None if until == math.inf else max(until - clock.monotonic(), GATE_WAIT_S)
@@ -178,7 +182,10 @@ class Semaphore(Unsendable):
         return permit if await permit._acquire(wait=False) else None
 
     async def _holders(self) -> dict[int, _Holder]:
-        """Reads the slots. It is only a hint whether a holder is overdue, because its lock decides that (L2)."""
+        """Returns the holder of each held slot, by slot number.
+
+        `is_overdue` is only a hint, because the slot's lock decides when a lease has ended (L2).
+        """
         core, holders, seen = self._manager.core, {}, {}
         async for entry in self._client.iterate_entries(self._prefix, consistency=Consistency.QUORUM):
             number, record = entry.key.removeprefix(self._prefix), lock_in(entry.value)

@@ -202,9 +202,11 @@ class Dispatcher:
             self._ask(batch if len(shares) == 1 else batch.part(places), node)
 
     def _waits_for_lease(self, batch: Batch, lease: WriteLease) -> bool:
-        """Pauses a write whose lease has expired until it is renewed, and returns whether it did. A write that has its
-        versions need not wait, because it cannot overwrite later ones. An attempt waits only once, because every
-        renewal may outlast the lease."""
+        """Pauses a write whose lease has expired until the lease is renewed, and returns whether it did.
+
+        A write whose versions are already assigned need not wait, because it cannot overwrite later ones. An attempt
+        waits only once, because each renewal may take longer than the lease lasts.
+        """
         now = self._clock.monotonic()
         if batch.kind is GET or batch.versions or batch.renewals > batch.tries or now < lease.until:
             return False

@@ -20,7 +20,7 @@ from typing import Protocol
 class WriteLease(Protocol):
     @property
     def until(self) -> float:
-        """The monotonic time until which writes may get their versions."""
+        """The monotonic time until which versions may be assigned to the writes."""
 
     async def renew(self, timeout: float) -> None:
         """Extends the lease, or raises the DHTError with which the writes must fail."""

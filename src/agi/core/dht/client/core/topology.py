@@ -98,8 +98,11 @@ class TopologyTracker:
             link.close()
 
     async def _former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
-        """Returns the topology of another seed that knows this single node with another disk. The node has then lost
-        its data, and founded a cluster of its own (I1)."""
+        """Asks the other seeds about `alone`, the only node of its cluster. Returns the topology of one that lists this
+        node with another disk, or None.
+
+        Such a node has lost its data, and founded a cluster of its own (I1).
+        """
 
         async def ask(seed: str) -> dict[str, Any] | None:
             with contextlib.suppress(DHTError, TimeoutError):

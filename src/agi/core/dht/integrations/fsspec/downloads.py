@@ -51,7 +51,10 @@ class Download:
                     self._overwrite(content)
 
     def _rename(self, draft: Path) -> bool:
-        """Returns False if an existing file has to be overwritten instead."""
+        """Renames the temporary file to the target.
+
+        Returns False if the existing target has to be overwritten instead.
+        """
         try:
             old = self._target.stat()
         except FileNotFoundError:
@@ -69,7 +72,10 @@ class Download:
         return True
 
     def _overwrite(self, content: IO[bytes]) -> None:
-        """Truncates the target last, so that its readers notice nothing if the content is the same."""
+        """Copies the content into the existing target.
+
+        It is truncated last, so that its readers notice nothing if the content is the same.
+        """
         content.seek(0)
         with self._target.open("r+b") as target:
             shutil.copyfileobj(content, target)

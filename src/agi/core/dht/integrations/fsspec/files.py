@@ -58,7 +58,10 @@ class ReadingFile(AbstractBufferedFile):
         super().__init__(fs, details["name"], "rb", **caching)
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Unpickling makes no request, because a pool never answers a task whose arguments raise an error."""
+        """Pickles the file without its content.
+
+        Unpickling makes no request, because a process pool never answers a task whose arguments fail to unpickle.
+        """
         kind = self.cache.name if self.cache else "none"
         caching = {"block_size": self.blocksize, "cache_type": "readahead" if kind == "all" else kind}
         return ReadingFile, (self.fs, self._details, None, caching), {"loc": self.loc}
@@ -91,7 +94,7 @@ class ReadingFile(AbstractBufferedFile):
         return count
 
     def readline(self, size: int | None = -1) -> bytes:
-        """The inherited method copies a whole block for each line."""
+        """Reads one line, in small steps. The inherited method would copy a whole block for each line."""
         start, line = self.loc, bytearray()
         left = sys.maxsize if size is None or size < 0 else size
         while not line.endswith(b"\n") and (part := self.read(min(LINE_BYTES, left - len(line)))):
@@ -301,7 +304,7 @@ class WritingFile(io.BufferedIOBase):
         return "+" in self.mode
 
     def seekable(self) -> bool:
-        """A text wrapper asks this when it is created, and misplaces byte order marks if the answer is False."""
+        """Returns True. A text wrapper calls this when it is created, and would otherwise misplace byte order marks."""
         self._may_be_wrapped = True
         return True
 
@@ -426,7 +429,10 @@ class WritingFile(io.BufferedIOBase):
             self._store_abandoned()
 
     def _dealloc_warn(self, _: object) -> None:
-        """A TextIOWrapper that is garbage-collected calls this before it closes the file."""
+        """Notes that the file is being garbage-collected.
+
+        A TextIOWrapper calls this in that case, before it closes the file.
+        """
         self._is_collected = True
 
     def _store_abandoned(self, prepare: Callable[[io.IOBase], None] = lambda file: None) -> None:
@@ -520,7 +526,7 @@ class TextFile(io.TextIOWrapper):
 
 
 class DeferredFile:
-    """A file as an fsspec transaction holds it."""
+    """Wraps a `WritingFile` for an fsspec transaction, which commits or discards it when it ends."""
 
     def __init__(self, file: WritingFile) -> None:
         self._file, self.discard = file, file.discard

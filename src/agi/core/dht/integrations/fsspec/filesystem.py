@@ -212,7 +212,10 @@ class DHTFileSystem(AsyncFileSystem):
         return await self._store.run(path, self._store.info(path))
 
     async def _isfile(self, path: str) -> bool:
-        """The inherited methods of this kind take an unreachable cluster for a missing file."""
+        """Returns whether the path is a file.
+
+        The inherited checks of this kind would report a missing file if the cluster is unreachable.
+        """
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.summary(path)) is not None
 
@@ -245,7 +248,10 @@ class DHTFileSystem(AsyncFileSystem):
         return named if detail else list(named)
 
     async def _du(self, path: str, total: bool = True, maxdepth: int | None = None, **options: Any) -> Any:
-        """The inherited method would look up each file that it has listed."""
+        """Returns the total size of the files under a path, or the size of each, from one listing.
+
+        The inherited method would look up each file again.
+        """
         found = await self._find(path, maxdepth, **options | {"detail": True})
         sizes = {name: info["size"] for name, info in found.items()}
         return sum(sizes.values()) if total else sizes
@@ -411,7 +417,10 @@ class DHTFileSystem(AsyncFileSystem):
         _plan: list[tuple[str, str]] | None = None,
         **hints: Any,
     ) -> None:
-        """With `_plan`, it only records the paths that `copy` has chosen."""
+        """Copies one file, or creates the target directory.
+
+        With `_plan`, it only appends the two paths to that list, which shows what `copy` would do.
+        """
         _check_hints("copy", hints)
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         if _plan is not None:

@@ -156,7 +156,10 @@ class FileStore(KeepsValues):
         return await self._read(path, entry, lambda reader: reader.read_into(buffer, start))
 
     async def _read(self, path: str, entry: Entry, call: Callable[[ValueReader], Awaitable[T]]) -> T:
-        """Reads from one version of a file. The reader is new each time, because a fork has another client."""
+        """Passes a reader of one version of a file to `call`.
+
+        The reader is new each time, because a forked process has another client.
+        """
 
         async def attempt(client: DHTClient, timeout: float | None) -> T:
             try:
@@ -269,7 +272,10 @@ class FileStore(KeepsValues):
         return sorted([*map(directory_info, directories), *files], key=itemgetter("name"))
 
     async def _scan(self, under: str, stem: str, depth: int | None) -> tuple[set[str], list[dict[str, Any]]]:
-        """A skip scan: it jumps past each directory that is at the maximum depth."""
+        """Returns the directories and files for `listing`.
+
+        The scan skips the content of each directory that is at the maximum depth.
+        """
         start = await self._keys.start()
         cursor = start_scan(core_of(self._dht), start + under + stem, page_size=8 * PAGE_KEYS_MIN)
         directories: set[str] = set()
@@ -294,7 +300,8 @@ class FileStore(KeepsValues):
 
 
 async def checked(path: str, version: int | None, write: Awaitable[T]) -> T:
-    """Awaits a step of a write that requires this version, and raises a failed condition as OSError."""
+    """Awaits a step of a write that requires the file to have this version, and converts a VersionConflict to
+    OSError."""
     try:
         return await write
     except VersionConflict:

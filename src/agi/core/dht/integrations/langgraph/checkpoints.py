@@ -549,7 +549,10 @@ class Steps:
 
 
 async def _drop_uncovered(keys: OwnKeys, thread: str, lease: Lease) -> None:
-    """Deletes the checkpoints that an expired thread left under the prefix `thread`."""
+    """Deletes the checkpoints under the prefix `thread` that do not belong to `lease`.
+
+    An expired thread with the same id has left them behind.
+    """
     steps = Steps(keys)
     async for some in steps._steps_under(f"{thread}s:"):
         await steps._drop(some, {_id(name) for name, step in some.items() if not lease.covers(_id(name), step.lease)})

@@ -203,7 +203,7 @@ class Leases:
 
 
 async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
-    """Returns a thread's markers, and the entry with the name `other`, in one request."""
+    """Reads the state of a thread's lease and the entry named `other` in one request, and returns both."""
     names = [thread + marker for marker in MARKERS]
     stored = await keys.get_entries([*names, other])
     return Markers(*(stored[name] for name in names)), stored[other]

@@ -488,7 +488,8 @@ class Bootstrap:
         return StoreVote(topology)
 
     def _count_votes(self, vote: Topology, seen: list[tuple[str, str]]) -> StoreTopology | NotYet:
-        """The first topology is decided once all of its members have voted for it. Raises BootstrapConflict."""
+        """Returns the action that stores the first topology once all of its members have voted for it, and otherwise
+        why to wait. Raises BootstrapConflict."""
         for hello in self._hellos.values():
             if hello.vote and unpack(hello.vote).digest != vote.digest:
                 # Neither node will ever change its vote, so waiting cannot help.

@@ -41,13 +41,15 @@ def slowed_keys(ops: list[Op]) -> int:
 
 
 def may_slow(keys: list[bytes]) -> bool:
-    """Returns whether a plain write of these keys may be delayed. That of a queue's worker may not, because it renews a
-    lease."""
+    """Returns whether a plain write of these keys may be delayed.
+
+    A queue worker's write may not, because it renews a lease.
+    """
     return not any(key.startswith(b"queue:") and b":worker" in key for key in keys)
 
 
 class _Counts(NamedTuple):
-    """The arguments of `CollectionPacer.observe`."""
+    """The counts that were passed to one call of `CollectionPacer.observe`."""
 
     records: int
     removed: int
@@ -94,7 +96,8 @@ class CollectionPacer:
 
     @property
     def hurries(self) -> bool:
-        """Whether collection is as urgent as requests."""
+        """Whether collection is as urgent as client requests: a cycle is in progress, and the store has already grown
+        enough for the next one."""
         return self.active and self.is_due
 
     @property

@@ -449,7 +449,7 @@ class MerkleTrees:
         self.trees[position].known = False
 
     def state(self) -> TreeState | None:
-        """Returns the built trees for saving, or None if a key is pending."""
+        """Returns the built trees for saving, or None if they do not reflect some changed keys yet."""
         if self.pending:
             return None
         built = [tree for tree in self.trees if tree.current]

@@ -517,8 +517,11 @@ END_OF_TIME_MS = 2**63 - 1
 
 
 class ReplicaReadReply(Reply):
-    """`now_ms` is the replica's wall clock, by which a client can tell that a value has not expired (V4). Nodes up to
-    0.8 do not send it."""
+    """The reply to a read from one replica.
+
+    `now_ms` is the replica's wall clock, by which a client can tell that a value has not expired (V4). Nodes up to 0.8
+    do not send it.
+    """
 
     records: list[Record | None]
     error: WireError | None = None

@@ -33,7 +33,8 @@ _NO_TIME = error_of("ERR timeout is not a float or out of range")
 
 @contextlib.contextmanager
 def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
-    """A blocked client keeps waiting for a value of the right type."""
+    """Suppresses WRONG_TYPE for a client that is already blocked, so that it keeps waiting for a value of the right
+    type."""
     try:
         yield
     except WRONG_TYPE:

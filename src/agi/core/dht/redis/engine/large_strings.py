@@ -34,7 +34,8 @@ class Uploads:
         self._committed: Mapping[str, Item] = {}
 
     async def prepare(self, changed: Mapping[str, Item]) -> None:
-        """Gives each large string among these items a manifest whose chunks last. Raises RedisError, DHTError."""
+        """Sets `chunked` on each large string among these items, and uploads new chunks unless the existing ones can be
+        kept. Raises RedisError, DHTError."""
         for name, item in changed.items():
             if large_size(item) and not await self._can_keep_chunks(name, item):
                 value = dump(item.value)

@@ -55,7 +55,11 @@ class Chunked(NamedTuple):
 
 
 class _Extent(NamedTuple):
-    """How much a collection holds. A stream counts every entry that it ever had, and only a tree knows its size."""
+    """The type and size of a collection.
+
+    For a stream, `members` counts every entry that it ever had. `size` is None unless the collection is stored as a
+    tree.
+    """
 
     kind: str
     members: int

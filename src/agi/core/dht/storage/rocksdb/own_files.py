@@ -81,7 +81,8 @@ class OwnFiles:
             return False
 
     def disown(self) -> None:
-        """Replaces LOCK if it has outlived the other files, because clients recognize their store by it."""
+        """Replaces the LOCK file if it has outlived the database's other files, because clients recognize their store
+        by that file."""
         if is_replaced(self._directory, self._lock_file):
             return
         draft = self._directory / f"dht.lock.{os.getpid()}"
