@@ -184,3 +184,52 @@ def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
         finish_jobs()
         assert client.queue("busy").status().dead == 0 and ran == 2 * jobs
         client.delete_prefix("queue:busy:")
+
+
+def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -> None:
+    def printed(*words: str) -> list[Any]:
+        return [msgspec.json.decode(line) for line in dht("queue", "followed", *words, "--json").text.splitlines()]
+
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("followed", tries=1)
+        counted, raw, failed, running, waiting = (handle.id for handle in queue.submit_many([b"job"] * 5))
+        queue.take().done({"words": 2})
+        queue.take().done(b"\xff")
+        queue.take().fail("no GPU")
+        queue.take().report({"epoch": 3})
+        states = {counted: "done", raw: "done", failed: "failed", running: "running", waiting: "waiting"}
+        assert [(job["id"], job["state"]) for job in printed("--jobs")] == sorted(states.items())
+        assert [job["error"] for job in printed("--jobs", "--state", "failed")] == ["no GPU"]
+        listed = dht("queue", "followed", "--jobs", "--state", "running").text
+        assert listed == f"{running}\trunning\tnormal\t1 attempt\t{{'epoch': 3}}\t\n"
+        assert printed("--job", counted)[0]["result"] == {"words": 2}
+        assert printed("--job", raw)[0]["value_base64"] == "/w=="
+        assert dht("queue", "followed", "--job", counted).text.endswith("\n{'words': 2}\n")
+        assert "has no job" in dht("queue", "followed", "--job", "0" * 24).err
+
+        assert "hexadecimal" in dht("queue", "followed", "--cancel", waiting, "--cancel", "7").err
+        assert queue.handle(waiting).status().state == "waiting"
+        assert dht("queue", "followed", "--cancel", waiting).code == 0
+        several = [word for job_id in (counted, "0" * 24, running) for word in ("--cancel", job_id)]
+        assert [job["cancelled"] for job in printed(*several)] == [False, False, True]
+        assert dht("queue", "followed", *several).code == 26
+        assert [job.id for job in queue.jobs("cancelled")] == sorted([running, waiting])
+
+
+def test_a_job_that_was_handed_back_is_listed_as_waiting(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        handle = client.queue("handed back").submit(b"job")
+        assert client.queue("handed back").take() is not None
+    assert dht("queue", "handed back", "--jobs").text.startswith(f"{handle.id}\twaiting\tnormal\t1 attempt")
+
+
+def test_the_status_has_the_limits_and_schedules(dht: Any, cluster: Any) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("limited")
+        queue.set_limits(running=4, per_second=0.5)
+        queue.schedule("report", cron="30 8 * * *", timezone="Europe/Paris")
+    _, running, rate, schedule = dht("queue", "limited").text.splitlines()
+    assert (running, rate) == ("limit: 4 running at a time", "limit: 0.5 started per second")
+    assert schedule.startswith("schedule report: 30 8 * * * in Europe/Paris, next at ")
+    shown = msgspec.json.decode(dht("queue", "limited", "--json").text)
+    assert (shown["limits"], shown["schedules"][0]["cron"]) == ({"running": 4, "per_second": 0.5}, "30 8 * * *")

@@ -25,6 +25,7 @@ from agi.core.dht import SyncDHTClient, SyncTransaction, cli
 from agi.core.dht.cli.commands.launch import _use_cluster
 from agi.core.dht.cli.connection import EARLY
 from agi.core.dht.cli.loadgen import Sample
+from agi.core.dht.client.queues.handles import JobStatus
 from agi.core.dht.client.sync.wrappers import SyncCollection, SyncQueue
 from agi.core.dht.launch.discovery import Notice
 from agi.core.dht.local import LocalCluster
@@ -47,7 +48,7 @@ MODES = {
     "incr": ["n"],
     "cas": ["c v v"],
     "touch": ["t --ttl 0"],
-    "queue": ["", "q", "q --add rows.csv", "q --dead", "q --retry-dead", "q --repair", "other --delete"],
+    "queue": ["", "q", "q --add rows.csv", "q --jobs", "q --dead", "q --retry-dead", "q --repair", "other --delete"],
     "lock": ["l -- true"],
     "lock status": ["l"],
     "lock list": [""],
@@ -105,7 +106,7 @@ VALUES = {
     "--per-host": "3", "--port": "7", "--prefix": "other:", "--rack": "r", "--range": "0-7", "--read": "x",
     "--remove": "h", "--replace": "n7", "--rounds": "7", "--rsh": "rsh", "--seconds": "7", "--set": "node.rack=r",
     "--snapshot": "name", "--sort": "keys", "--start": "l", "--storage": "memory", "--to": "new.json", "--ttl": "700",
-    "--redis-socket": "redis.sock",
+    "--redis-socket": "redis.sock", "--cancel": "7" * 24, "--job": "7" * 24, "--state": "done",
     "--under": "z", "--update": "a", "--value-bytes": "7", "--value-field": "id", "--vector": "vector.json",
     "--wait": "7", "--weight": "7", "--where": '{"f": 7}', "--workload": "c", "--write": "x", "--zone": "z",
 }  # fmt: skip
@@ -208,6 +209,7 @@ def calls(world, monkeypatch):
     replaced |= {"plan": plan, "snapshot": world.taken, "watch": contextlib.nullcontext(changes)}
     replaced |= {"drop_collection": True, "wait_healthy": [], "join": world.client.queue("empty").status()}
     replaced["dead"] = [SimpleNamespace(id="1", body=b"", key=None, tries=1, error="", died_at=0)]
+    replaced["jobs"] = [JobStatus("1", "done", "normal", "", 1, None, "")]
     for kind in (SyncDHTClient, SyncTransaction, SyncQueue, SyncCollection):
         for name, _ in inspect.getmembers(kind, inspect.isfunction):
             if not name.startswith("_") or (kind, name) == (SyncDHTClient, "__init__"):

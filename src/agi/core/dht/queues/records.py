@@ -12,7 +12,7 @@ Each transition is a pure function that returns the record unchanged if it does 
 from __future__ import annotations
 
 import hashlib
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -21,6 +21,7 @@ from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 JobState: TypeAlias = Literal["waiting", "running", "done", "failed", "cancelled"]
+STATES: tuple[str, ...] = get_args(JobState)
 
 JOB_ID_BYTES = 12
 """The length of a submitted job's id. Its entry in the queue appends random bytes, because an idempotency key that has
@@ -145,6 +146,13 @@ def checked_job_id(job_id: object) -> str:
             f"a job's id must be {2 * JOB_ID_BYTES} hexadecimal digits, as submit() returns; got {job_id!r:.60}"
         )
     return job_id
+
+
+def checked_state(state: str | None) -> str | None:
+    """Raises InvalidRequest unless the argument is a job's state or None."""
+    if state is not None and state not in STATES:
+        raise InvalidRequest(f"state must be one of {', '.join(STATES)}; got {state!r:.40}")
+    return state
 
 
 def shortened(error: str) -> str:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import AsyncIterator, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 import msgspec
@@ -14,6 +15,7 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.queues.records import JobRecord, Result, Run, job_id_of, record_of
 from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.types import SCAN_LIMIT_MAX
 
 INLINE_RESULT_BYTES = 64 * 1024
 """A larger result gets a key of its own, so that reading a job's status stays cheap."""
@@ -50,11 +52,27 @@ class JobRecords:
         record = await self.get(job_id)
         if record.state != "running":
             return record
-        head = await QueueSteps(self._store, self._keys.of_lane(record.priority), 1).head()
-        if any((taken.worker, taken.number) == record.run for taken in head.taken):
+        if record.run in await self._runs(record.priority):
             return record
         later = await self.get(job_id)
         return msgspec.structs.replace(later, state="waiting") if later == record else later
+
+    async def _runs(self, priority: str) -> set[Run]:
+        head = await QueueSteps(self._store, self._keys.of_lane(priority), 1).head()
+        return {Run(taken.worker, taken.number) for taken in head.taken}
+
+    async def scan(self, first_id: str = "") -> AsyncIterator[tuple[str, JobRecord]]:
+        """Yields the id and the `current` record of each job, in the order of the ids."""
+        prefix, steps = self._keys.record(""), QueueSteps(self._store, self._keys, 1)
+        async for page in steps.pages(prefix + first_id, prefix + "~", SCAN_LIMIT_MAX):
+            records = {key.removeprefix(prefix): record_of(value) for key, value in page}
+            busy = sorted({record.priority for record in records.values() if record.state == "running"})
+            runs = {run for priority in busy for run in await self._runs(priority)}
+            for job_id, record in records.items():
+                if record.state == "running" and record.run not in runs:
+                    with suppress(NotFound):
+                        records[job_id] = await self.current(job_id)
+                yield job_id, records[job_id]
 
     async def of_entry(self, entry: bytes) -> JobRecord | None:
         """Returns the record that an entry of the queue belongs to, or None if that has expired or was deleted."""

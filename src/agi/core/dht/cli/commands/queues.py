@@ -1,8 +1,10 @@
-"""`agi-dht queue`: inspects job queues, adds jobs and manages dead-lettered jobs."""
+"""`agi-dht queue`: inspects job queues, adds and cancels jobs, and manages dead-lettered jobs."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
@@ -10,13 +12,16 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.transfer import decoding, files
-from agi.core.dht.errors import BatchError, InvalidRequest
+from agi.core.dht.errors import BatchError, InvalidRequest, NotFound
 from agi.core.dht.queues.keys import KEYS, QueueKeys
+from agi.core.dht.queues.records import STATES
 
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
-    from agi.core.dht.client.sync.wrappers import SyncQueue
+    from agi.core.dht.client.queues.handles import JobStatus
+    from agi.core.dht.client.sync.wrappers import SyncJobHandle, SyncQueue
     from agi.core.dht.queues.admin import QueueStatus
+    from agi.core.dht.queues.schedules import Schedule
 
 SHOWN_BYTES = 60
 
@@ -31,6 +36,15 @@ SHOWN_BYTES = 60
 )
 @click.option("--encoding", metavar="NAME", help="Encoding of a file that is not Unicode, such as cp1252 or shift_jis.")
 @click.option("--wait", is_flag=True, help="Wait until no job is waiting, running or awaiting a retry.")
+@click.option(
+    "--jobs",
+    "what",
+    flag_value="jobs",
+    help="List the submitted jobs: id, state, priority, attempts, progress and error.",
+)
+@click.option("--state", type=click.Choice(STATES), help="List only the submitted jobs in this state.")
+@click.option("--job", metavar="ID", help="Show a submitted job, and its result if it is done.")
+@click.option("--cancel", metavar="ID", multiple=True, help="Cancel a submitted job. Repeat it for several.")
 @click.option("--dead", "what", flag_value="dead", help="List the dead-lettered jobs with their errors.")
 @click.option("--retry-dead", "what", flag_value="retry-dead", help="Requeue all dead-lettered jobs.")
 @click.option("--drop-dead", "what", flag_value="drop-dead", help="Delete all dead-lettered jobs.")
@@ -42,34 +56,46 @@ SHOWN_BYTES = 60
 )
 @click.option("--delete", "what", flag_value="delete", help="Delete the queue with all its jobs.")
 @cluster_options()
-def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, what: str | None) -> None:
-    """Inspect a job queue, add jobs, and manage dead-lettered jobs.
+def queue(
+    name: str,
+    add: BinaryIO | None,
+    encoding: str | None,
+    wait: bool,
+    what: str | None,
+    state: str | None,
+    job: str | None,
+    cancel: tuple[str, ...],
+) -> None:
+    """Inspect a job queue, add and cancel jobs, and manage dead-lettered jobs.
 
     Applications use the queue through client.queue(NAME). Without NAME, this lists the queues. Without options, it
-    shows the backlog, its age and the running jobs. A job is dead-lettered after its last failed attempt: find the
-    cause with --dead, fix it, then use --retry-dead.
+    shows the backlog, its age, the running jobs, the limits and the schedules. A job is dead-lettered after its last
+    failed attempt: find the cause with --dead, fix it, then use --retry-dead.
 
     --wait reports its progress on stderr and then shows the queue. It can follow --add or --retry-dead. Exit code 26:
-    the drained queue has dead-lettered jobs.
+    the drained queue has dead-lettered jobs, or --cancel could not cancel every job.
 
     --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
-    "seconds", "tries"}]}. Without NAME it prints {"name"} per queue, and with --dead {"id", "value", "key", "tries",
-    "error", "died_at"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}. "delayed" and
-    "dead" are counted up to 10000.
+    "seconds", "tries"}], "limits", "schedules"}. Without NAME it prints {"name"} per queue, and with --dead {"id",
+    "value", "key", "tries", "error", "died_at"} per job. --jobs prints {"id", "state", "priority", "key", "attempts",
+    "progress", "error"} per job, and --job adds "result", or "value" if that is bytes. --cancel prints {"id",
+    "cancelled"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}. "delayed" and "dead" are
+    counted up to 10000.
 
     Examples:
 
         agi-dht queue jobs
 
         ls *.png | agi-dht queue jobs --add - --wait
+
+        agi-dht queue training --jobs --state running
     """
-    if add is not None and what is not None:
-        raise click.UsageError(f"--add cannot be combined with --{what}")
-    if wait and what in ("dead", "drop-dead", "delete"):
-        output.note(f"warning: --{what} acts before --wait; to act after it, run the command once for each")
+    action = _action({"add": add is not None, what: True, "job": job is not None, "cancel": bool(cancel)}, wait)
     if encoding is not None and add is None:
         raise click.UsageError("--encoding applies only to --add")
-    if not name and (add is not None or what is not None or wait):
+    if state is not None and what != "jobs":
+        raise click.UsageError("--state applies only to --jobs")
+    if not name and (action or wait):
         raise click.UsageError("a queue name is required, such as jobs")
     with connected(create=add is not None) as client:
         if not name:
@@ -80,25 +106,96 @@ def queue(name: str, add: BinaryIO | None, encoding: str | None, wait: bool, wha
             bodies = _lines(add, encoding)
             jobs.add_many(bodies)
             _print_count(len(bodies), "added")
-        elif what == "retry-dead":
-            _print_count(jobs.retry_dead(), "requeued")
-        elif what == "drop-dead":
-            _print_count(jobs.drop_dead(), "deleted")
-        elif what == "delete":
-            jobs.delete()
-            output.result({"deleted": name}, f"deleted the queue {name}")
-        elif what == "dead":
-            _list_dead(jobs)
-        elif what == "repair":
-            workers, chunks = jobs.repair()
-            output.result(
-                {"workers": workers, "pieces": chunks},
-                f"requeued the jobs of {workers} dead workers, and deleted {chunks} orphaned chunks",
-            )
+        elif job is not None:
+            _show_job(jobs.handle(job))
+        elif cancel:
+            _cancel([jobs.handle(job_id) for job_id in cancel])
+        elif what is not None:
+            _act(jobs, what, state)
         elif not wait:
-            _show(jobs.status())
+            _show(jobs, jobs.status())
         if wait:
             _wait(jobs)
+
+
+def _action(given: dict[str | None, bool], wait: bool) -> str:
+    """Returns the one option that says what to do, or an empty string. Raises UsageError if there are several."""
+    action, *others = [option for option, is_given in given.items() if option and is_given] or [""]
+    if others:
+        raise click.UsageError(f"--{action} cannot be combined with --{others[0]}")
+    if wait and action in ("dead", "drop-dead", "delete", "jobs", "job"):
+        output.note(f"warning: --{action} acts before --wait; to act after it, run the command once for each")
+    return action
+
+
+def _act(jobs: SyncQueue, what: str, state: str | None) -> None:
+    if what == "retry-dead":
+        _print_count(jobs.retry_dead(), "requeued")
+    elif what == "drop-dead":
+        _print_count(jobs.drop_dead(), "deleted")
+    elif what == "delete":
+        jobs.delete()
+        output.result({"deleted": jobs.name}, f"deleted the queue {jobs.name}")
+    elif what == "dead":
+        _list_dead(jobs)
+    elif what == "jobs":
+        for status in output.listed(jobs.jobs(state), f"no {state or 'submitted'} jobs"):
+            _print_job(status)
+    else:
+        workers, chunks = jobs.repair()
+        output.result(
+            {"workers": workers, "pieces": chunks},
+            f"requeued the jobs of {workers} dead workers, and deleted {chunks} orphaned chunks",
+        )
+
+
+def _print_job(status: JobStatus, **more: object) -> None:
+    if output.as_json():
+        output.document({**asdict(status), "progress": _for_json(status.progress), **more})
+    else:
+        progress = "" if status.progress is None else repr(status.progress)
+        output.row(status.id, status.state, status.priority, _attempts(status.attempts), progress, status.error)
+
+
+def _show_job(handle: SyncJobHandle) -> None:
+    if (status := handle.status()).state != "done":
+        _print_job(status)
+    elif isinstance(result := handle.result(), bytes):
+        _print_job(status, **output.value_field(result))
+        if not output.as_json():
+            output.row(output.value_text(result))
+    else:
+        _print_job(status, result=_for_json(result))
+        if not output.as_json():
+            output.line(repr(result))
+
+
+def _for_json(value: object) -> object:
+    """Returns the value, or its repr if JSON cannot express it.
+
+    >>> _for_json({"loss": 0.5}), _for_json({"loss": float("nan")}), _for_json({None: 1})
+    ({'loss': 0.5}, "{'loss': nan}", '{None: 1}')
+    """
+    import msgspec
+
+    with suppress(TypeError):
+        if msgspec.json.decode(msgspec.json.encode(value)) == value:
+            return value
+    return repr(value)
+
+
+def _cancel(handles: list[SyncJobHandle]) -> None:
+    missed = 0
+    for handle in handles:
+        try:
+            refusal = "" if handle.cancel() else f"job {handle.id} has already finished"
+        except NotFound as error:
+            refusal = str(error)
+        missed += bool(refusal)
+        output.result({"id": handle.id, "cancelled": not refusal}, refusal or f"job {handle.id} is cancelled")
+    if missed:
+        output.note(f"error: {missed} of {len(handles)} jobs could not be cancelled")
+        raise click.exceptions.Exit(BatchError.exit_code)
 
 
 def _lines(file: BinaryIO, encoding: str | None) -> list[bytes]:
@@ -121,7 +218,7 @@ def _wait(jobs: SyncQueue) -> None:
             output.note(shown := line)
 
     status = jobs.join(progress=report)
-    _show(status)
+    _show(jobs, status)
     if status.dead:
         output.note("error: the queue has dead-lettered jobs: list them with --dead")
         raise click.exceptions.Exit(BatchError.exit_code)
@@ -168,7 +265,13 @@ def _counted(count: int) -> str:
     return f"at least {count}" if count >= COUNT_MAX else str(count)
 
 
-def _show(status: QueueStatus) -> None:
+def _schedule_fields(schedule: Schedule) -> dict[str, object]:
+    names = "name", "every", "cron", "timezone", "priority", "overlap", "next_tick", "last_job"
+    return {name: getattr(schedule, name) for name in names}
+
+
+def _show(jobs: SyncQueue, status: QueueStatus) -> None:
+    limits, schedules = jobs.limits(), jobs.schedules()
     if output.as_json():
         output.document(
             {
@@ -181,6 +284,8 @@ def _show(status: QueueStatus) -> None:
                 "running": [
                     {"worker": job.worker, "seconds": job.seconds, "tries": job.tries} for job in status.running
                 ],
+                "limits": {"running": limits.running, "per_second": limits.per_second},
+                "schedules": [_schedule_fields(schedule) for schedule in schedules],
             }
         )
         return
@@ -192,3 +297,10 @@ def _show(status: QueueStatus) -> None:
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{suffix}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")
+    if limits.running is not None:
+        output.line(f"limit: {limits.running} running at a time")
+    if limits.per_second is not None:
+        output.line(f"limit: {limits.per_second:g} started per second")
+    for each in schedules:
+        times = f"every {each.every:g} s" if each.cron is None else f"{each.cron} in {each.timezone}"
+        output.line(f"schedule {each.name}: {times}, next at {output.time_text(each.next_tick)}")

@@ -30,7 +30,7 @@ from agi.core.dht.client.queues.arguments import (
     timeout_of,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
-from agi.core.dht.client.queues.handles import JobAccess, JobHandle
+from agi.core.dht.client.queues.handles import JobAccess, JobHandle, JobStatus
 from agi.core.dht.client.queues.job import Job, run_submitted
 from agi.core.dht.client.queues.periodic import Settings, new_schedule
 from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
@@ -47,7 +47,7 @@ from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
-from agi.core.dht.queues.records import checked_job_id
+from agi.core.dht.queues.records import checked_job_id, checked_state
 from agi.core.dht.queues.schedules import Schedule
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.submitted import JobRecords
@@ -389,6 +389,13 @@ class Queue(Unsendable):
         """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
         return await self._lanes.status()
 
+    async def jobs(self, state: str | None = None) -> AsyncIterator[JobStatus]:
+        """Yields the status of each submitted job that has not expired, or of those in one state, ordered by id."""
+        wanted = checked_state(state)
+        async for job_id, record in self._access.records.scan():
+            if wanted in (None, record.state):
+                yield handles.status_of(job_id, record)
+
     async def dead(self) -> AsyncIterator[DeadJob]:
         """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
         async for job in self._lanes.dead_jobs():
@@ -532,6 +539,10 @@ class Queue(Unsendable):
 def _options(priority: object, result_ttl: object, delay: object, key: object) -> JobOptions:
     delay_s = seconds_of("delay", delay)
     return JobOptions(priority_of(priority), result_ttl_of(result_ttl), delay_s, idempotency_key_of(key))
+
+
+def records_of(queue: Queue) -> JobRecords:
+    return queue._access.records
 
 
 def note_stop(job: Job) -> None:

@@ -23,7 +23,7 @@ from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueW
 from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.client.api.semaphores import Permit, Semaphore
 from agi.core.dht.client.arguments import keys_of
-from agi.core.dht.client.queues.handles import JobHandle
+from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS
 from agi.core.dht.client.queues.job import Job
 from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, note_stop
@@ -370,6 +370,10 @@ class SyncQueue(QueueForwarders):
                     raise TimedOut(f"queue {self.name!r} was not drained within {timeout:g} s") from None
             if seen:
                 progress(seen[-1])
+
+    def jobs(self, state: str | None = None) -> Iterator[JobStatus]:
+        """Yields the status of each submitted job that has not expired, or of those in one state, ordered by id."""
+        yield from iterate_blocking(self._inner.jobs(state), self._call)
 
     def dead(self) -> Iterator[DeadJob]:
         """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
