@@ -17,6 +17,7 @@ from agi.core.dht.coordinator import locks as lock_lines
 from agi.core.dht.membership import joins, migration
 from agi.core.dht.node import chunk_gc, node
 from agi.core.dht.node.grpc import health, messages, receipts, service, streams
+from agi.core.dht.node.grpc import jobs as grpc_jobs
 from agi.core.dht.node.grpc import locks as grpc_locks
 from agi.core.dht.node.grpc import queues as grpc_queues
 from agi.core.dht.node.handlers import queries, replica_requests
@@ -130,7 +131,7 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
-| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
+| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` and {grpc_jobs.FOLLOWERS_MAX:,} of `GetJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
 | HTTP connections | {server.CONNECTIONS_MAX} connections, {size(server.REQUEST_BYTES_MAX)} for a request, {server.IDLE_TIMEOUT_S:g} s of silence | a closed connection. A new one replaces the one that has waited longest for its client. |
 | Wait of a stopping node for its clients | {node.GOODBYE_S:g} s, and at most `network.drain_timeout_ms` | closed links |
 

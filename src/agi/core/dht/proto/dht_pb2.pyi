@@ -143,11 +143,11 @@ class ErrorDetail(_message.Message):
     this key again), 34 members are still dropping old data before a membership change (request it again), 35 timed out
     (nothing was written), 36 a node's version does not support this call (finish the upgrade), 40 outcome unknown, 41
     clock skew, 42 stale epoch, 43 condition not met (nothing was changed), 44 a later holder of the lock has used the
-    key (nothing was changed), 45 lock lost, 46 lock held by another client, 49 the job may have been redelivered,
-    50-56 cluster mismatch, 57 certificate refused, 60-66 storage, 70-74 transport, 100 access denied by the user's
-    roles. Nodes never send 20 configuration, 47 and 48 record missing or already present, 80 client closed, 90
-    partial batch failure, or 101 and 102 job failed or cancelled. A client treats an unknown code like the others in
-    its group of ten.
+    key (nothing was changed), 45 lock lost, 46 lock held by another client, 47 no such collection, 49 the job may have
+    been redelivered, 50-56 cluster mismatch, 57 certificate refused, 60-66 storage, 70-74 transport, 100 access denied
+    by the user's roles. Nodes never send 20 configuration, 48 record already present, 80 client closed, 90 partial
+    batch failure, or 101 and 102 job failed or cancelled. A client treats an unknown code like the others in its group
+    of ten.
     """
     message: _builtins.str
     """A human-readable message, truncated to 2 KiB."""
@@ -1508,6 +1508,197 @@ class NextJobResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NextJobResponse: _TypeAlias = NextJobResponse  # noqa: Y015
+
+@_typing.final
+class SubmitJobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    DELAY_MS_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RESULT_TTL_MS_FIELD_NUMBER: _builtins.int
+    IDEMPOTENCY_KEY_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    body: _builtins.bytes
+    """Up to 4 MiB less 16 KiB, because one transaction stores the job."""
+    priority: _builtins.str
+    """"high", "normal" or "low". Empty means "normal"."""
+    delay_ms: _builtins.int
+    """The job is appended to the queue after this delay."""
+    key: _builtins.str
+    """The job's own key: until the job expires, submitting the same key returns the same job."""
+    result_ttl_ms: _builtins.int
+    """How long the job is kept after it is done or cancelled, from a second to 366 days. 0 means one day."""
+    idempotency_key: _builtins.str
+    """As in PutRequest. A request with a `key` does not need it."""
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        body: _builtins.bytes = ...,
+        priority: _builtins.str = ...,
+        delay_ms: _builtins.int = ...,
+        key: _builtins.str = ...,
+        result_ttl_ms: _builtins.int = ...,
+        idempotency_key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "delay_ms", b"delay_ms", "idempotency_key", b"idempotency_key", "key", b"key", "priority", b"priority", "queue", b"queue", "result_ttl_ms", b"result_ttl_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitJobRequest: _TypeAlias = SubmitJobRequest  # noqa: Y015
+
+@_typing.final
+class SubmitJobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The job's id, which Python's `queue.handle` accepts too."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SubmitJobResponse: _TypeAlias = SubmitJobResponse  # noqa: Y015
+
+@_typing.final
+class GetJobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    OMIT_RESULT_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    id: _builtins.str
+    wait_ms: _builtins.int
+    """How long to wait while the job is waiting or running, within the call's deadline. The end of the wait is no error."""
+    omit_result: _builtins.bool
+    """Whether to leave out the result. Otherwise the call fails if the result is over 16 MiB, and the error names the key
+    from which GetStream reads it.
+    """
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        id: _builtins.str = ...,
+        wait_ms: _builtins.int = ...,
+        omit_result: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "omit_result", b"omit_result", "queue", b"queue", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetJobRequest: _TypeAlias = GetJobRequest  # noqa: Y015
+
+@_typing.final
+class GetJobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    PRIORITY_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    RESULT_ENCODING_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """False if the id is unknown or the job has expired. The next fields describe the job."""
+    state: _builtins.str
+    """"waiting", "running", "done", "failed" or "cancelled"."""
+    priority: _builtins.str
+    key: _builtins.str
+    attempts: _builtins.int
+    """How often the job has started."""
+    progress: _builtins.bytes
+    """What its latest attempt has last reported, as MessagePack. Empty if it has reported nothing."""
+    error: _builtins.str
+    """The error of its last failed attempt."""
+    result: _builtins.bytes
+    """What the job has returned, if it is done. A result over 4 MiB needs a higher receive limit, like a value."""
+    result_encoding: _builtins.str
+    """If the job is done: "bytes" if its function returned bytes, and "msgpack" for any other value."""
+    def __init__(
+        self,
+        *,
+        found: _builtins.bool = ...,
+        state: _builtins.str = ...,
+        priority: _builtins.str = ...,
+        key: _builtins.str = ...,
+        attempts: _builtins.int = ...,
+        progress: _builtins.bytes = ...,
+        error: _builtins.str = ...,
+        result: _builtins.bytes = ...,
+        result_encoding: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["attempts", b"attempts", "error", b"error", "found", b"found", "key", b"key", "priority", b"priority", "progress", b"progress", "result", b"result", "result_encoding", b"result_encoding", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetJobResponse: _TypeAlias = GetJobResponse  # noqa: Y015
+
+@_typing.final
+class CancelJobRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    queue: _builtins.str
+    id: _builtins.str
+    def __init__(
+        self,
+        *,
+        queue: _builtins.str = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "queue", b"queue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelJobRequest: _TypeAlias = CancelJobRequest  # noqa: Y015
+
+@_typing.final
+class CancelJobResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """False if the id is unknown or the job has expired."""
+    cancelled: _builtins.bool
+    """Whether the job is cancelled, by this call or another."""
+    def __init__(
+        self,
+        *,
+        found: _builtins.bool = ...,
+        cancelled: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "found", b"found"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CancelJobResponse: _TypeAlias = CancelJobResponse  # noqa: Y015
 
 @_typing.final
 class TouchRequest(_message.Message):

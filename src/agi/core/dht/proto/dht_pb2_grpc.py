@@ -89,6 +89,21 @@ class DHTStub(object):
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobRequest.SerializeToString,
                 response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobResponse.FromString,
                 _registered_method=True)
+        self.SubmitJob = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/SubmitJob',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobResponse.FromString,
+                _registered_method=True)
+        self.GetJob = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/GetJob',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobResponse.FromString,
+                _registered_method=True)
+        self.CancelJob = channel.unary_unary(
+                '/agi.core.dht.v1.DHT/CancelJob',
+                request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobRequest.SerializeToString,
+                response_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobResponse.FromString,
+                _registered_method=True)
         self.Collection = channel.unary_unary(
                 '/agi.core.dht.v1.DHT/Collection',
                 request_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CollectionRequest.SerializeToString,
@@ -260,6 +275,27 @@ class DHTServicer(object):
     def NextJob(self, request, context):
         """Finishes a worker's job and returns the next one. While working, the worker renews its lease by repeating the call,
         which returns the same job. If the lease expires, the job is redelivered to another worker.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def SubmitJob(self, request, context):
+        """Adds a job that has an id and a result (docs/jobs.md). Python workers run it; NextJob does not return it.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetJob(self, request, context):
+        """Returns the state of a submitted job, and its result. It can wait for the job to end.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def CancelJob(self, request, context):
+        """Cancels a submitted job, unless it is done or has failed. The call is idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -456,6 +492,21 @@ def add_DHTServicer_to_server(servicer, server):
                     servicer.NextJob,
                     request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobRequest.FromString,
                     response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobResponse.SerializeToString,
+            ),
+            'SubmitJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.SubmitJob,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobResponse.SerializeToString,
+            ),
+            'GetJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetJob,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobResponse.SerializeToString,
+            ),
+            'CancelJob': grpc.unary_unary_rpc_method_handler(
+                    servicer.CancelJob,
+                    request_deserializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobRequest.FromString,
+                    response_serializer=agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobResponse.SerializeToString,
             ),
             'Collection': grpc.unary_unary_rpc_method_handler(
                     servicer.Collection,
@@ -845,6 +896,87 @@ class DHT(object):
             '/agi.core.dht.v1.DHT/NextJob',
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobRequest.SerializeToString,
             agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.NextJobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def SubmitJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/SubmitJob',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.SubmitJobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/GetJob',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.GetJobResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CancelJob(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/agi.core.dht.v1.DHT/CancelJob',
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobRequest.SerializeToString,
+            agi_dot_core_dot_dht_dot_proto_dot_dht__pb2.CancelJobResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -105,6 +105,12 @@ class DHTStub:
     """Finishes a worker's job and returns the next one. While working, the worker renews its lease by repeating the call,
     which returns the same job. If the lease expires, the job is redelivered to another worker.
     """
+    SubmitJob: _grpc.UnaryUnaryMultiCallable[_dht_pb2.SubmitJobRequest, _dht_pb2.SubmitJobResponse]
+    """Adds a job that has an id and a result (docs/jobs.md). Python workers run it; NextJob does not return it."""
+    GetJob: _grpc.UnaryUnaryMultiCallable[_dht_pb2.GetJobRequest, _dht_pb2.GetJobResponse]
+    """Returns the state of a submitted job, and its result. It can wait for the job to end."""
+    CancelJob: _grpc.UnaryUnaryMultiCallable[_dht_pb2.CancelJobRequest, _dht_pb2.CancelJobResponse]
+    """Cancels a submitted job, unless it is done or has failed. The call is idempotent."""
     Collection: _grpc.UnaryUnaryMultiCallable[_dht_pb2.CollectionRequest, _dht_pb2.CollectionResponse]
     """Creates a collection for vector search, or returns its definition."""
     PutItems: _grpc.UnaryUnaryMultiCallable[_dht_pb2.PutItemsRequest, _dht_pb2.BatchPutResponse]
@@ -186,6 +192,12 @@ class DHTAsyncStub(DHTStub):
     """Finishes a worker's job and returns the next one. While working, the worker renews its lease by repeating the call,
     which returns the same job. If the lease expires, the job is redelivered to another worker.
     """
+    SubmitJob: _aio.UnaryUnaryMultiCallable[_dht_pb2.SubmitJobRequest, _dht_pb2.SubmitJobResponse]  # type: ignore[assignment]
+    """Adds a job that has an id and a result (docs/jobs.md). Python workers run it; NextJob does not return it."""
+    GetJob: _aio.UnaryUnaryMultiCallable[_dht_pb2.GetJobRequest, _dht_pb2.GetJobResponse]  # type: ignore[assignment]
+    """Returns the state of a submitted job, and its result. It can wait for the job to end."""
+    CancelJob: _aio.UnaryUnaryMultiCallable[_dht_pb2.CancelJobRequest, _dht_pb2.CancelJobResponse]  # type: ignore[assignment]
+    """Cancels a submitted job, unless it is done or has failed. The call is idempotent."""
     Collection: _aio.UnaryUnaryMultiCallable[_dht_pb2.CollectionRequest, _dht_pb2.CollectionResponse]  # type: ignore[assignment]
     """Creates a collection for vector search, or returns its definition."""
     PutItems: _aio.UnaryUnaryMultiCallable[_dht_pb2.PutItemsRequest, _dht_pb2.BatchPutResponse]  # type: ignore[assignment]
@@ -330,6 +342,30 @@ class DHTServicer(metaclass=_abc_1.ABCMeta):
         """Finishes a worker's job and returns the next one. While working, the worker renews its lease by repeating the call,
         which returns the same job. If the lease expires, the job is redelivered to another worker.
         """
+
+    @_abc_1.abstractmethod
+    def SubmitJob(
+        self,
+        request: _dht_pb2.SubmitJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.SubmitJobResponse, _abc.Awaitable[_dht_pb2.SubmitJobResponse]]:
+        """Adds a job that has an id and a result (docs/jobs.md). Python workers run it; NextJob does not return it."""
+
+    @_abc_1.abstractmethod
+    def GetJob(
+        self,
+        request: _dht_pb2.GetJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.GetJobResponse, _abc.Awaitable[_dht_pb2.GetJobResponse]]:
+        """Returns the state of a submitted job, and its result. It can wait for the job to end."""
+
+    @_abc_1.abstractmethod
+    def CancelJob(
+        self,
+        request: _dht_pb2.CancelJobRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_dht_pb2.CancelJobResponse, _abc.Awaitable[_dht_pb2.CancelJobResponse]]:
+        """Cancels a submitted job, unless it is done or has failed. The call is idempotent."""
 
     @_abc_1.abstractmethod
     def Collection(

@@ -7,7 +7,18 @@ from operator import attrgetter
 from typing import Any, NamedTuple, get_type_hints
 
 from agi.core.dht.node.auth.audit import texts_of
-from agi.core.dht.node.grpc import cluster_info, keys, locks, queues, requests, search, streams, transactions, watches
+from agi.core.dht.node.grpc import (
+    cluster_info,
+    jobs,
+    keys,
+    locks,
+    queues,
+    requests,
+    search,
+    streams,
+    transactions,
+    watches,
+)
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import ServiceCall, rest_of
 from agi.core.dht.proto import dht_pb2 as pb
@@ -44,6 +55,10 @@ def _key(request: Any) -> list[str]:
 
 def _lock(request: Any) -> list[str]:
     return [LOCK_PREFIX.decode() + request.lock]
+
+
+def _queue(request: Any) -> list[str]:
+    return [request.queue]
 
 
 def _collection(request: Any) -> list[str]:
@@ -93,8 +108,11 @@ CALLS = {
         "transact",
         lambda asked: [each.key for each in (*asked.reads, *asked.writes)],
     ),
-    "AddJobs": CallRow(requests.queue, queues.add, "update", WRITES, "queue", lambda asked: [asked.queue]),
-    "NextJob": CallRow(requests.queue, queues.next_job, "", WRITES, "queue", lambda asked: [asked.queue]),
+    "AddJobs": CallRow(requests.queue, queues.add, "update", WRITES, "queue", _queue),
+    "NextJob": CallRow(requests.queue, queues.next_job, "", WRITES, "queue", _queue),
+    "SubmitJob": CallRow(requests.queue, jobs.submit, "update", WRITES, "queue", _queue),
+    "GetJob": CallRow(requests.get_job, jobs.get, "", ALL, "get", lambda asked: [asked.queue, asked.id]),
+    "CancelJob": CallRow(requests.queue, jobs.cancel, "update", WRITES, "queue", _queue),
     "AcquireLock": CallRow(locks.checked, locks.acquire, "", WRITES, "put", _lock),
     "RenewLock": CallRow(locks.checked, locks.renew, "update", WRITES, "put", _lock),
     "ReleaseLock": CallRow(locks.checked, locks.release, "update", WRITES, "put", _lock),

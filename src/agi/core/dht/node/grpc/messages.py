@@ -79,6 +79,7 @@ _IDEMPOTENT = (
     pb.RenewLockRequest,
     pb.ReleaseLockRequest,
     pb.NextJobRequest,
+    pb.CancelJobRequest,
     pb.CollectionRequest,
     pb.DeleteItemsRequest,
 )
@@ -218,7 +219,8 @@ def may_be_resent(request: Any) -> bool:
 
 def is_idempotent(request: Any) -> bool:
     """Whether sending the request again is safe even without an idempotency key."""
-    return isinstance(request, _IDEMPOTENT) or (isinstance(request, pb.AddJobsRequest) and bool(request.key))
+    has_job_key = isinstance(request, pb.AddJobsRequest | pb.SubmitJobRequest) and bool(request.key)
+    return has_job_key or isinstance(request, _IDEMPOTENT)
 
 
 def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:

@@ -22,6 +22,7 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.registers.consensus import LOOK, PUT, QUEUE, REMOVE
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.records import checked_job_id
 from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 from agi.core.dht.watch.ranges import of_key, of_prefix
 
@@ -146,11 +147,19 @@ def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
     return messages.Update(call.number, call.timeout_ms, ops)
 
 
-def queue(request: pb.AddJobsRequest | pb.NextJobRequest, call: ServiceCall) -> messages.Update:
+def queue(
+    request: pb.AddJobsRequest | pb.NextJobRequest | pb.SubmitJobRequest | pb.CancelJobRequest, call: ServiceCall
+) -> messages.Update:
     """Returns a native message that writes to a job queue's key prefix. It is used only to check the caller's
-    permissions; node/grpc/queues.py executes the request."""
+    permissions; node/grpc/queues.py or node/grpc/jobs.py executes the request."""
     prefix = encode_key(QueueKeys(request.queue).prefix)
     return messages.Update(call.number, call.timeout_ms, [messages.Op(b"", prefix, QUEUE)])
+
+
+def get_job(request: pb.GetJobRequest, call: ServiceCall) -> messages.Get:
+    """Returns a native message that reads a job's record. It is used only to check the caller's permissions."""
+    key = encode_key(QueueKeys(request.queue).record(checked_job_id(request.id)))
+    return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, [key])
 
 
 def query(what: str) -> Callable[[Any, ServiceCall], messages.Query]:

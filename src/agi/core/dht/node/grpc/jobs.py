@@ -1,0 +1,165 @@
+"""Submitted jobs over gRPC. The node does what a client's `submit` and its handles do, on the caller's behalf."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from contextlib import suppress
+
+from agi.core.dht.errors import (
+    DHTError,
+    InvalidRequest,
+    InvalidTTL,
+    NotFound,
+    OutcomeUnknown,
+    TimedOut,
+    VersionConflict,
+)
+from agi.core.dht.node.grpc.gateway import Gateway
+from agi.core.dht.node.grpc.messages import ServiceCall
+from agi.core.dht.node.grpc.parts import parts_reader
+from agi.core.dht.node.grpc.queues import ATTEMPTS, CallStore
+from agi.core.dht.node.grpc.transactions import commit_call
+from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.parts import large
+from agi.core.dht.parts.reassembly import reassemble
+from agi.core.dht.proto import dht_pb2 as pb
+from agi.core.dht.protocol.registers.consensus import LOOK, PUT
+from agi.core.dht.protocol.registers.queues import StoredJob
+from agi.core.dht.protocol.wire.messages import Get, Op, Update
+from agi.core.dht.queues.keys import PRIORITIES, QueueKeys
+from agi.core.dht.queues.lanes import Lanes
+from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.queues.outbox import OutboxEntry
+from agi.core.dht.queues.records import ENTRY_ID_BYTES, JobRecord, checked_job_id, job_id_of, new_entry_id
+from agi.core.dht.queues.submitted import JobRecords
+from agi.core.dht.types import encode_key
+from agi.core.dht.watch.inbox import Events
+from agi.core.dht.watch.ranges import of_key
+
+DAY_MS = 86_400_000
+DURATION_MS_MAX = 366 * DAY_MS
+"""The longest delay, and the longest time to keep a result."""
+FOLLOWERS_MAX = 4096
+"""How many calls may wait for the end of a job at one node."""
+RESULT_MIB_MAX = 16
+"""The largest result that fits in a gRPC message."""
+
+
+async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.SubmitJobResponse:
+    """Commits a job's record together with its outbox entry, and relays the entry. Raises InvalidRequest or a subclass,
+    Unavailable, OutcomeUnknown."""
+    request: pb.SubmitJobRequest = call.request
+    gateway.node.ready_coordinator()
+    record, store = _new_record(request), NodeQueueStore(gateway.node, call.timeout_ms / 1000)
+    lanes, job_id = Lanes(QueueSteps(store, QueueKeys(request.queue), ATTEMPTS)), job_id_of(record.entry)
+    await lanes.open(record.priority)
+    lane, response = lanes.lane(record.priority), pb.SubmitJobResponse(id=job_id)
+    entry = OutboxEntry([StoredJob(record.entry, request.body, added_ms=store.wall_ms())], request.delay_ms / 1000)
+    key, outbox_key, added_at = encode_key(lane.keys.record(job_id)), lane.outbox_key(), store.boottime()
+    ops = [
+        Op(b"", key, LOOK, version=0),  # The record must be absent.
+        Op(b"", key, PUT, value=record.encode()),
+        Op(b"", encode_key(outbox_key), PUT, value=entry.encode()),
+    ]
+    try:
+        await commit_call(gateway.node, ops, call, response)
+    except VersionConflict:
+        with suppress(DHTError):
+            await lane.records.get(job_id)  # A job with this key exists.
+            return response
+        raise OutcomeUnknown("another attempt may have submitted the job") from None
+    with suppress(DHTError):  # The job is submitted, and others relay an entry that is left behind.
+        await lane.relay_committed({outbox_key: entry}, added_at)
+    return response
+
+
+def _new_record(request: pb.SubmitJobRequest) -> JobRecord:
+    priority, keep_ms = request.priority or "normal", request.result_ttl_ms or DAY_MS
+    if priority not in PRIORITIES:
+        raise InvalidRequest(f"priority must be 'high', 'normal' or 'low'; got {priority!r:.40}")
+    if request.delay_ms > DURATION_MS_MAX:
+        raise InvalidTTL(f"delay_ms must be at most {DURATION_MS_MAX}; got {request.delay_ms}")
+    if not 1000 <= keep_ms <= DURATION_MS_MAX:
+        raise InvalidTTL(f"result_ttl_ms must be between 1000 and {DURATION_MS_MAX}; got {keep_ms}")
+    if request.key:
+        encode_key(request.key)
+    entry = new_entry_id(request.key, secrets.token_bytes(ENTRY_ID_BYTES))
+    return JobRecord(entry, priority, keep_ms / 1000, request.key)
+
+
+async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobResponse:
+    """Raises InvalidRequest if the result is too large, Overloaded, Unavailable."""
+    request: pb.GetJobRequest = call.request
+    gateway.node.ready_coordinator()
+    keys, wait_s = QueueKeys(request.queue), min(request.wait_ms, call.timeout_ms) / 1000
+    records = JobRecords(NodeQueueStore(gateway.node, call.timeout_ms / 1000), keys)
+    until = asyncio.get_running_loop().time() + wait_s
+    try:
+        if (record := await records.current(request.id)).is_pending and wait_s:
+            with gateway.long_call("waiting for results", FOLLOWERS_MAX):
+                record = await _follow(gateway, call, records, record, until)
+        response = pb.GetJobResponse(
+            found=True,
+            state=record.state,
+            priority=record.priority,
+            key=record.key,
+            attempts=record.attempts,
+            progress=record.progress,
+            error=record.error,
+        )
+        if (result := record.result) is not None:
+            response.result_encoding = "bytes" if result.is_bytes else "msgpack"
+            if not request.omit_result:
+                value = await records.value_of(record)
+                response.result = (
+                    await _whole(gateway, call, keys.results + result.suffix, value) if result.suffix else value
+                )
+    except NotFound:
+        return pb.GetJobResponse()
+    return response
+
+
+async def _follow(
+    gateway: Gateway, call: ServiceCall, records: JobRecords, record: JobRecord, until: float
+) -> JobRecord:
+    """Returns a job's record once the job has an outcome, or as it last was when the time is up."""
+    watches, changes, now = gateway.node.relayed_watches, Events(), asyncio.get_running_loop().time
+    job_id, changes.most = job_id_of(record.entry), watches.watch_manager.intervals.ready_max
+    watches.open(*of_key(records.key_of(job_id).encode()), changes, call.budget_s, exempt=True)
+    try:
+        while record.is_pending and now() < until:
+            try:
+                await changes.wait(lambda: len(changes) > 0, until - now())
+            except TimedOut:
+                break
+            while len(changes):
+                changes.take()
+            record = await records.current(job_id)
+    finally:
+        watches.watch_manager.close(changes)
+    return record
+
+
+async def _whole(gateway: Gateway, call: ServiceCall, key: str, stored: bytes) -> bytes:
+    """Returns a result that has a key of its own, and so may be stored in chunks. Raises NotFound if it has expired."""
+    if (size := large.size_of(stored)) > RESULT_MIB_MAX << 20:
+        raise InvalidRequest(
+            f"a result must be at most {RESULT_MIB_MAX} MiB to fit in a response; got {size} bytes: set omit_result, "
+            f"and read it with GetStream from the key {key}"
+        )
+    _, value = await reassemble(parts_reader(gateway.node, call), key, stored)
+    if value is None:
+        raise NotFound("the result has expired")
+    return value
+
+
+async def cancel(gateway: Gateway, message: Update, call: ServiceCall) -> pb.CancelJobResponse:
+    """Raises InvalidRequest, Unavailable, OutcomeUnknown."""
+    request: pb.CancelJobRequest = call.request
+    gateway.node.ready_coordinator()
+    records = JobRecords(CallStore(gateway.node, call), QueueKeys(request.queue))
+    try:
+        return pb.CancelJobResponse(found=True, cancelled=await records.cancel(checked_job_id(request.id)))
+    except NotFound:
+        return pb.CancelJobResponse()

@@ -1,0 +1,93 @@
+"""Submitted jobs over gRPC, together with Python's handles and workers."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from typing import Any
+
+import grpc
+import msgspec
+import pytest
+from cluster import WAIT_S, Cluster, until
+from served import failure, serving
+
+from agi.core.dht.errors import JobCancelled
+from agi.core.dht.node.grpc import jobs
+from agi.core.dht.proto import dht_pb2 as pb
+
+PATIENT = {"wait_ms": 60_000}
+
+
+async def test_a_python_worker_runs_a_job_that_grpc_submits_and_follows() -> None:
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
+        queue, stub = (await cluster.client()).queue("q"), served.stub
+        await stub.SubmitJob(pb.SubmitJobRequest(queue="q", body=b"later", priority="low"))
+        request = pb.SubmitJobRequest(queue="q", body=b"urgent", priority="high", key="k")
+        (job_id,) = {each.id for each in await asyncio.gather(*(stub.SubmitJob(request) for _ in range(3)))}
+        assert (await queue.submit(b"again", key="k")).id == job_id
+        assert (await queue.status()).waiting == 2
+        job = await queue.take(timeout=WAIT_S)
+        assert job is not None and (job.id, job.body) == (job_id, b"urgent")
+        await job.report({"epoch": 3})
+        running = await stub.GetJob(pb.GetJobRequest(queue="q", id=job_id, wait_ms=1))
+        assert (running.state, running.priority, running.key, running.attempts) == ("running", "high", "k", 1)
+        assert msgspec.msgpack.decode(running.progress) == {"epoch": 3}
+
+        followed = stub.GetJob(pb.GetJobRequest(queue="q", id=job_id, **PATIENT), timeout=60)
+        await until(lambda: len(cluster.node(0).relayed_watches.watch_manager) == 1)
+        await job.done({"words": 2})
+        done = await followed
+        assert (done.state, done.result_encoding) == ("done", "msgpack")
+        assert msgspec.msgpack.decode(done.result) == await queue.handle(job_id).result() == {"words": 2}
+        assert await stub.CancelJob(pb.CancelJobRequest(queue="q", id=job_id)) == pb.CancelJobResponse(found=True)
+
+
+async def test_grpc_cancels_a_job_of_a_python_handle() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        handle, stub = await (await cluster.client()).queue("q").submit(b"job"), served.stub
+        for _ in range(2):
+            assert (await stub.CancelJob(pb.CancelJobRequest(queue="q", id=handle.id))).cancelled
+        with pytest.raises(JobCancelled):
+            await handle.result()
+        assert (await stub.GetJob(pb.GetJobRequest(queue="q", id=handle.id, **PATIENT))).state == "cancelled"
+        assert not (await stub.GetJob(pb.GetJobRequest(queue="other", id=handle.id, **PATIENT))).found
+        assert not (await stub.CancelJob(pb.CancelJobRequest(queue="other", id=handle.id))).found
+
+
+async def test_a_large_result_is_returned_whole_or_its_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = random.Random(1).randbytes(9 << 20)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        queue, stub = (await cluster.client(timeout=WAIT_S)).queue("q"), served.stub
+        request = pb.GetJobRequest(queue="q", id=(await queue.submit(b"job")).id)
+        job = await queue.take(timeout=WAIT_S)
+        assert job is not None
+        await job.done(result)
+        found = await stub.GetJob(request, timeout=60)
+        assert (found.result_encoding, found.result == result) == ("bytes", True)
+        monkeypatch.setattr(jobs, "RESULT_MIB_MAX", 8)
+        _, detail = await failure(stub.GetJob(request, timeout=60))
+        stream = stub.GetStream(pb.GetStreamRequest(key=detail.message.rpartition(" ")[2]), timeout=60)
+        assert sum([len(part.data) async for part in stream]) == len(result)
+        request.omit_result = True
+        assert (await stub.GetJob(request, timeout=60)).state == "done"
+
+
+async def test_an_invalid_request_is_refused_and_submits_nothing() -> None:
+    refused: list[tuple[Any, str]] = [
+        (pb.SubmitJobRequest(queue="q", priority="urgent"), "priority must be"),
+        (pb.SubmitJobRequest(queue="q", result_ttl_ms=1), "result_ttl_ms must be"),
+        (pb.SubmitJobRequest(queue="q", delay_ms=1 << 63), "delay_ms must be"),
+        (pb.SubmitJobRequest(queue="q", key="k" * 2000), "key must be"),
+        (pb.SubmitJobRequest(queue="q", body=bytes(4 << 20)), "at most 4194304 bytes"),
+        (pb.SubmitJobRequest(), "queue name must be"),
+        (pb.GetJobRequest(queue="q", id="7"), "hexadecimal"),
+        (pb.CancelJobRequest(queue="q", id="7"), "hexadecimal"),
+    ]
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        for request, reason in refused:
+            status, detail = await failure(
+                getattr(served.stub, request.DESCRIPTOR.name.removesuffix("Request"))(request)
+            )
+            assert status == grpc.StatusCode.INVALID_ARGUMENT and reason in detail.message
+        assert [job async for job in (await cluster.client()).queue("q").jobs()] == []
