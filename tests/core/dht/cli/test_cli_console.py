@@ -11,8 +11,10 @@ from typing import Any
 import msgspec
 import pytest
 
+from agi.core.dht import SyncDHTClient
 
-def _get(url: str) -> Any:
+
+def _get(url: str | urllib.request.Request) -> Any:
     with urllib.request.urlopen(url, timeout=30) as answer:
         return msgspec.json.decode(answer.read())
 
@@ -30,6 +32,11 @@ def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> No
             assert len(_get(f"{page}console/ring")["ring"]) == 3
             assert _get(f"{page}console/slow")["slow"] == []
             assert len(_get(f"{page}console/key?key=a")["replicas"]) == 3
+            with SyncDHTClient.open(cluster.connect) as client:
+                job_id = client.queue("shown").submit(b"job").id
+            cancel = f"{page}console/cancel?queue=shown&id={job_id}"
+            assert _get(urllib.request.Request(cancel, b"", {"x-agi-dht-console": "1"})) == {"cancelled": True}
+            assert [job["state"] for job in _get(f"{page}console/jobs?queue=shown")["jobs"]] == ["cancelled"]
             root = page.rsplit("/", 2)[0]
             for wrong in (f"{root}/", f"{root}/console/state", f"{root}/guess/console/state"):
                 with pytest.raises(urllib.error.HTTPError, match="404") as refusal:

@@ -132,7 +132,8 @@ class Tab:
 async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
     """Opens the console of the cluster's first node."""
     assert BROWSER is not None
-    server = HttpServer({}, pages=console.Console(NodeSource(cluster.node(0)), CLOCK))
+    pages = console.Console(NodeSource(cluster.node(0)), CLOCK)
+    server = HttpServer({}, pages=pages, actions=pages.act)
     await server.listen("127.0.0.1", 0)
     more = ("--no-sandbox",) if os.geteuid() == 0 else ()
     process = await asyncio.create_subprocess_exec(
@@ -222,3 +223,15 @@ async def test_every_view_distinguishes_empty_unknown_stale_and_truncated_data(
         await tab.shows(
             None, '{\n  "customer": 731904462018837261,\n  "price": 10.10,\n  "a": [],\n  "a": "x, \\"y\\""\n}'
         )
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_a_button_cancels_a_job(tmp_path: Path) -> None:
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        handle = await (await cluster.client(timeout=WAIT_S)).queue("a/b").submit(b"job")
+        await tab.shows("jobs/a%2Fb", handle.id, "Cancel")
+        await tab.run("window.confirm = () => true; document.querySelector('td button').click()")
+        await tab.shows(None, "\tcancelled\t")
+        assert (await handle.status()).state == "cancelled"

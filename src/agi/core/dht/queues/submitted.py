@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -61,7 +61,7 @@ class JobRecords:
         head = await QueueSteps(self._store, self._keys.of_lane(priority), 1).head()
         return {Run(taken.worker, taken.number) for taken in head.taken}
 
-    async def scan(self, first_id: str = "") -> AsyncIterator[tuple[str, JobRecord]]:
+    async def scan(self, first_id: str = "") -> AsyncGenerator[tuple[str, JobRecord], None]:
         """Yields the id and the `current` record of each job, in the order of the ids."""
         prefix, steps = self._keys.record(""), QueueSteps(self._store, self._keys, 1)
         async for page in steps.pages(prefix + first_id, prefix + "~", SCAN_LIMIT_MAX):

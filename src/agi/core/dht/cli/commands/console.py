@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import DHTClient
     from agi.core.dht.protocol.access import Principal
     from agi.core.dht.protocol.wire.messages import Scan, ScanReply
+    from agi.core.dht.queues.submitted import JobRecords
     from agi.core.dht.watch.inbox import Inbox
 
 QUERY_TIMEOUT_S = 1.5
@@ -36,8 +37,8 @@ def console(port: int) -> None:
     Every node serves the same console on its own port. Use this command for clusters with TLS, so that the browser does
     not need a client certificate.
 
-    The console shows only what your roles allow. Its URL contains a secret to keep out other users of this machine.
-    Press Ctrl-C to stop.
+    The console shows and cancels only what your roles allow. Its URL contains a secret to keep out other users of this
+    machine. Press Ctrl-C to stop.
 
     Example:
 
@@ -49,7 +50,7 @@ def console(port: int) -> None:
 async def _serve(port: int) -> None:
     from agi.core.dht.client import DHTClient
     from agi.core.dht.node.http.console import Console
-    from agi.core.dht.node.http.server import Answer, HttpServer, PageRequest
+    from agi.core.dht.node.http.server import Answer, HttpServer, PageRequest, Pages
     from agi.core.dht.runtime.clock import SystemClock
 
     ended = asyncio.Event()
@@ -62,13 +63,13 @@ async def _serve(port: int) -> None:
         await client.connect(known, timeout=find_timeout_s(timeout, len(known)))
         page = Console(ClientBackend(client), SystemClock())
 
-        async def answer(request: PageRequest) -> Answer | None:
+        async def answer(handler: Pages, request: PageRequest) -> Answer | None:
             first, _, rest = request.path.removeprefix("/").partition("/")
             if not hmac.compare_digest(first.encode(), secret.encode()):
                 return None
-            return await page(replace(request, path=f"/{rest}"))
+            return await handler(replace(request, path=f"/{rest}"))
 
-        server = HttpServer({}, pages=answer)
+        server = HttpServer({}, pages=partial(answer, page), actions=partial(answer, page.act))
         await server.listen("127.0.0.1", port)
         try:
             output.line(f"http://127.0.0.1:{server.port}/{secret}/")
@@ -112,6 +113,14 @@ class ClientBackend:
         from agi.core.dht.client.api.scan import scan_page
 
         return await scan_page(core_of(self._client).live(), request, QUERY_TIMEOUT_S)
+
+    def jobs(self, queue: str) -> JobRecords:
+        from agi.core.dht.client.queues.queue import records_of
+
+        return records_of(self._client.queue(queue))
+
+    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
+        return await self.jobs(queue).cancel(job_id)
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         from agi.core.dht.ring.topology import Topology

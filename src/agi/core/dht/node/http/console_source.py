@@ -1,4 +1,4 @@
-"""Fetches the cluster state and the keys that the web console displays."""
+"""Fetches the cluster state and the keys that the web console displays, and cancels jobs for it."""
 
 from __future__ import annotations
 
@@ -11,9 +11,13 @@ import msgspec
 from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.node import ClusterNode
+from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.access import EVERY, Principal
-from agi.core.dht.protocol.catalog import ALL
-from agi.core.dht.protocol.wire.messages import Query, QueryReply, Scan, ScanReply
+from agi.core.dht.protocol.catalog import ALL, WRITES, refused
+from agi.core.dht.protocol.registers.consensus import QUEUE
+from agi.core.dht.protocol.wire.messages import Op, Query, QueryReply, Scan, ScanReply, Update
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.watch.inbox import Inbox
@@ -23,6 +27,8 @@ SHARES_MAX = 256
 computation would slow the node; `agi-dht ring` runs it on the client instead."""
 WATCH_S = 5.0
 """The timeout for starting a watch."""
+RETRY_S = 2.0
+"""How long a request for a job's record is retried."""
 
 
 class Source(Protocol):
@@ -47,6 +53,13 @@ class Source(Protocol):
 
     async def scan(self, request: Scan) -> ScanReply:
         """Returns a page of keys. Raises DHTError."""
+
+    def jobs(self, queue: str) -> JobRecords:
+        """Returns the records of a queue's submitted jobs."""
+
+    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
+        """Audits and cancels a job, and returns whether it is cancelled. Raises AccessDenied unless the principal may
+        write the queue's keys, or another DHTError."""
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         """Returns two fractions of the hash ring for each node: where it is the first replica, and where it is any
@@ -82,9 +95,11 @@ class NodeSource:
         return EVERY if permissions is None else permissions.readable
 
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
+        self._audit(ALL, peer, who, what, [key.decode("utf-8", "backslashreplace") for key in keys])
+
+    def _audit(self, level: int, peer: str, who: Principal | None, what: str, texts: list[str]) -> None:
         auditor = self._node.auditor
-        if auditor is not None and auditor.level >= ALL:
-            texts = [key.decode("utf-8", "backslashreplace") for key in keys]
+        if auditor is not None and auditor.level >= level:
             auditor.write(what, f"console of {who or 'an anonymous user'}", peer, texts, "")
 
     def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
@@ -95,6 +110,21 @@ class NodeSource:
     async def scan(self, request: Scan) -> ScanReply:
         page: ScanReply = await replied(self._node.ready_coordinator().scan, request, "console")
         return page
+
+    def jobs(self, queue: str) -> JobRecords:
+        return JobRecords(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue))
+
+    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
+        node, write = self._node, Update(0, 0, [Op(b"", QueueKeys(queue).prefix.encode(), QUEUE)])
+        if (
+            node.guard is not None
+            and (allowed := node.guard.permissions_of(who)) is not None
+            and refused(allowed, write)
+        ):
+            node.deny(peer, who, write)
+            raise node.guard.denial(who, allowed)
+        self._audit(WRITES, peer, who, "queue", [queue, job_id])
+        return await self.jobs(queue).cancel(job_id)
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         ring, topology = self._node.ring, self._node.topology

@@ -6,8 +6,8 @@ import { UNKNOWN, indented, ms, nodes, number, percent, size, span, time } from 
 const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200, PREVIEW_BYTES = 65536;
 
 /** Fetches JSON from the node. Throws an Error with the node's message on failure. */
-async function ask(path) {
-  const answer = await fetch(path, { cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
+async function ask(path, options = {}) {
+  const answer = await fetch(path, { ...options, cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
   const found = await answer.json();
   if (!answer.ok) throw new Error(found.error ?? `the node answered ${answer.status}`);
   return found;
@@ -245,6 +245,12 @@ function Value({ name, version }) {
     gap=${(found) => found.bytes > PREVIEW_BYTES && `Truncated. The full value is ${size(found.bytes)}.`} />`;
 }
 
+/** The buttons of a paged list. `pages` has the start of each page up to the current one. */
+function Pager({ pages, setPages, next }) {
+  return html`<p>${pages.length > 1 && html`<button type="button" onClick=${() => setPages(pages.slice(0, -1))}>Previous</button> `}
+    ${next && html`<button type="button" onClick=${() => setPages([...pages, next])}>Next</button>`}</p>`;
+}
+
 /** The keys with a prefix, a page at a time. */
 function List() {
   const prefix = named();
@@ -255,8 +261,7 @@ function List() {
       gap=${(found) => found.next && !found.keys.length && "The search is not finished: continue with the next page."}
       show=${(found) => html`<${Table} caption="Select a key to see its value and replicas." rows=${found.keys} name=${(key) => key}
         columns=${[["key", (key) => key, (key) => html`<a href=${`#key/${encodeURIComponent(key)}`}>${key}</a>`, "wrap"]]} />`} />
-    <p>${pages.length > 1 && html`<button type="button" onClick=${() => setPages(pages.slice(0, -1))}>Previous</button> `}
-      ${known.found?.next && html`<button type="button" onClick=${() => setPages([...pages, known.found.next])}>Next</button>`}</p></section>`;
+    <${Pager} pages=${pages} setPages=${setPages} next=${known.found?.next} /></section>`;
 }
 
 function Kinds() {
@@ -332,9 +337,9 @@ function Queues() {
   return html`<section><h2>Job queues</h2><${Answer} known=${known} rows=${(found) => found.queues} none="There are none."
     gap=${(found) => (found.more ? `${number(found.more)} more queues are not shown. These have waited longest. agi-dht queue lists them all.`
       : !found.complete && "The nodes have not found all of their queues yet.")}
-    show=${(found) => html`<${Table} sorts caption="agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
+    show=${(found) => html`<${Table} sorts caption="Select a queue to see its submitted jobs. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
       rows=${found.queues} name=${(queue) => queue.name} columns=${[
-        ["queue", (queue) => queue.name, null, "wrap"],
+        ["queue", (queue) => queue.name, (queue) => html`<a href=${`#jobs/${encodeURIComponent(queue.name)}`}>${queue.name}</a>`, "wrap"],
         ["waiting", (queue) => queue.waiting, (queue) => number(queue.waiting), "n"],
         ["next job waiting for", (queue) => queue.oldest_s, (queue) => queue.waiting ? span(Math.round(queue.oldest_s)) : queue.waiting === 0 ? "-" : UNKNOWN, "n"],
         ["running", (queue) => queue.running, (queue) => number(queue.running), "n"],
@@ -343,6 +348,39 @@ function Queues() {
         ["idle workers", (queue) => queue.workers_waiting, (queue) => number(queue.workers_waiting), "n"],
         ["updated", (queue) => queue.age_s, polled, "n"],
       ]} />`} /></section>`;
+}
+
+/** The submitted jobs of a queue, a page at a time. */
+function Jobs() {
+  const queue = named(), query = `queue=${encodeURIComponent(queue)}`;
+  const [state, setState] = useState(""), [pages, setPages] = useState([""]), [outcome, setOutcome] = useState("");
+  const known = useAnswers(`console/jobs?${query}&state=${state}&after=${pages.at(-1)}`, ASK_MS, undefined, outcome);
+  const cancel = async ({ id }) => {
+    if (!confirm(`Cancel job ${id}?`)) return;
+    try {
+      const { cancelled } = await ask(`console/cancel?${query}&id=${id}`, { method: "POST", headers: { "x-agi-dht-console": "1" } });
+      setOutcome(`Job ${id} ${cancelled ? "is cancelled" : "has already finished"}.`);
+    } catch (error) {
+      setOutcome(`The cancellation of job ${id} was not confirmed: ${said(error)}`);
+    }
+  };
+  return html`<section><h2>Submitted jobs of <code>${queue}</code></h2>
+    <p><label>State <select onChange=${(event) => { setState(event.target.value); setPages([""]); }}>
+      ${["", "waiting", "running", "done", "failed", "cancelled"].map((each) => html`<option value=${each}>${each || "any"}</option>`)}</select></label></p>
+    <p aria-live="polite">${outcome}</p>
+    <${Answer} known=${known} rows=${(found) => found.jobs} none=${pages.length > 1 ? "There are no more." : "There are none."}
+      gap=${(found) => found.next && "There may be more: continue with the next page."}
+      show=${(found) => html`<${Table} caption="agi-dht queue NAME --job ID shows a job's result." rows=${found.jobs} name=${(job) => job.id} columns=${[
+        ["job", (job) => job.id, (job) => html`<code>${job.id}</code>`],
+        ["key", (job) => job.key, null, "wrap"],
+        ["state", (job) => job.state, (job) => html`<span class=${job.state === "failed" ? "warn" : ""}>${job.state}</span>`],
+        ["priority", (job) => job.priority],
+        ["attempts", (job) => job.attempts, null, "n"],
+        ["progress", (job) => job.progress, null, "wrap"],
+        ["error", (job) => job.error, null, "wrap"],
+        ["action", (job) => ["waiting", "running"].includes(job.state) && html`<button type="button" onClick=${() => cancel(job)}>Cancel</button>`],
+      ]} />`} />
+    <${Pager} pages=${pages} setPages=${setPages} next=${known.found?.next} /></section>`;
 }
 
 function Ring() {
@@ -359,7 +397,7 @@ function Ring() {
 }
 
 const VIEWS = { overview: ["Overview", Overview], replication: ["Replication", Replication], keys: ["Keys", Kinds], list: ["", List], key: ["One key", Key], slow: ["Slow requests", Slow],
-  locks: ["Locks", Locks], queues: ["Queues", Queues], search: ["Search", Search], ring: ["Ring", Ring] };
+  locks: ["Locks", Locks], queues: ["Queues", Queues], jobs: ["", Jobs], search: ["Search", Search], ring: ["Ring", Ring] };
 const view = () => {
   const [name] = location.hash.slice(1).split("/");
   return name in VIEWS ? name : "overview";
@@ -391,7 +429,7 @@ function App() {
       ${(state.remedies ?? []).map(({ why, command }) => html`<p class="remedy" key=${command}>${why} <code>${command}</code></p>`)}
     </header>
     <nav aria-label="Views">${Object.entries(VIEWS).filter(([, [title]]) => title).map(([name, [title]]) =>
-      html`<a href=${`#${name}`} aria-current=${name === (here === "list" ? "keys" : here) ? "page" : null}>${title}</a>`)}</nav>
+      html`<a href=${`#${name}`} aria-current=${name === ({ list: "keys", jobs: "queues" }[here] ?? here) ? "page" : null}>${title}</a>`)}</nav>
     <main ref=${main} tabindex="-1" class=${error ? "stale" : ""}><div key=${visit}><${View} state=${state} now=${at} /></div></main>`;
 }
 
