@@ -76,7 +76,7 @@ def run(
             terminal.open()
             if _wait_while_allowed(child, terminal, allowed):
                 terminal.close()  # So that Ctrl-C reaches us again.
-                group.outlive_leader()
+                group.send_withheld_signals()
                 exited = (child.returncode == 0 and not group.signalled) or _drain(group, child, allowed, grace_s)
         finally:
             try:
@@ -157,7 +157,7 @@ class _ProcessGroup:
             self._withheld.add(number)
         self.send(number, only_leader=number in self._leader_first)
 
-    def outlive_leader(self) -> None:
+    def send_withheld_signals(self) -> None:
         """Sends the whole group the signals that so far went only to its leader. The leader has exited, and may have
         been just a script around the real program."""
         self._leader_first = ()

@@ -52,7 +52,7 @@ _BOOKKEEPING = re.compile(
 _VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
 _IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
 """Immutable classes that may not define `__hash__`."""
-_UNDERSTOOD = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
+_DESCRIBED_TYPES = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
 """The callable types that are described explicitly, so their attributes need not be searched for code."""
 _VERSION = "_dht_cache_version"
 """The attribute in which a function holds its `cache_version`."""
@@ -168,10 +168,10 @@ class _Describer:
         if type(value) in (dict, types.MappingProxyType):
             return "dict", *((self.describe(key), item(each)) for key, each in [*value.items()])
         if type(value) in (set, frozenset):  # Iteration order varies between runs.
-            return "set", *sorted(map(self._apart, value))
+            return "set", *sorted(map(self._hash_separately, value))
         return self._object(value)
 
-    def _apart(self, value: object) -> str:
+    def _hash_separately(self, value: object) -> str:
         """Hashes a set's element independently of the others."""
         describer = _Describer((value,), with_state=self._with_state)
         if type(value) not in PLAIN:  # It may refer back to the set.
@@ -404,7 +404,7 @@ def _held_callables(value: object) -> list[object]:
     """Returns the callables that a callable object or a descriptor stores in its attributes, directly or in tuples. A
     decorator that is written as a class may keep its function under any name."""
     is_decorator = callable(value) or hasattr(type(value), "__get__")
-    if not is_decorator or isinstance(value, _UNDERSTOOD):
+    if not is_decorator or isinstance(value, _DESCRIBED_TYPES):
         return []
     # The garbage collector also sees slots and the fields of extension types, and runs no properties.
     stored = *getattr(value, "__dict__", {}).values(), *gc.get_referents(value)

@@ -209,7 +209,7 @@ class Journal:
             if id in head.done:
                 return value
             if len(head.done) >= DONE_MAX and any(head.done[0] not in before for before in in_doubt):
-                raise _Forgotten  # Ids are dropped oldest first, so this update's may be gone.
+                raise _OutcomeLost  # Ids are dropped oldest first, so this update's may be gone.
             change(head)
             older = head.done
             head.done = [*(each for each in older if not each.startswith(writer)), id][-DONE_MAX:]
@@ -219,7 +219,7 @@ class Journal:
             value = await self._dht.update(
                 self._key, changed, self._ttl_seconds, on_unknown=lambda: in_doubt.append(older)
             )
-        except _Forgotten:
+        except _OutcomeLost:
             raise OutcomeUnknown(
                 f"a write to {self._key!r:.80} may have succeeded: its reply was lost, and {DONE_MAX} other writers "
                 "have written since"
@@ -345,7 +345,7 @@ class _Conflict(Exception):
     """Another writer changed the manifest concurrently."""
 
 
-class _Forgotten(Exception):
+class _OutcomeLost(Exception):
     """The manifest no longer shows whether an earlier attempt has succeeded."""
 
 

@@ -107,7 +107,11 @@ class LaunchClaim:
                     Path(data).mkdir(parents=True, exist_ok=True)
                     if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
                         raise ConfigError(f"another launch on {data} has not formed its cluster within {wait_s:g} s")
-            if data and (holder := _beside(data)) is not None and _is_running(holder, self._files[0], wait_s):
+            if (
+                data
+                and (holder := _notice_in_data_directory(data)) is not None
+                and _is_running(holder, self._files[0], wait_s)
+            ):
                 raise ConfigError(
                     f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
                 )
@@ -125,7 +129,7 @@ class LaunchClaim:
             name for name in differing if name in STORAGE_OPTIONS or (found.is_open and name in SECURITY_OPTIONS)
         ]
         # A directory on the hosts' own disks has its notice only on the first job's host.
-        if self._data and self._data != found.path and _beside(self._data) != found:
+        if self._data and self._data != found.path and _notice_in_data_directory(self._data) != found:
             unmet = f"--path {self._data}"
             actual = f"with --path {found.path}" if found.path else "without that --path"
         elif essential and found.options is not None:
@@ -178,7 +182,7 @@ def _read(file: Path) -> Notice | None:
         return None
 
 
-def _beside(data: str) -> Notice | None:
+def _notice_in_data_directory(data: str) -> Notice | None:
     """Returns the notice in a data directory, unless it was merely copied there with the rest of another directory."""
     notice = _read(Path(data, BESIDE_DATA))
     with contextlib.suppress(OSError):

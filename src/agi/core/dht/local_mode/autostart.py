@@ -55,7 +55,7 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
         raise FolderUnusable(f"{directory} was deleted or moved while it was in use")
     until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
     try:
-        with _untouched_if_refused(directory) as before, starting(directory, timeout_s) as first:
+        with _restore_on_error(directory) as before, starting(directory, timeout_s) as first:
             if listener(directory) is not None:  # Another client started it first.
                 return _socket(directory)
             if not first:
@@ -82,7 +82,7 @@ def _socket(directory: str) -> dict[str, str]:
 
 
 @contextlib.contextmanager
-def _untouched_if_refused(directory: str) -> Iterator[list[str]]:
+def _restore_on_error(directory: str) -> Iterator[list[str]]:
     """Creates the directory if needed, and yields the names of its files. Restores its previous state if it turns out
     to be unusable."""
     place = Path(directory)

@@ -74,7 +74,11 @@ def separate_handlers() -> Iterator[None]:
         return
     for number in _SIGNALS:
         handler = signal.getsignal(number)
-        if callable(handler) and not isinstance(handler, BuiltinFunctionType | _Separate) and not _is_asyncios(handler):
+        if (
+            callable(handler)
+            and not isinstance(handler, BuiltinFunctionType | _Separate)
+            and not _is_asyncio_run_handler(handler)
+        ):
             _install(number, _Separate(handler))
     _blocks += 1
     try:
@@ -86,7 +90,7 @@ def separate_handlers() -> Iterator[None]:
                 _install(number, handler.handler)
 
 
-def _is_asyncios(handler: object) -> bool:
+def _is_asyncio_run_handler(handler: object) -> bool:
     """Whether this is the Ctrl-C handler of `asyncio.run`, which must not be wrapped: `asyncio.run` removes it only if
     it finds that very object. It needs no wrapper either, because it calls no application code."""
     return isinstance(getattr(getattr(handler, "func", None), "__self__", None), asyncio.Runner)

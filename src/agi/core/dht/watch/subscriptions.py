@@ -404,7 +404,7 @@ class Subscription:
         it last replied under another topology: it may have been joining and empty. Nodes before 0.6 send no epoch."""
         return feed.synced and (not feed.proven_epoch or self._owner.view.is_at(feed.proven_epoch))
 
-    def _are_enough(self, names: Collection[str]) -> bool:
+    def _cover_all_writes(self, names: Collection[str]) -> bool:
         """Whether every write in the watched range reaches one of these nodes (W2). Any number of other nodes may be
         missing, such as a whole zone, if each key has a majority without them."""
         if len(self.feeds) - len(names) <= self._owner.spare(len(self.feeds)):
@@ -422,7 +422,7 @@ class Subscription:
         """
         by_count = sorted(times.values())[min(self._owner.spare(len(times)), len(times) - 1)]
         by_name = min((times[name] for name in names), default=-inf)
-        return by_name if by_name > by_count and self._are_enough(names) else by_count
+        return by_name if by_name > by_count and self._cover_all_writes(names) else by_count
 
     def _linked(self) -> list[str]:
         return [name for name, feed in self.feeds.items() if feed.link is not None]
@@ -518,9 +518,9 @@ class Subscription:
         if self._all_listeners_full():
             self.starting.failing.clear()  # No reads are retried meanwhile.
         counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked()
-        if self._stopped or self._are_enough(counted):
+        if self._stopped or self._cover_all_writes(counted):
             self.starting.progress_at = now
-        if self._all_listeners_full() or self._are_enough(linked):
+        if self._all_listeners_full() or self._cover_all_writes(linked):
             self.starting.linked_at = now
         if self.starting.has_expired(now):
             missing = [name for name in self.feeds if name not in counted or name not in linked]

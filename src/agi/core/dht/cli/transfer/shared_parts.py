@@ -28,7 +28,7 @@ def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator
     A manifest is rewritten to reference the copies if all of its parts came before it, as they do in a dump. The
     original parts are imported too, for any other manifest.
     """
-    rename = partial(_masked, os.urandom(8))
+    rename = partial(_renamed_id, os.urandom(8))
     layouts = [(each, each.renamed) for each in (*declared(), backup.CHUNKS) if each.renamed is not None]
     in_use: dict[str, bool] = {}
     can_scan = True
@@ -76,6 +76,6 @@ def _take_copies(copied: dict[str, list[str]], parts: list[str]) -> bool:
     return bool(needed)
 
 
-def _masked(mask: bytes, name: bytes) -> bytes:
+def _renamed_id(mask: bytes, name: bytes) -> bytes:
     """Returns a new id for a part. Only random bytes change: an id may start with a size, and end with a position."""
     return name[:1] + bytes(a ^ b for a, b in zip(name[1:], mask, strict=False)) + name[1 + len(mask) :]

@@ -72,7 +72,7 @@ CANCELLED_S = 1.0
 """How long a cancelled writer tries to delete its chunks, before it leaves them to garbage collection."""
 
 
-class _Refused(Exception):  # control flow, not an error
+class _CallerConflict(Exception):  # control flow, not an error
     """Wraps a VersionConflict that the caller's function raised, so that the retry loop does not mistake it for a
     conflict of the write."""
 
@@ -569,7 +569,7 @@ class LargeValues:
             try:
                 result = change(entry)
             except VersionConflict as error:
-                raise _Refused(error) from None
+                raise _CallerConflict(error) from None
             if keep_ttl and result is not None:
                 terms = self._keeping_ttl(terms, entry)
             if result is not None and needs_manifest(result):
@@ -580,7 +580,7 @@ class LargeValues:
 
         try:
             return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
-        except _Refused as refused:
+        except _CallerConflict as refused:
             raise refused.args[0] from None
 
     async def touch(

@@ -82,12 +82,14 @@ def document_of(name: str, payload: bytes, fields: Mapping[str, Field]) -> Docum
     if COMPLETE in fields:
         metadata = {key: value for key, value in metadata.items() if key in fields}
     metadata |= {
-        key: value for key, value in fields.items() if key != COMPLETE and not _rounds(value, metadata.get(key))
+        key: value
+        for key, value in fields.items()
+        if key != COMPLETE and not _is_approximation(value, metadata.get(key))
     }
     return Document(id=name, page_content=text, metadata=metadata)
 
 
-def _rounds(field: Field, original: Any) -> bool:
+def _is_approximation(field: Field, original: Any) -> bool:
     """Whether a field is the float approximation of a very large or infinite number."""
     return isinstance(field, float) and isinstance(original, int | float) and min(abs(field), abs(original)) >= 1 << 63
 

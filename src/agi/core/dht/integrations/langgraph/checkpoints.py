@@ -236,7 +236,7 @@ class Steps:
             return Lease("")
         return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0]
 
-    async def _visibility(self, thread: str) -> Callable[[str, str], bool]:
+    async def _unexpired_predicate(self, thread: str) -> Callable[[str, str], bool]:
         """Returns a predicate that tells from a checkpoint's id and its lease's id whether it is unexpired. Call this
         after reading the checkpoint: if the lease still exists now, all of the thread's keys existed then."""
         markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
@@ -248,7 +248,7 @@ class Steps:
     async def _unexpired(self, steps: Mapping[str, CheckpointStep]) -> set[str]:
         """Returns the names of those steps that have not expired."""
         threads = [*{step.thread for step in steps.values() if step.lease or self._keys.ttl_seconds}]
-        shows = dict(zip(threads, await all_of(map(self._visibility, threads)), strict=True))
+        shows = dict(zip(threads, await all_of(map(self._unexpired_predicate, threads)), strict=True))
         return {
             name
             for name, step in steps.items()
@@ -444,7 +444,7 @@ class Steps:
         """Copies all checkpoints of a LangGraph thread to another thread. The pointers to the newest checkpoints are
         written last, so that they never reference missing data."""
         old, new, heads = self._thread(source), self._thread(target), {}
-        shows = await self._visibility(source)
+        shows = await self._unexpired_predicate(source)
         lease: Lease | None = None
         copied: dict[str, str] = {}
         async for page in self._keys.iterate_stored(old):
@@ -463,7 +463,7 @@ class Steps:
                     copied[name] = step.lease
             if copied:  # Steps come before their values.
                 await self._keys.put_many({new + name[len(old) :]: value for name, value in stored.items() if value})
-        shows = await self._visibility(source)
+        shows = await self._unexpired_predicate(source)
         if not all(shows(_id(name), written_under) for name, written_under in copied.items()):
             ids = {*map(_id, copied)}
             await self.drop(target, lambda steps: steps.keys() & ids)

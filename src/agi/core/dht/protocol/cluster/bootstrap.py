@@ -270,7 +270,7 @@ class Bootstrap:
                 )
             if len(names) < self._expected:
                 return NotYet(f"found {len(names)} of {self._expected} expected nodes: {shown}", incomplete=True)
-            return self._hidden_cluster()
+            return self._wait_for_silent_addresses()
         advice = "set cluster.expected_nodes to how many nodes form the cluster"
         entries = self.addresses
         for entry in entries:
@@ -286,7 +286,7 @@ class Bootstrap:
             return _refused(f"the lists of the other nodes have no name that reaches this one from here: {advice}")
         return None
 
-    def _hidden_cluster(self) -> NotYet | None:
+    def _wait_for_silent_addresses(self) -> NotYet | None:
         """Returns a reason to wait if a host name resolves to so many silent addresses that a whole cluster could be
         behind them. A cluster that is being scaled up looks like that to its new nodes while the old ones are down."""
         for entry in self.addresses:

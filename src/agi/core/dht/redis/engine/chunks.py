@@ -118,7 +118,7 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool) 
     raise Unavailable("the replicas did not confirm the new parts of this collection") from reason
 
 
-def _windows(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
+def _batches(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     """Splits chunks into small requests, so that a transaction's heartbeats are not delayed behind them (X14)."""
     window: dict[bytes, bytes] = {}
     size = 0
@@ -275,7 +275,7 @@ class ChunkStore:
         packed = {key: each for made in new for key, each in made.packed.items()}
         sent: set[bytes] = set()
         try:
-            for window in _windows(packed):
+            for window in _batches(packed):
                 sent.update(window)
                 parts = {chunks_under(name) + key.hex(): window[key] for key in window}
                 await put_parts(await self._own(), parts, may_move)
