@@ -66,6 +66,8 @@ def test_public_exports() -> None:
         "SyncValueReader", "SyncValueWriter", "ValueReader", "ValueWriter",
         "ChangePlan", "ClusterTopology", "KeyLocation", "NodeStatistics", "NodeStatus", "PastEpoch", "RepairReport",
         "SnapshotSummary", "SpanRecord",
+        "JobHandle", "JobStatus", "Permit", "QueueLimits", "Schedule", "Semaphore", "SyncJobHandle", "SyncPermit",
+        "SyncSemaphore",
     }  # fmt: skip
     public = {name for name in vars(agi.core.dht) if not name.startswith("_") and name not in names}
     others = {name for name in public if type(getattr(agi.core.dht, name)).__name__ != "module"}

@@ -98,6 +98,21 @@ async def test_a_cancelled_waiter_keeps_nothing(cluster: Cluster) -> None:
 
 
 @in_virtual_time()
+async def test_a_block_releases_only_its_own_permit(cluster: Cluster) -> None:
+    semaphore = (await cluster.client()).semaphore("s", 2)
+
+    async def holding():
+        async with semaphore as permit:
+            yield permit
+
+    permit = await anext(first := holding())
+    with pytest.raises(InvalidRequest, match="only one block"):
+        await anext(holding())
+    await asyncio.ensure_future(first.aclose())
+    assert not permit.held
+
+
+@in_virtual_time()
 async def test_bad_arguments_are_refused(cluster: Cluster) -> None:
     client = await cluster.client()
     for arguments in (("", 1), (None, 1), ("s" * 1015, 1), ("s", 0), ("s", 1.5), ("s", 1025), ("s", True)):

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from queue_crashes import in_virtual_time
+from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import (
     AccessDenied,
@@ -578,6 +578,74 @@ async def test_a_job_that_is_cancelled_after_it_was_taken_does_not_start(cluster
     with mock.patch.object(Attempt, "start", start_late):
         assert await queue.work(function := mock.AsyncMock(return_value=None), idle=0) == 0
     assert not function.called and (await handle.status()).attempts == 0
+
+
+@in_virtual_time()
+async def test_a_loop_that_never_waits_follows_new_lanes_and_limits(cluster: Cluster) -> None:
+    worker, queue = [(await cluster.client()).queue("jobs") for _ in range(2)]
+    assert await worker.take(timeout=0) is None
+    await queue.submit(b"first")
+    await (await worker.take(timeout=0)).done()
+    await queue.add_many([b"plain"] * 3)
+    await queue.submit(b"urgent", priority="high")
+    await queue.set_limits(per_second=1 / 300)
+    await asyncio.sleep(0.05)
+    assert (await worker.take(timeout=0)).body == b"urgent" and await worker.take(timeout=1) is None
+    await queue.set_limits(per_second=100)
+    assert await worker.take(timeout=1) is not None
+
+
+@in_virtual_time()
+async def test_a_job_that_is_due_goes_before_those_of_a_lower_priority(cluster: Cluster) -> None:
+    queue, order = (await cluster.client()).queue("jobs"), []
+    await queue.submit_many([b"low"] * 4, priority="low")
+    await queue.submit_many([b"high"] * 4, priority="high", delay=0.01)
+    await asyncio.sleep(1)
+    cluster.pass_time(1000)
+
+    async def function(body):
+        order.append(body)
+        await asyncio.sleep(1)
+
+    await queue.work(function, concurrency=4, idle=0)
+    assert order == [b"high"] * 4 + [b"low"] * 4
+
+
+@in_virtual_time()
+async def test_storing_a_result_is_not_part_of_the_time_limit(cluster: Cluster) -> None:
+    queue = (await cluster.client(host="worker")).queue("jobs", tries=1)
+    handle = await queue.submit(b"")
+
+    async def function(_):
+        asyncio.get_running_loop().call_later(8, cut_off(cluster, "worker"))
+        return "result"
+
+    await queue.work(function, idle=0, time_limit=3)
+    assert await handle.result(0) == "result"
+
+
+@in_virtual_time()
+async def test_a_job_that_has_failed_can_be_retried_at_once(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+
+    async def unstorable(*_):
+        return object()
+
+    async with workers(cluster, unstorable):
+        with pytest.raises(JobFailed):
+            await (await queue.submit(b"")).result()
+        assert await queue.retry_dead() == 1
+
+
+@in_virtual_time()
+async def test_an_idle_worker_is_woken_after_its_queue_was_deleted(cluster: Cluster) -> None:
+    queue, other = [(await cluster.client()).queue("jobs") for _ in range(2)]
+    async with workers(cluster, echo):
+        await (await queue.submit(b"")).result()
+        await asyncio.sleep(0.1)
+        await other.delete()
+        await asyncio.sleep(0.1)
+        await (await queue.submit(b"")).result(1)
 
 
 # --- mutants of the rules J1 to J5

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,10 +16,12 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.queues.records import JobRecord, Result, Run, job_id_of, record_of
 from agi.core.dht.queues.store import QueueStore
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.types import SCAN_LIMIT_MAX
 
 INLINE_RESULT_BYTES = 64 * 1024
 """A larger result gets a key of its own, so that reading a job's status stays cheap."""
+DEAD_LETTER_S = 1.0
 RESULT_MARGIN_S = 3600.0
 """How much longer than the record such a key lives, because it is written first."""
 
@@ -73,6 +76,14 @@ class JobRecords:
                     with suppress(NotFound):
                         records[job_id] = await self.current(job_id)
                 yield job_id, records[job_id]
+
+    async def await_dead_letter(self, record: JobRecord) -> None:
+        """Waits briefly until a job that has failed is in the dead-letter queue, which its worker writes second."""
+        until, backoff = self._store.boottime() + DEAD_LETTER_S, Backoff(DEAD_LETTER_S / 256, DEAD_LETTER_S / 8)
+        while self._store.boottime() < until:
+            if record.run not in await self._runs(record.priority):
+                return
+            await asyncio.sleep(backoff.next_s())
 
     async def of_entry(self, entry: bytes) -> JobRecord | None:
         """Returns the record that an entry of the queue belongs to, or None if that has expired or was deleted."""

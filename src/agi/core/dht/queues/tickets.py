@@ -32,12 +32,12 @@ class TicketLine(msgspec.Struct, array_like=True):
     """The tickets of all workers, oldest first.
 
     Attributes:
-        next_start_ms: the earliest time at which the rate limit lets another job start.
+        last_start_ms: the latest start time that a job has been given under a rate limit.
         serial: increases with each write, so that a reader can tell which of two copies is newer.
     """
 
     tickets: list[Ticket] = []
-    next_start_ms: float = 0
+    last_start_ms: float = 0
     serial: int = 0
 
     def of_worker(self, worker: str) -> dict[int, bool]:
@@ -66,13 +66,12 @@ class TicketLine(msgspec.Struct, array_like=True):
 
     def takes_from_ms(self, limits: QueueLimits) -> float:
         """Returns the time from which the rate limit lets a job be taken."""
-        return 0 if limits.per_second is None else self.next_start_ms - LEAD_MS
+        return 0 if limits.per_second is None else self.last_start_ms + 1000 / limits.per_second - LEAD_MS
 
     def reserve_start(self, per_second: float, now_ms: int) -> float:
         """Returns the time at which a job may start. Starts are evenly spaced, so an idle queue saves up no burst."""
-        start_ms = max(self.next_start_ms, now_ms)
-        self.next_start_ms = start_ms + 1000 / per_second
-        return start_ms
+        self.last_start_ms = max(self.last_start_ms + 1000 / per_second, now_ms)
+        return self.last_start_ms
 
     def encode(self, now_ms: int) -> bytes:
         """Encodes the line with its next serial. That derives from the time, so it survives a deletion of the key."""

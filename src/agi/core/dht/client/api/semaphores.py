@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import math
 from datetime import timedelta
-from typing import NamedTuple, cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.api.locks import Lock, LockManager, lock_timeout_of
@@ -20,6 +20,8 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of, lock_in
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.types import Consistency, lock_key, whole_number
+
+P = TypeVar("P")
 
 SLOTS_MAX = 1024
 GATE_LEASE_MS = 5000
@@ -56,6 +58,33 @@ class _Holder(NamedTuple):
     is_overdue: bool
 
 
+class OpenBlocks(Generic[P]):
+    """The permit of each open `with` block of one semaphore object, by its task or thread. Python does not tell the
+    object which block is ending, so each of those may have only one."""
+
+    def __init__(self) -> None:
+        self._permits: dict[object, P] = {}
+
+    def check_free(self, owner: object) -> None:
+        if owner in self._permits:
+            raise InvalidRequest(
+                "a task or thread can be in only one block of a semaphore object: call semaphore() for each block"
+            )
+
+    def begin(self, owner: object, permit: P) -> None:
+        self._permits[owner] = permit
+
+    def end(self, owner: object) -> P:
+        if owner in self._permits:
+            return self._permits.pop(owner)
+        if len(self._permits) == 1:  # A generator may end its block elsewhere.
+            return self._permits.popitem()[1]
+        raise InvalidRequest(
+            "a block of a shared semaphore object must end in the task or thread that began it: in a generator, call "
+            "semaphore() for each block"
+        )
+
+
 class Semaphore(Unsendable):
     """A distributed semaphore, returned by `client.semaphore`. Each `async with` block holds one `Permit`, and any
     number of tasks may share the object.
@@ -76,7 +105,7 @@ class Semaphore(Unsendable):
         self._lease_ms = lease_ms
         self._timeout = timeout
         self._prefix = lock_key(f"{name}:slot:").decode()
-        self._blocks: dict[object, list[Permit]] = {}
+        self._blocks = OpenBlocks[Permit]()
         self._seen: dict[int, tuple[int, float]] = {}
         """The version of each held slot, and when this object first saw it."""
 
@@ -98,16 +127,12 @@ class Semaphore(Unsendable):
         return await self._acquire(0)
 
     async def __aenter__(self) -> Permit:
-        permit = await (await self.acquire()).__aenter__()
-        self._blocks.setdefault(asyncio.current_task(), []).append(permit)
+        self._blocks.check_free(task := asyncio.current_task())
+        self._blocks.begin(task, permit := await (await self.acquire()).__aenter__())
         return permit
 
     async def __aexit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if (permits := self._blocks.get(task := asyncio.current_task())) is None:
-            raise InvalidRequest(f"a block of the semaphore {self.name!r} must end in the task that began it")
-        if len(permits) == 1:
-            del self._blocks[task]
-        await permits.pop().__aexit__(kind, error, trace)
+        await self._blocks.end(asyncio.current_task()).__aexit__(kind, error, trace)
 
     async def _acquire(self, seconds: float) -> Permit | None:
         until = self._manager.clock.monotonic() + seconds

@@ -116,11 +116,14 @@ class Admission:
             line = line_of(value)
             line.update(self.worker.name, self._own, dead)
             also(line)
+            line.serial = max(line.serial, self._line.serial)
             return line.encode(self._now_ms()) if line.tickets or self._view.settings.limits else None
 
         update = partial(self._manager.client.update, self._keys.tickets, change)
-        self._line = line_of(await retry_until_known(lambda timeout: update(timeout=timeout), math.inf))
-        self.interrupt()
+        written = await retry_until_known(lambda timeout: update(timeout=timeout), math.inf)
+        if written is None:
+            self._line = TicketLine()
+        self._see(written)
 
     async def _poll(self) -> None:
         """Reads the line in case the watch is broken, and removes the tickets that nobody will give back."""

@@ -19,11 +19,13 @@ class Attempt:
 
     Attributes:
         cancelled: whether the job is known to have been cancelled.
+        returned: what the function of `work` has returned, unless it has finished the job itself.
     """
 
     def __init__(self, steps: LaneSteps, job: SubmittedJob, interrupt: Callable[[], None]) -> None:
         self.job = job
         self.cancelled = False
+        self.returned: Result | None = None
         self._records, self._key = steps.records, steps.keys.record(job.id)
         self._record = job.record
         self._interrupt = interrupt

@@ -19,9 +19,12 @@ from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.queues.submitted import LaneSteps, SubmittedJob
+from agi.core.dht.runtime.backoff import Backoff
 
 ADDING_S = 1.0
 """How much longer a worker that is about to time out waits for delayed jobs that are already due."""
+SWEEP_WAIT_S = 0.5
+"""How long the due jobs of a lane may take to enter it, before the lanes behind it get their turn."""
 JITTER_S = 0.05
 """Jitter, so that workers do not all poll for a delayed job at the same moment."""
 
@@ -196,21 +199,33 @@ class Consumer:
         """Asks the lanes that have jobs, by priority. If they have none, joins the idle workers of every lane."""
         view, changes = self.view, self.view.changes
         heads, merged = await view.read(), QueueAnswer(now_ms=self.manager.now_ms())
-        lanes = view.with_work(heads, merged.now_ms) or ([] if request.ended is None else [request.ended.steps])
-        lanes += [
-            each for each, head in heads.items() if waits and each not in lanes and worker.name not in head.waiting
-        ]
+        ready = view.with_work(heads, merged.now_ms)
+        lanes = ready.copy() or ([] if request.ended is None else [request.ended.steps])
+        joined = [each for each, head in heads.items() if worker.name in head.waiting]
+        lanes += [each for each in view.known if waits and each not in lanes and each not in joined]
         if request.ended is not None and (request.ended.steps is not lanes[0] or changes != view.changes):
             await self._end_first(request)
         merged.sweep_ms = earliest(*(head.sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes))
         for steps in lanes if changes == view.changes else ():
             delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
+            if delivery is None and steps in ready[:-1] and not heads[steps].ready and await self._is_refilled(steps):
+                delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
             if delivery is not None:
                 view.took_from(steps)
                 return delivery, answer
             merged.sweep_ms = earliest(merged.sweep_ms, answer.sweep_ms)
             merged.sweep, merged.now_ms = merged.sweep or answer.sweep, answer.now_ms
         return None, merged
+
+    async def _is_refilled(self, steps: QueueSteps) -> bool:
+        """Waits briefly for a sweep to enqueue a lane's due jobs, so that those of a lower priority do not go first.
+        Returns whether the lane has jobs."""
+        loop, backoff = asyncio.get_running_loop(), Backoff(SWEEP_WAIT_S / 256, SWEEP_WAIT_S / 8)
+        until = loop.time() + SWEEP_WAIT_S
+        while True:
+            if (head := await steps.head()).ready or not head.sweeping_until_ms or loop.time() >= until:
+                return head.ready > 0
+            await asyncio.sleep(backoff.next_s())
 
     async def _ask_lane(
         self, steps: QueueSteps, worker: QueueWorker, number: int, request: _Request, *, waits: bool
@@ -232,11 +247,11 @@ class Consumer:
         return delivery, answer
 
     async def take_or_recover(self, timeout: float | None) -> Delivery | None:
-        """Like `take`, but does not return None while a dead worker has jobs."""
-        delivery = await self.take(timeout)
-        if delivery is None and self.worker is not None and await self.worker.requeue_dead():
-            return await self.take(0)
-        return delivery
+        """Like `take`, but does not return None while a dead worker, or a lane that is new, has jobs."""
+        delivery, changes = await self.take(timeout), self.view.changes
+        if delivery is not None or self.worker is None:
+            return delivery
+        return await self.take(0) if await self.worker.requeue_dead() or changes != self.view.changes else None
 
     async def share(self) -> None:
         """Marks the running jobs as sharing their process with another worker (Q13)."""

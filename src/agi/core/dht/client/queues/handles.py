@@ -121,6 +121,8 @@ class JobHandle(Unsendable):
             if not limit.expired():
                 raise
             raise TimedOut(f"job {self.id} did not finish within {seconds:g} s") from None
+        if record.state == "failed":  # The caller may go on to retry or drop it.
+            await access.records.await_dead_letter(record)
         self._final = record if record.is_over else None
         return record
 

@@ -172,24 +172,16 @@ class Job(Unsendable):
 
 
 async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitable[object]]) -> None:
-    """Runs a submitted job's function between the writes that record its start and its result. If the job is cancelled,
-    so is this task."""
+    """Runs a submitted job's function, and keeps its result for the work loop to store."""
     attempt, job = delivery.attempt, delivery.job
     assert attempt is not None
-    if not await attempt.start():
-        raise asyncio.CancelledError
     value = await awaited(function(job.stored.body))
     if delivery.finishing is not None or delivery.number not in delivery.worker.held:
         if value is not None:
-            _log.warning(
-                "the job %s was finished by done() or fail(), so the value that it returned is not stored", job.id
-            )
+            _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
         return
     try:
-        result = encode_result(value)
+        attempt.returned = encode_result(value)
     except InvalidValue as error:  # Another attempt would repeat the job's effects, and fail in the same way.
         await attempt.give_up(describe(error))
         raise
-    await attempt.finish(result)
-    if attempt.cancelled:
-        raise asyncio.CancelledError

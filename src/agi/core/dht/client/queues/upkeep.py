@@ -42,9 +42,16 @@ class Upkeep:
     def follow(self, worker: QueueWorker, attempt: Attempt) -> None:
         """Watches for the cancellation of a job for as long as the worker has it."""
         self._attempts[attempt] = None
-        worker.at_release(attempt.job.claim.number, partial(self._attempts.pop, attempt))
+        worker.at_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
 
     async def run(self, worker: QueueWorker) -> None:
+        try:
+            await self._run(worker)
+        finally:  # A worker that has lost its lease releases no job.
+            for attempt in [each for each in self._attempts if each.job.worker == worker.name]:
+                del self._attempts[attempt]
+
+    async def _run(self, worker: QueueWorker) -> None:
         view, plain = self._view, self._view.lanes.plain
         while True:
             with contextlib.suppress(TimeoutError):

@@ -60,7 +60,8 @@ class QueueView:
 
     def with_work(self, heads: dict[QueueSteps, QueueHead], now_ms: int) -> list[QueueSteps]:
         """Returns the lanes with a waiting or due job, by priority. Those of equal priority take turns."""
-        ready = [steps for steps in self.known if (head := heads.get(steps)) is not None and has_work(head, now_ms)]
+        busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_swept(now_ms)}
+        ready = [steps for steps in self.known if steps in busy]
         return sorted(ready, key=lambda steps: _RANKS[steps.keys.priority])
 
     def took_from(self, steps: QueueSteps) -> None:

@@ -237,7 +237,7 @@ class WorkLoop:
         """Runs a job. Returns True if it succeeded and must be acknowledged, and otherwise disposes of it."""
         worker = delivery.worker
         try:
-            failure = await self._call(delivery) if worker.check_lease() else "its worker's lease expired"
+            failure = await self._run_job(delivery)
         except (Exception, asyncio.CancelledError):
             task = worker.held.get(delivery.number)
             error = task.exception() if task is not None and task.done() and not task.cancelled() else None
@@ -260,6 +260,19 @@ class WorkLoop:
         elif worker.check_lease():
             await outcome_of(self._failures.charge(delivery, failure))
         return failure is None
+
+    async def _run_job(self, delivery: Delivery) -> BaseException | str | None:
+        """Like `_call`, but also records the start and the result of a submitted job, outside of its time limit."""
+        attempt, worker = delivery.attempt, delivery.worker
+        if attempt is not None and worker.check_lease() and not await attempt.start():
+            return "it has an outcome already"
+        if not worker.check_lease():
+            return "its worker's lease expired"
+        failure = await self._call(delivery)
+        if attempt is None or attempt.returned is None or failure is not None:
+            return failure
+        await outcome_of(worker.finish(attempt.finish(attempt.returned)))
+        return "it was cancelled" if attempt.cancelled else None
 
     async def _call(self, delivery: Delivery) -> BaseException | str | None:
         """Calls the function. Returns what it raised, a description of another failure, or None on success."""

@@ -240,7 +240,7 @@ class QueueWorker:
         self._numbers = itertools.count(1)
         self._used_at = 0.0
         self._waiting: deque[asyncio.Future[None]] = deque()
-        self._listening: asyncio.Event | None = None
+        self._listening = asyncio.Event()
         self._at_release: dict[int, list[Callable[[], object]]] = {}
         self._tasks: list[asyncio.Task[None]] = []
         self._finishing: set[asyncio.Task[None]] = set()
@@ -257,6 +257,7 @@ class QueueWorker:
         self._lease.protect()
         self.spawn(self._keep(), "keep")
         self.spawn(self._relay(), "relay")
+        self.spawn(self._listen(), "listen")
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Runs a task for as long as this worker runs."""
@@ -330,8 +331,6 @@ class QueueWorker:
                 if not self.check_lease():
                     return
                 self._lease.check_keeper(now)
-                if self.held:  # A worker that is never idle needs notices too.
-                    self._start_listening()
                 if renewing is not None and not renewing.done():
                     continue
                 if self.is_used:
@@ -414,32 +413,25 @@ class QueueWorker:
     # --- waiting
 
     async def listen(self) -> None:
-        """Starts watching the wake-up key, and waits until the watch is established."""
+        """Waits until the watch on the wake-up key is established."""
         if self.ended:  # The caller continues with a new worker.
             return
-        listening = self._start_listening()
         try:
             async with asyncio.timeout(LISTEN_S):
-                await listening.wait()
+                await self._listening.wait()
         except TimeoutError:
-            listening.set()  # Polling covers for the missing watch.
-
-    def _start_listening(self) -> asyncio.Event:
-        if self._listening is None:
-            self._listening = asyncio.Event()
-            self.spawn(self._listen(self._listening), "listen")
-        return self._listening
+            self._listening.set()  # Polling covers for the missing watch.
 
     @property
     def listening(self) -> bool:
-        return self._listening is not None and self._listening.is_set()
+        return self._listening.is_set()
 
-    async def _listen(self, listening: asyncio.Event) -> None:
+    async def _listen(self) -> None:
         while True:
             try:
                 async with self._manager.client.watch(self._view.lanes.plain.keys.wake_key(self.name)) as watch:
                     async for event in watch:
-                        listening.set()
+                        self._listening.set()
                         # A notice from before the lease was written has gone to other workers only.
                         if event.complete or (event.value or b"").startswith(NOTICE):
                             self.noticed.set()

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Self
 from agi.core.dht.client.api.cache import Cache, lookup_of
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, steps_of, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.client.api.semaphores import Permit, Semaphore
+from agi.core.dht.client.api.semaphores import OpenBlocks, Permit, Semaphore
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS
@@ -148,7 +148,7 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
     def __init__(self, semaphore: Semaphore, call: CoroutineRunner) -> None:
         super().__init__(semaphore, call)
         self.name, self.n = semaphore.name, semaphore.n
-        self._blocks: dict[int, list[SyncPermit]] = {}
+        self._blocks = OpenBlocks[SyncPermit]()
 
     def acquire(self) -> SyncPermit:
         """Waits for a permit. Release it with `release`, or use it as a context manager.
@@ -185,16 +185,12 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
         return SyncPermit(taken[0], self._call) if taken else None
 
     def __enter__(self) -> SyncPermit:
-        permit = self.acquire().__enter__()
-        self._blocks.setdefault(threading.get_ident(), []).append(permit)
+        self._blocks.check_free(thread := threading.get_ident())
+        self._blocks.begin(thread, permit := self.acquire().__enter__())
         return permit
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if (permits := self._blocks.get(thread := threading.get_ident())) is None:
-            raise InvalidRequest(f"a block of the semaphore {self.name!r} must end in the thread that began it")
-        if len(permits) == 1:
-            del self._blocks[thread]
-        permits.pop().__exit__(kind, error, trace)
+        self._blocks.end(threading.get_ident()).__exit__(kind, error, trace)
 
 
 class SyncJob(JobForwarders):
