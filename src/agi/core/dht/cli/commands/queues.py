@@ -66,7 +66,7 @@ def queue(
     job: str | None,
     cancel: tuple[str, ...],
 ) -> None:
-    """Inspect a job queue, add and cancel jobs, and manage dead-lettered jobs.
+    """Inspect a job queue, and add, cancel or retry its jobs.
 
     Applications use the queue through client.queue(NAME). Without NAME, this lists the queues. Without options, it
     shows the backlog, its age, the running jobs, the limits and the schedules. A job is dead-lettered after its last
