@@ -33,7 +33,7 @@ STATUS = {
     "LinkClosed",
     "RESOURCE_EXHAUSTED": "Overloaded StorageFull FrameTooLarge",
     "UNKNOWN": "OutcomeUnknown",
-    "ABORTED": "StaleEpoch LockLost LockHeld JobLost",
+    "ABORTED": "StaleEpoch LockLost LockHeld JobLost JobFailed JobCancelled",
     "DATA_LOSS": "StorageCorrupt",
     "CANCELLED": "ClientClosed",
     "UNAUTHENTICATED": "IdentityRefused",

@@ -38,6 +38,8 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first mat
     (errors.LockLost, grpc.StatusCode.ABORTED),
     (errors.LockHeld, grpc.StatusCode.ABORTED),
     (errors.JobLost, grpc.StatusCode.ABORTED),
+    (errors.JobFailed, grpc.StatusCode.ABORTED),
+    (errors.JobCancelled, grpc.StatusCode.ABORTED),
     (errors.StorageCorrupt, grpc.StatusCode.DATA_LOSS),
     (errors.StorageError, grpc.StatusCode.INTERNAL),
     (errors.FrameTooLarge, grpc.StatusCode.RESOURCE_EXHAUSTED),
