@@ -24,7 +24,7 @@ from agi.core.dht.cognitive import (
 Feature = Callable[[DHTClient, int], Awaitable[None]]
 FEATURES: dict[str, Feature] = {}
 """Each takes a client and the number of the generation."""
-SLOW = {"orphans": 12, "fences": 24, "queue_names": 24, "deleted_queues": 24}
+SLOW = {"orphans": 12, "fences": 24, "queue_names": 24, "submitted_jobs": 24, "deleted_queues": 24}
 """The features whose garbage is kept by design, and for how many hours. They cannot level off in a run of less than
 four times that, so they then stop after its first quarter."""
 KEYS = 10
@@ -128,9 +128,8 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
     await job.done(bytes(70_000))
     await queue.unschedule("tick")
     await queue.work(run, idle=0.1)
-    assert [(await each.status()).state async for each in queue.as_completed(handles, timeout=WAIT_S)].count(
-        "done"
-    ) == 2
+    states = [(await each.status()).state async for each in queue.as_completed(handles, timeout=WAIT_S)]
+    assert sorted(states) == ["done", "done", "failed"]
     await queue.handle(handles[0].id).result(WAIT_S)
     await queue.drop_dead()
     await queue.set_limits()
