@@ -68,7 +68,7 @@ def test_threads_share_a_semaphore(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("save", "restore"), [("dump --to", "load"), ("snapshot --to", "restore")])
 def test_jobs_results_and_settings_survive_a_backup(tmp_path: Path, save: str, restore: str) -> None:
     def run(*arguments: object) -> None:
-        subprocess.run([sys.executable, "-m", "agi.core.dht", *map(str, arguments)], check=True, timeout=2 * WAIT_S)
+        subprocess.run([sys.executable, "-m", "agi.core.dht.cli", *map(str, arguments)], check=True, timeout=2 * WAIT_S)
 
     with SyncDHTClient.open(tmp_path / "old") as client:
         queue = client.queue("jobs", tries=1)
@@ -108,7 +108,7 @@ with SyncDHTClient.open(sys.argv[1]) as client:
 
 async def test_a_released_worker_leaves_submitted_jobs_alone(tmp_path: Path) -> None:
     export("0.9.1", tmp_path / "release")
-    async with LocalCluster(1, tmp_path / "nodes", storage="memory") as cluster:
+    async with LocalCluster(1, tmp_path, storage="memory") as cluster:
         with SyncDHTClient.open(cluster.addresses[0]) as client:
             queue = client.queue("jobs")
             handle = queue.submit(b"%2000d" % 7)
