@@ -46,6 +46,9 @@ async def configure_queue(caller: Caller) -> None:
     if (running := (await queue.limits()).running) not in (None, 1, 3):
         caller.world.find("model", f"the queue has a limit of {running}, which nobody has set")
     await (queue.schedule("tick", every=0.5) if rng.random() < 0.5 else queue.unschedule("tick"))
+    async for job in queue.jobs(state="running"):
+        if not job.attempts:
+            caller.world.find("model", f"job {job.id} is running, but has never started")
     if (names := [each.name for each in await queue.schedules()]) not in ([], ["tick"]):
         caller.world.find("model", f"the queue has the schedules {names}")
 

@@ -29,6 +29,12 @@ def python(program: str) -> list[str]:
     return ["--", sys.executable, "-c", program]
 
 
+def default_signals() -> None:
+    """The tests may run under nohup or in the background, where these signals are ignored."""
+    for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_DFL)
+
+
 @contextlib.contextmanager
 def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
     child = subprocess.Popen(
@@ -36,7 +42,7 @@ def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         env=helpers.unmeasured(cluster.connect),
-        preexec_fn=lambda: signal.signal(signal.SIGHUP, signal.SIG_DFL),  # The tests may run under nohup.
+        preexec_fn=default_signals,
     )
     try:
         yield child
@@ -44,6 +50,7 @@ def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
         child.kill()
         with contextlib.suppress(subprocess.TimeoutExpired):  # A surviving child may keep the pipes open.
             child.communicate(timeout=5)
+        child.__exit__(None, None, None)
 
 
 def test_lock_runs_the_command_and_returns_its_exit_code(dht: Any, helpers: Any, cluster: Any) -> None:
@@ -272,12 +279,13 @@ pathlib.Path({str(started)!r}).write_text(str(os.getpid()) + ";"); time.sleep(60
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1])
 def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluster: Any, number: int) -> None:
     """The signal is sent to us alone, while a script waits for its program in the foreground."""
-    program = "import time; print('ready', flush=True); time.sleep(15)"
+    # It sleeps in steps, because Python would sleep through a signal that arrives just before the system call.
+    program = "import time; print('ready', flush=True); [time.sleep(0.1) for _ in range(900)]"
     script = f"{shlex.quote(sys.executable)} -c {shlex.quote(program)}; exit 3"
     with background(helpers, cluster, "lock", "c:9", "--", "sh", "-c", script) as child:
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(number)
-        assert child.communicate(timeout=10)[0] == b"" and child.returncode == 128 + number
+        assert child.communicate(timeout=60)[0] == b"" and child.returncode == 128 + number
 
 
 def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: Path) -> None:
