@@ -27,7 +27,7 @@ class Attempt:
         self.cancelled = False
         self.returned: Result | None = None
         self._records, self._key = steps.records, steps.keys.record(job.id)
-        self._record = job.record
+        self._latest_record = job.record
         self._interrupt = interrupt
 
     async def start(self) -> bool:
@@ -41,7 +41,7 @@ class Attempt:
 
     async def finish(self, result: Result) -> None:
         """Stores the result, unless the job has an outcome already."""
-        self._note(await self._records.finish(self._record, result))
+        self._note(await self._records.finish(self._latest_record, result))
 
     async def give_up(self, error: str) -> None:
         """Fails the job whatever attempts it has left."""
@@ -54,7 +54,7 @@ class Attempt:
             is_repeat: whether this transaction has finished the job already.
         """
         record = None if (value := await tx.get(self._key)) is None else record_of(value)
-        if record is None or record.entry != self._record.entry:
+        if record is None or record.entry != self._latest_record.entry:
             raise JobLost(f"job {self.job.id} has expired, or its queue was deleted")
         if record.state == "cancelled":
             raise self.cancellation()
@@ -69,12 +69,12 @@ class Attempt:
         return JobCancelled(f"job {self.job.id} was cancelled, so nothing was written")
 
     async def _change(self, transition: Callable[[JobRecord], JobRecord]) -> JobRecord | None:
-        self._note(record := await self._records.change(self._record.entry, transition, self._record))
+        self._note(record := await self._records.change(self._latest_record.entry, transition, self._latest_record))
         return record
 
     def _note(self, record: JobRecord | None) -> None:
-        if record is not None and record.entry == self._record.entry:
-            self._record = record
+        if record is not None and record.entry == self._latest_record.entry:
+            self._latest_record = record
             if record.state == "cancelled" and not self.cancelled:
                 self.cancelled = True
                 self._interrupt()

@@ -171,6 +171,11 @@ class Job(Unsendable):
         delivery.finishing = None
 
 
+def note_stop(job: Job) -> None:
+    """Records that a job has called `stop`. If it then fails, the shutdown is not the cause (Q15)."""
+    job._delivery.stopped_worker = True
+
+
 async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitable[object]]) -> None:
     """Runs a submitted job's function, and keeps its result for the work loop to store."""
     attempt, job = delivery.attempt, delivery.job

@@ -545,11 +545,6 @@ def records_of(queue: Queue) -> JobRecords:
     return queue._access.records
 
 
-def note_stop(job: Job) -> None:
-    """Records that a job has called `stop`. If it then fails, the shutdown is not the cause (Q15)."""
-    job._delivery.stopped_worker = True
-
-
 async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> None:
     """Adds the jobs of a dumped head record to a queue that may be in use, unless it has them. The dump's other keys
     must already be stored. `priority` is that of the record's lane, if it has one."""

@@ -25,8 +25,8 @@ from agi.core.dht.client.api.semaphores import OpenBlocks, Permit, Semaphore
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS
-from agi.core.dht.client.queues.job import Job
-from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, note_stop
+from agi.core.dht.client.queues.job import Job, note_stop
+from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
