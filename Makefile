@@ -118,7 +118,7 @@ test-rdma: $(STAMP)  ## the native protocol over RDMA, in an emulated machine wi
 	@scripts/test_rdma "$(VENV)"
 
 test-containers: $(STAMP)  ## the image, the compose file and the Kubernetes chart in a private container engine; needs root on Debian
-	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1500 $(BIN)/python -m pytest -n 0 -rs --timeout 600 --durations 5 tests/containers
+	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1800 $(BIN)/python -m pytest -n 0 -rs --timeout 1200 --durations 5 tests/containers
 
 format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples

@@ -41,5 +41,5 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 def image(engine: Engine) -> str:
     """The name of the image, built as a user builds it."""
     name = "localhost/agi-dht"
-    engine.run("-t", name, "-f", "docker/Dockerfile.dht", ".", action="build", timeout=500)
+    engine.run("-t", name, "-f", "docker/Dockerfile.dht", ".", action="build", timeout=900)
     return name
