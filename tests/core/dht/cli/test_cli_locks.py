@@ -285,7 +285,7 @@ def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluste
     with background(helpers, cluster, "lock", "c:9", "--", "sh", "-c", script) as child:
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(number)
-        assert child.communicate(timeout=60)[0] == b"" and child.returncode == 128 + number
+        assert child.communicate(timeout=10)[0] == b"" and child.returncode == 128 + number
 
 
 def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: Path) -> None:
