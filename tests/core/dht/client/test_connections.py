@@ -8,7 +8,6 @@ from cluster import LOST, Cluster, until
 from agi.core.dht import DHTClient
 from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.cluster.view import KEPT, by_key
-from agi.core.dht.redis.model.values import prefix_of
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.sockets import own_hosts
 from agi.core.dht.types import Node
@@ -103,24 +102,16 @@ async def test_a_watch_of_a_prefix_links_to_all_nodes() -> None:
 
 def test_all_clients_choose_the_same_coordinator_for_a_register() -> None:
     members = ["a", "b", "c", "d", "e"]
+    ring = Ring([Node(name, "127.0.0.1", 7000) for name in members], factor=3)
     keys = [b"%d" % number for number in range(50)]
-    chosen = by_key(keys, members, None, members)
+    chosen = by_key(keys, members, ring)
     assert chosen.keys() == set(members)
     for name, places in chosen.items():
         for place in places:
-            assert by_key([keys[place]], [name, *members[:2]], None, members) == {name: [0]}
+            assert by_key([keys[place]], [name, *members[:2]], ring) == {name: [0]}
 
 
-def test_the_keys_of_a_redis_database_share_a_coordinator_if_every_node_has_them() -> None:
-    members = ["a", "b", "c"]
-
-    def chosen(prefix: str, up: list[str] = members, ring: Ring | None = None) -> set[str]:
-        return set(by_key([f"{prefix}job:{number}".encode() for number in range(50)], up, ring, members))
-
-    databases = [chosen(prefix_of(database)) for database in range(1, 16)]
-    assert all(len(names) == 1 for names in databases)
-    assert set().union(*databases) == set(members)
-    assert len(chosen(prefix_of(1), sorted(set(members) - databases[0]))) == 1
-    assert chosen(prefix_of(0)) == chosen("resp:dbx:") == set(members)
-    ring = Ring([Node(name, "127.0.0.1", 7000) for name in members], factor=2)
-    assert chosen(prefix_of(1), ring=ring) == set(members)
+@pytest.mark.parametrize(("connected", "coordinator"), [("cab", "a"), ("cb", "b")])
+def test_all_keys_share_a_coordinator_if_every_node_has_them(connected: str, coordinator: str) -> None:
+    keys = [b"%d" % number for number in range(50)]
+    assert by_key(keys, [*connected], None) == {coordinator: [*range(50)]}
