@@ -9,7 +9,7 @@ from functools import partial
 
 import msgspec
 import pytest
-from cluster import Cluster
+from cluster import Cluster, until
 
 from agi.core.dht.client import Transaction
 from agi.core.dht.errors import (
@@ -25,7 +25,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.registers.consensus import COMMIT_ALL
-from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
+from agi.core.dht.protocol.wire.messages import Get, Op, OpResult, ReplicaRead, TransactionStep
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 from agi.core.dht.transactions.attempt import RECHECK_BYTES
@@ -412,3 +412,20 @@ async def test_a_one_phase_commit_must_match_its_declared_keys(keys: list[bytes]
 def test_a_one_phase_commit_needs_permission_for_each_key(second: bytes, written: int, allowed: bool) -> None:
     op = Op(b"n" * 16, b"own:a", COMMIT_ALL, delta=written, tx=TransactionStep(b"n" * 16, keys=[b"own:a", second]))
     assert Permissions(read=(b"own:", b"shared:"), write=(b"own:",)).does(op) is allowed
+
+
+@pytest.mark.parametrize(("nodes", "reads"), [(3, 1), (5, 2)])
+async def test_keys_that_all_replicas_report_alike_are_read_once(nodes: int, reads: int) -> None:
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        await client.put_many({"a": b"1", "b": b"2"}, consistency="ALL")
+        await until(lambda: client._core.live().cluster.answering == nodes)
+        requests = set()
+
+        def count(source: str, target: str, message: object) -> None:
+            if isinstance(message, ReplicaRead | Get) and source == "client":
+                requests.add(message.id)
+
+        cluster.rule(count)
+        assert await client.transact(lambda tx: tx.get_many(["a", "b"])) == {"a": b"1", "b": b"2"}
+        assert len(requests) == reads
