@@ -431,10 +431,10 @@ async def test_duplicate_frame_stays_refused_once_the_node_is_ready_or_has_capac
         node._leaving = False
         assert type(error_of(await wire.ask(put(b"twice", number=7)))) is NotReady
         requests = node.coordinator._requests
-        requests._bytes = requests._bytes_max
+        requests._load.bytes = requests._load.bytes_max
         first = await wire.ask(put(b"twice", number=8))
         assert type(error_of(first)) is Overloaded
-        requests._bytes = 0
+        requests._load.bytes = 0
         assert await wire.ask(put(b"twice", number=8)) == first
         assert cluster.held("k") == [None] * 3
         assert (await wire.ask(put(b"once", number=9))).errors is None
@@ -597,4 +597,4 @@ async def test_a_replica_that_answers_with_half_a_header_is_replaced_in_a_read(
             else:
                 assert type(error_of(reply)) is Unavailable
         coordinator = cluster.node(0).coordinator
-        assert coordinator is not None and coordinator._requests._bytes == 0
+        assert coordinator is not None and coordinator._requests._load.bytes == 0

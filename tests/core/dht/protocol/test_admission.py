@@ -224,7 +224,7 @@ async def test_nodes_admit_lock_renewals_under_overload() -> None:
         client = await cluster.client()
         coordinator = cluster.node(0).coordinator
         assert coordinator is not None
-        coordinator._requests._admission.enter(BURST_MAX)
+        coordinator._requests._load.admission.enter(BURST_MAX)
         with pytest.raises(Overloaded, match="keys are already queued at"):
             await client.put("k", b"v", timeout=0.5)
         async with client.lock("kept", ttl=0.6) as lock:

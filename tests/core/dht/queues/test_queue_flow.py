@@ -81,7 +81,7 @@ def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
         admission = (
             client._core.admission
             if overloaded == "client"
-            else cluster.node(0).coordinator.proposer.requests._admission
+            else cluster.node(0).coordinator.proposer.requests._load.admission
         )
 
         async def refused(*arguments: Any) -> None:
