@@ -72,6 +72,7 @@ class TransactionRun(ProgramsRun):
         if rng.random() < 0.4:
             self.programs[self.cluster.client_host("watcher")] = self._watch
         self.longest_s = 0.0
+        self.crash_share = 0.05
         self.callers = sim.stream("callers").choice((2, 2, 6))
         self.pairs = sim.stream("pairs").random() < 0.4
         self.fenced = sim.stream("fences").random() < 0.3
@@ -175,7 +176,7 @@ class TransactionRun(ProgramsRun):
             txn.outcome = Outcome.OK
             self.counts[txn.what] += 1
             txn.returned = self.sim.now
-            if len(txn.appends) > 1 and self.rng.random() < 0.05:  # Leave the intents unresolved.
+            if len(txn.appends) > 1 and self.rng.random() < self.crash_share:  # Leave the intents unresolved.
                 self.counts["clients dead after a commit"] += 1
                 self.sim.hosts[txn.client].kill(power_loss=False)
             self.longest_s = max(self.longest_s, txn.returned - txn.invoked)
@@ -412,6 +413,8 @@ class TransactionRun(ProgramsRun):
         self.counts["acknowledged"] = sum(txn.outcome is Outcome.OK for txn in self.txns)
         coordinators = [node.coordinator for node in self.cluster.running.values() if node.coordinator is not None]
         self.counts["ended by nodes"] = sum(coordinator.proposer.intents.ended for coordinator in coordinators)
+        self.counts["one round"] = sum(coordinator.commits.committed for coordinator in coordinators)
+        self.counts["doubts"] = sum(coordinator.proposer.links.doubts for coordinator in coordinators)
         self.counts["longest, ms"] = int(self.longest_s * 1000)
 
 

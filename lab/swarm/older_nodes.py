@@ -16,11 +16,13 @@ from msgspec.structs import replace
 
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.pending_ops import Answer
+from agi.core.dht.coordinator.updates import Updates
 from agi.core.dht.membership import migration
 from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, TRY_ABORT
 from agi.core.dht.protocol.wire.messages import Op, Update
 from agi.core.dht.repair import antientropy, streaming
 from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.transport.peers import Peer
 
 UNKNOWN_KIND = 127
 
@@ -33,9 +35,9 @@ def draw(seed: int, nodes: Sequence[str]) -> list[str]:
 
 @contextmanager
 def applied(older: Collection[str]) -> Iterator[None]:
-    start, run = RegisterProposer.start, RegisterProposer.run
+    start, run = Updates.start, RegisterProposer.run
 
-    def refusing(self: RegisterProposer, request: Update, *rest: Any) -> None:
+    def refusing(self: Updates, request: Update, *rest: Any) -> None:
         if self.requests.me in older:
             ops = [replace(op, kind=UNKNOWN_KIND) if op.kind == COMMIT_ALL else op for op in request.ops]
             request = replace(request, ops=ops)
@@ -50,7 +52,9 @@ def applied(older: Collection[str]) -> Iterator[None]:
         return node.node_id not in older and name not in older and streaming.can_stream(node, name)
 
     with (
-        patch.multiple(RegisterProposer, start=refusing, run=impatient),
+        patch.object(Updates, "start", refusing),
+        patch.object(RegisterProposer, "run", impatient),
+        patch.object(Peer, "reads_links", property(lambda peer: not older)),
         patch.object(migration, "can_stream", can_stream),
         patch.object(antientropy, "can_stream", can_stream),
     ):

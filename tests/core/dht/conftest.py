@@ -21,6 +21,12 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.membership.migration.RETRY_MAX_S", 0.2)
 
 
+@pytest.fixture
+def two_phases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes transactions commit in two phases even if their keys have the same replicas, unless there is only one."""
+    monkeypatch.setattr("agi.core.dht.transactions.attempt.LINKED_KEYS_MAX", 0)
+
+
 @pytest.fixture(scope="module")
 def nodes() -> Iterator[ThreadedCluster]:
     """An in-memory cluster for synchronous clients."""

@@ -77,6 +77,7 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
         assert sorted(map(int, await run_all(queue))) == committed
 
 
+@pytest.mark.usefixtures("two_phases")
 @pytest.mark.parametrize("nodes", [3, 5])
 @pytest.mark.parametrize("reader", ["scan", "reverse scan", "dump", "join", "repair"])
 async def test_a_committed_job_is_found_while_its_intent_is_unresolved(nodes: int, reader: str) -> None:

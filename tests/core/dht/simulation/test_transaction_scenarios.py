@@ -21,6 +21,8 @@ from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLV
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import Consistency
 
+pytestmark = pytest.mark.usefixtures("two_phases")
+
 
 async def add(tx: Transaction) -> int:
     found = await tx.get_many(["a", "b"])
@@ -175,7 +177,7 @@ async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
 async def a_client_asks_for_one_phase_although_there_are_three_replicas() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        client._steps.offers_one_phase = lambda: True
+        client._steps.shared_replicas = lambda keys: 1
         await client.transact(add)
         assert sum(record is not None for record in cluster.held("a")) >= 2, "wrong result"
 

@@ -354,7 +354,7 @@ async def test_a_key_that_expires_during_the_first_run_causes_a_rerun() -> None:
 async def test_a_single_node_commits_in_one_phase_and_checks_the_read_set() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        commits = cluster.node(0).ready_coordinator().proposer.one_phase
+        commits = cluster.node(0).ready_coordinator().commits
 
         async def copy(tx: Transaction) -> None:
             value = await tx.get("a")

@@ -16,6 +16,7 @@ from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 
+pytestmark = pytest.mark.usefixtures("two_phases")
 FIRST, SECOND = b"1" * 16, b"2" * 16
 START = State(10, b"old", 0, 1)
 WITH_INTENT = START._replace(intent=Intent(FIRST, b"anchor", 5, 5, b"new"))

@@ -15,15 +15,26 @@ import msgspec
 
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.fanout import ReadFanout, WriteFanout
+from agi.core.dht.coordinator.one_round import OneRoundCommits
 from agi.core.dht.coordinator.reads import ReadGroup, Reads
 from agi.core.dht.coordinator.requests import Hint, ReplyTo, Requests
 from agi.core.dht.coordinator.ring_coverage import RingCoverage
 from agi.core.dht.coordinator.scan import Scanner
 from agi.core.dht.coordinator.search import Searcher
+from agi.core.dht.coordinator.updates import Updates
 from agi.core.dht.coordinator.writes import WriteGroup, Writes
 from agi.core.dht.errors import Truncated, from_wire
 from agi.core.dht.protocol.hlc import writer_id
-from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, ReplicaReadReply, ReplicaWriteReply, Request
+from agi.core.dht.protocol.wire.messages import (
+    Get,
+    GetReply,
+    Op,
+    RegisterAccepted,
+    RegisterPromises,
+    ReplicaReadReply,
+    ReplicaWriteReply,
+    Request,
+)
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import Topology
@@ -49,10 +60,13 @@ class Coordinator:
         self._writes = Writes(self._requests, node, writer)
         self.proposer = RegisterProposer(self._requests, node, writer)
         self._requests.decide = self.proposer.run
+        self.updates = Updates(self.proposer, node)
+        self.commits = OneRoundCommits(self.proposer, node)
+        self.proposer.commit_all = self.commits.run
         self._covering = RingCoverage(node, topology, ring, on_stale)
         self._scanner = Scanner(self._covering, self.proposer)
         self._searcher = Searcher(self._covering, self._reads)
-        self.get, self.write, self.update = self._reads.start, self._writes.start, self.proposer.start
+        self.get, self.write, self.update = self._reads.start, self._writes.start, self.updates.start
         self.scan, self.search = self._scanner.scan, self._searcher.search
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
@@ -63,7 +77,7 @@ class Coordinator:
         self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
     ) -> None:
         """Sets the functions that return by how long to delay the reply to a write, given the longest delay."""
-        self.proposer.delay_s, self._requests.delay_s = conditional, plain
+        self.updates.delay_s, self._requests.delay_s = conditional, plain
 
     def advance(self, now: float) -> None:
         """Fails requests whose deadline has passed, and retries postponed ones."""
@@ -100,11 +114,11 @@ class Coordinator:
 
     def knows(self, client: str, number: int) -> bool:
         """Whether the deduplication tables contain this client's write or update request."""
-        return self._writes.knows(client, number) or self.proposer.knows(client, number)
+        return self._writes.knows(client, number) or self.updates.knows(client, number)
 
     def never_had(self, client: str, number: int) -> bool:
         """Whether this node is certain that it never received this client's write or update request."""
-        return self._writes.never_had(client, number) and self.proposer.never_had(client, number)
+        return self._writes.never_had(client, number) and self.updates.never_had(client, number)
 
     def replica_read_reply(self, peer: Peer, reply: ReplicaReadReply) -> None:
         group = self._requests.pending.get(reply.id)
@@ -117,6 +131,11 @@ class Coordinator:
             self._writes.reply(group, peer, reply)
         elif isinstance(group, ReadGroup):
             group.repaired(peer.node_id, reply.superseded, reply.error)
+
+    def register_reply(self, peer: Peer, reply: RegisterPromises | RegisterAccepted) -> None:
+        self.proposer.reply(peer, reply)
+        if isinstance(reply, RegisterAccepted):
+            self.commits.reply(peer, reply)
 
 
 async def replied(start: Callable[[Any, ReplyTo, str], None], request: Request, name: str) -> Any:

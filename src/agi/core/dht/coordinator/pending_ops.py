@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
-from agi.core.dht.protocol.registers.consensus import Done, Round
+from agi.core.dht.protocol.registers.consensus import Done, Round, State
 from agi.core.dht.protocol.registers.fair_queue import WaitQueue
+from agi.core.dht.protocol.registers.linked import InDoubt
 from agi.core.dht.protocol.registers.transactions import Blocked
+from agi.core.dht.protocol.timers import TimerWheel
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 Answer: TypeAlias = Callable[[OpResult], None]
+_ABSENT = State()
 
 
 class PendingOp:
@@ -51,6 +55,44 @@ class PendingOp:
         self.answered = False
 
 
+class PendingOps:
+    """The operations that a coordinator has yet to answer, and their deadlines."""
+
+    def __init__(self, now: float) -> None:
+        self._by_number: dict[int, PendingOp] = {}
+        self._last_number = 0
+        self.deadlines: TimerWheel[int] = TimerWheel(now)
+
+    def __len__(self) -> int:
+        return len(self._by_number)
+
+    def add(self, op: Op, deadline: float, answer: Answer, stale_after: float = math.inf) -> PendingOp:
+        self._last_number = number = self._last_number + 1
+        pending = self._by_number[number] = PendingOp(number, op, answer, stale_after)
+        self.deadlines.add(deadline, number)
+        return pending
+
+    def answer(self, pending: PendingOp, result: OpResult) -> None:
+        """Reports an operation's result, unless it already has one."""
+        if not pending.answered:
+            pending.answered = True
+            del self._by_number[pending.number]
+            pending.answer(result)
+
+    def overdue(self, now: float) -> list[PendingOp]:
+        return [self._by_number[number] for number in self.deadlines.advance(now) if number in self._by_number]
+
+
+class Borrower(Protocol):
+    """Proposes a key's next record in place of the proposer, together with those of other keys."""
+
+    def promised(self, key: bytes, round_: Round) -> None:
+        """Called when the key's prepare phase has a quorum, and for each later promise."""
+
+    def interrupted(self) -> None:
+        """Called when the key's promises have failed or become void. The borrower must return it."""
+
+
 class KeyRounds:
     """A coordinator's state for one register: the Paxos round in progress, and the operations queued for the next.
 
@@ -58,6 +100,9 @@ class KeyRounds:
         queue: the operations that wait for a round.
         round_ops: the operations of the current round. They stay here while it is restarted.
         results: for each of `round_ops`, the result to report once the proposal is chosen.
+        state: the proposal in decoded form.
+        unlinks: the transaction whose link the proposal drops, or empty.
+        borrower: the one-round commit that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
         backoff_timer: starts the next round. No other round begins while it is set.
         wait_queue: the clients that wait for their turn to update a contended key. Created on first use.
@@ -67,11 +112,14 @@ class KeyRounds:
     __slots__ = (
         "attempts",
         "backoff_timer",
+        "borrower",
         "key",
         "queue",
         "results",
         "round",
         "round_ops",
+        "state",
+        "unlinks",
         "wait_queue",
         "wait_queue_timer",
     )
@@ -80,7 +128,10 @@ class KeyRounds:
         self.key = key
         self.queue: deque[PendingOp] = deque()
         self.round_ops: list[PendingOp] = []
-        self.results: list[OpResult | Blocked] = []
+        self.results: list[OpResult | Blocked | InDoubt] = []
+        self.state = _ABSENT
+        self.unlinks = b""
+        self.borrower: Borrower | None = None
         self.round: Round | None = None
         self.attempts = 0
         self.backoff_timer: asyncio.TimerHandle | None = None

@@ -53,6 +53,10 @@ class SpaceChecks:
         else:
             self._full_peers.discard(peer)
 
+    def is_ample(self, replicas: tuple[str, ...], size: int) -> bool:
+        """Whether this node has room for this many bytes, and none of these replicas has reported that it is full."""
+        return self._full_peers.isdisjoint(replicas) and self._node.replica.has_room(size)
+
     def doubtful_demand(self, op: Op) -> Demand | None:
         """Returns the operation's demand if it has to be checked, or None if its round may begin."""
         # Another coordinator may have applied a retried operation, which only a round can find out (R4).

@@ -189,7 +189,7 @@ class NodeComponents(NodeBase):
     def hello(self) -> Hello:
         """Returns this node's current handshake message."""
         core = self.bootstrap.core if self.bootstrap is not None and self.topology is None else None
-        clocks = self.coordinator.proposer.now() if self.coordinator is not None else (0, 0)
+        clocks = self.coordinator.updates.now() if self.coordinator is not None else (0, 0)
         hello = own_hello(self, core, clocks)
         hello.restoring = self.restoring
         if self.guard is not None:

@@ -26,6 +26,7 @@ from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.registers.consensus import (
     FORGET,
     LOOK,
+    PROBE,
     QUEUE,
     REMOVE,
     RESOLVE,
@@ -197,12 +198,13 @@ def is_deletion(record: bytes) -> bool:
 
 def _values(state: State) -> list[bytes]:
     intended = None if state.intent is None else state.intent.value
-    return [value for value in (state.value, intended) if value is not None]
+    undone = None if state.link is None or state.link.undo is None else state.link.undo.value
+    return [value for value in (state.value, intended, undone) if value is not None]
 
 
 def growth_bound(op: Op) -> int:
     """Returns, without reading the key, the most that an operation can add. It is 0 if it stores no value."""
-    if op.kind in (LOOK, REMOVE, RESOLVE, TRY_ABORT, FORGET):
+    if op.kind in (LOOK, REMOVE, RESOLVE, TRY_ABORT, FORGET, PROBE):
         return 0
     if op.tx is not None and op.tx.demand is not None:
         return max(op.tx.demand)
@@ -214,7 +216,7 @@ def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> Demand:
     if op.kind == QUEUE:
         size = _footprint(op.key, op.value)
         return Demand(size, size) if adds_inline(op.value) else FREES
-    before = state_of(stored)._replace(intent=None)
+    before = state_of(stored)._replace(intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
         return demand_of_change(op.key, before.value, after.value)

@@ -164,7 +164,7 @@ class Index:
                     # While a transaction is writing the key, either the old or the new value may turn out to be its
                     # value, so both are indexed.
                     state = state_of(record)
-                    for each in (state, state.intent):
+                    for each in (state, state.intent, state.link and state.link.undo):
                         if each is None or each.value is None:
                             continue
                         if 0 < each.expires_ms <= self._horizon_ms:

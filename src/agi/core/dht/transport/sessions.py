@@ -44,6 +44,7 @@ class PeerSession:
         "name",
         "permissions",
         "principal",
+        "reads_links",
         "refused",
         "run_id",
     )
@@ -67,6 +68,8 @@ class PeerSession:
         self.author = author_of(principal, name)
         """The name that identifies this client's writes when retries are deduplicated. It includes the authenticated
         user, so that one user cannot pass requests off as another's retries by using the same client name."""
+        self.reads_links = False
+        """Whether the process can decode the linked records of a one-round commit (X25)."""
         self.links: list[Link] = []
         self.refused: dict[int, None] = {}
         self.counted = 0
@@ -158,6 +161,7 @@ class PeerSessions:
         if hello.kind == "client" and not run_id:  # Older clients do not identify which links belong together.
             run_id = f"link {next(self._nameless)}"
         fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, permissions)
+        fresh.reads_links = hello.reads_links
         session = self._by_key.get(fresh.pool)
         if session is not None and session.run_id != run_id:
             for earlier in session.links.copy():  # These links belong to an earlier process.

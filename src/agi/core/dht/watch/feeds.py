@@ -28,7 +28,7 @@ from typing import Any, Protocol, TypeAlias
 
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER
+from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, HELD
 from agi.core.dht.protocol.wire.messages import (
     BATCH_LEAST,
     Changes,
@@ -434,6 +434,8 @@ class Feeds:
         span: KeyRange | None = None,
     ) -> None:
         self._metrics.watch_records += len(keys)
+        if feed.session is not None and not feed.session.reads_links:  # The client then reads the key (X25).
+            records = [_header_of(record) if record and record[FLAGS] & HELD else record for record in records]
         first = next(iter(feed.sent.batches), number)
         self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
         if feed.dirty or feed.ahead or feed.asked:
@@ -614,6 +616,8 @@ def _non_empty(spans: Iterable[KeyRange]) -> list[KeyRange]:
 
 def _wire_record(record: bytes | None) -> bytes | None:
     """Returns a record as it is sent to the client: whole, or only its header if it is large."""
-    if record is None or len(record) <= INLINE_BYTES:
-        return record
+    return record if record is None or len(record) <= INLINE_BYTES else _header_of(record)
+
+
+def _header_of(record: bytes) -> bytes:
     return record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]

@@ -145,9 +145,9 @@ class Connections:
     def hello(self) -> Hello:
         identity = self._wire.identity
         principal = identity.principal.uri_with_expiry if identity is not None else ""
-        return Hello(
-            PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id, principal=principal
-        )
+        hello = Hello(PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id)
+        hello.principal, hello.reads_links = principal, True
+        return hello
 
     async def ask_at(self, address: str, timeout_s: float) -> Link:
         """Opens and returns a link to an address whose node id is not known yet, such as a seed address."""

@@ -160,7 +160,7 @@ class Claim:
                 return False
         # Throttle, so that garbage collection keeps up with receipts.
         if (coordinator := self._node.coordinator) is not None:
-            await asyncio.sleep(coordinator.proposer.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
+            await asyncio.sleep(coordinator.updates.delay_s([Op(b"", self.key, PUT)], self.left_ms / 2000))
         return True
 
     async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:

@@ -45,6 +45,7 @@ class _Loopback:
 
     peer = "this node"
     key = ("node", "this one", "")
+    reads_links = True
 
     def __init__(self, watches: RelayedWatches, node_id: str) -> None:
         self.node_id = node_id

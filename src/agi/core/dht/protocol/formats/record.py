@@ -5,8 +5,8 @@ Layout (big-endian; a 40-byte header, then the value):
     0   8  hlc        48 bits of milliseconds, 16 of counter
     8   8  writer     32-bit hash of the node id, 32-bit boot counter
     16  1  flags      0x80 shrunk (an expired record without its value), 0x02 expires, 0x01 tombstone; 0: no expiry;
-                      0x04 register (protocol/registers/consensus.py), 0x08 has transaction state. On the wire only:
-                      0x40 the sender has since promised a higher ballot, 0x20 the value is omitted
+                      0x04 register (protocol/registers/consensus.py), 0x08 has transaction state, 0x10 linked.
+                      On the wire only: 0x40 a read needs a round first, 0x20 the value is omitted
     17  7  created    when the key was created, in milliseconds since the Unix epoch
     24  8  checksum   xxh3-64 of the rest, seeded with the hash of (header so far, key)
     32  8  expires    milliseconds since the Unix epoch, 0 for never
@@ -45,7 +45,9 @@ EXPIRES = 0x02
 SHRUNK = 0x80
 REGISTER = 0x04
 HELD = 0x08
-"""The header flag of a record that contains transaction state: a write intent or a commit record."""
+"""The header flag of a record that contains transaction state: a write intent, a link or a commit record."""
+LINKED = 0x10
+"""The header flag of a record that belongs to a one-round commit (protocol/registers/linked.py)."""
 UNVOTED = 0x40
 CUT = 0x20
 REGISTERED = 1 << 63

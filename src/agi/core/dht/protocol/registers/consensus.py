@@ -44,6 +44,7 @@ from agi.core.dht.protocol.formats.record import (
     FLAGS,
     HEADER,
     HELD,
+    LINKED,
     REGISTER,
     REGISTERED,
     TOMBSTONE,
@@ -79,13 +80,15 @@ QUEUE = 11
 """The kind of operation that applies a command to a job queue's state (protocol/registers/queues.py). Such commands are
 idempotent, so a retry is simply executed again."""
 COMMIT_ALL = 12
-"""Commits a whole transaction in one phase, at the only replica of its keys (coordinator/one_phase.py)."""
+"""Commits a whole transaction in one round, if its keys have the same replicas (coordinator/one_round.py)."""
 ADD_IN_WINDOW = 13
 """Increments a counter, and sets its TTL only if that creates it."""
+PROBE = 14
+"""Asks what a key has of a one-round commit (protocol/registers/linked.py). It never leaves its coordinator."""
 UNCONDITIONAL, IF_ABSENT, IF_VERSION, IF_EQUALS = 0, 1, 2, 3
 """The conditions under which a write applies: always, if the key is absent, if it has a given version or a given
 value."""
-_IDEMPOTENT = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE)
+_IDEMPOTENT = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE, PROBE)
 LOOK_NAME = bytes(16)
 """The operation id shared by all linearizable reads. They need no unique id, because retried reads are not
 deduplicated."""
@@ -119,6 +122,10 @@ def next_ballot(last: bytes) -> bytes | None:
     if first & _SEQUENCE_MAX == _SEQUENCE_MAX:
         return None
     return (first + 1).to_bytes(8, "big") + last[8:]
+
+
+def has_next_ballot(last: bytes) -> bool:
+    return last[6:8] != b"\xff\xff"
 
 
 def round_of(ballot: bytes) -> bytes:
@@ -162,6 +169,18 @@ def accept_refusal(record: bytes, promise: bytes, stored: bytes | None) -> bytes
     if is_register(stored) and stored[:BALLOT_BYTES] > record[:BALLOT_BYTES]:
         return max(promise, round_of(stored))
     return None
+
+
+def whole_refusals(refusals: dict[int, bytes], groups: Sequence[int]) -> dict[int, bytes]:
+    """Extends an Accept's refusals, by index, to all records of the same transaction (X12). `groups` are the numbers of
+    records of its consecutive transactions."""
+    first = 0
+    for size in groups if refusals else ():
+        indexes = range(first, first + size)
+        if highest := max(refusals.get(index, b"") for index in indexes):
+            refusals = refusals | dict.fromkeys(indexes, highest)
+        first += size
+    return refusals
 
 
 # --- values
@@ -217,29 +236,49 @@ class CommitRecord(NamedTuple):
     keys: list[bytes]
 
 
+class Undo(NamedTuple):
+    """The fields of a key's state that a transaction's write has replaced."""
+
+    version: int
+    value: bytes | None
+    expires_ms: int
+    created_ms: int
+    abort_marker: int
+
+
+class CommitLink(NamedTuple):
+    """Ties a key's state to the other `keys` of the one-round commit `name` (X19). `undo` is None if the transaction
+    has only read the key."""
+
+    name: bytes
+    keys: list[bytes]
+    undo: Undo | None
+
+
 class Body(msgspec.Struct, array_like=True, gc=False):
     """The stored form of a key under consensus, after the record's header: its value, version and expiry, its recent
     operations (`done`), and its fencing and transaction state."""
 
     version: Stamp
     expires_ms: Stamp
-    done: list[Done]
+    done: tuple[Done, ...]
     value: bytes
     fence: tuple[bytes, int] | None = None
     intent: Intent | None = None
-    commit_records: list[CommitRecord] = []
+    commit_records: tuple[CommitRecord, ...] = ()
     abort_marker: int = 0
     is_read_fence: bool = False
     sightings: tuple[Sighting, ...] = ()
     other_readers: tuple[tuple[bytes, int], ...] = ()
     unclaimed: tuple[tuple[bytes, int], ...] = ()
+    link: CommitLink | None = None
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Body).decode
 _NEWER = b"\xc0"
 """The byte that precedes a stored consensus value if it includes transaction state. Older releases fail to decode such
-a record, so they cannot silently drop that state."""
+a record, so they cannot silently drop that state. A linked record has this byte twice, for releases up to 0.9."""
 
 
 class State(NamedTuple):
@@ -265,11 +304,13 @@ class State(NamedTuple):
     unclaimed: ReadFence | None = None
     """The key's fence after a rollback, if its intent has made it belong to a lock (X16). An older node drops this, so
     the key then keeps that lock."""
+    link: CommitLink | None = None
 
 
 def _body_of(record: bytes) -> Body:
+    start = HEADER + (2 if record[FLAGS] & LINKED else record.startswith(_NEWER, HEADER))
     try:
-        return _decode(record[HEADER + record.startswith(_NEWER, HEADER) :])
+        return _decode(record[start:])
     except UNREADABLE as error:
         raise StorageCorrupt(f"a register's value cannot be decoded: {error}") from None
 
@@ -295,13 +336,14 @@ def state_of(record: bytes | None) -> State:
         value,
         expires_ms,
         created_ms,
-        tuple(body.done),
+        body.done,
         ReadFence(*body.fence, body.other_readers) if body.is_read_fence and body.fence else body.fence,
         body.intent,
-        tuple(body.commit_records),
+        body.commit_records,
         body.abort_marker,
         body.sightings,
         ReadFence(*body.unclaimed[0], body.unclaimed[1:]) if body.unclaimed else None,
+        body.link,
     )
 
 
@@ -310,26 +352,29 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
     body = Body(
         state.version,
         state.expires_ms,
-        list(state.done),
+        state.done,
         state.value or b"",
         state.fence and (state.fence[0], state.fence[1]),
         state.intent,
-        list(state.commit_records),
+        state.commit_records,
         state.abort_marker,
         type(state.fence) is ReadFence,
         state.sightings,
         state.fence.others if type(state.fence) is ReadFence else (),
         () if state.unclaimed is None else tuple(state.unclaimed.tokens.items()),
+        state.link,
     )
     flags = REGISTER
     if state.value is None:
         flags |= TOMBSTONE
     if state.intent is not None or state.commit_records:
         flags |= HELD  # Abandoned transactions can then be found from the headers alone.
-    has_transaction_state = flags & HELD or state.abort_marker
+    prefix = _NEWER if flags & HELD or state.abort_marker else b""
+    if state.link is not None:
+        flags, prefix = flags | HELD | LINKED, 2 * _NEWER
     return pack(
         key,
-        (_NEWER if has_transaction_state else b"") + _encode(body),
+        prefix + _encode(body),
         hlc=int.from_bytes(ballot[:8], "big"),
         writer=int.from_bytes(ballot[8:], "big"),
         created_ms=state.created_ms,
@@ -354,8 +399,8 @@ def plain_of(key: bytes, state: State) -> bytes | None:
 def is_settled(record: bytes, now_ms: int) -> bool:
     """Whether a read may return this register record without running a Paxos round, provided that a quorum reports it.
 
-    The replica must not have promised a higher ballot since accepting it. The value must have no write intent and not
-    be expired, because an expiry needs consensus like any other change (V4). Raises StorageCorrupt.
+    The replica must not have flagged it (`unvoted`). The value must have no write intent and not be expired, because an
+    expiry needs consensus like any other change (V4). Raises StorageCorrupt.
     """
     if record[FLAGS] & UNVOTED:
         return False
@@ -380,7 +425,7 @@ def reclaimable_from(record: bytes) -> int | None:
     if not record[FLAGS] & REGISTER:
         return None
     body = _body_of(record)
-    if body.intent is not None or body.commit_records:
+    if body.intent is not None or body.commit_records or body.link is not None:
         return None  # A transaction still depends on it.
     needed_until_ms: int | None
     if record[FLAGS] & TOMBSTONE:
@@ -420,8 +465,8 @@ def fenced_until_ms(record: bytes) -> int | None:
 
 
 def unvoted(record: bytes) -> bytes:
-    """Returns the record with the UNVOTED flag set. The flag tells a reader that this replica has since promised a
-    higher Paxos ballot, so the value must not be returned without a new round."""
+    """Returns the record with the UNVOTED flag set, which tells a reader not to return the value without a new round.
+    The replica has since promised a higher Paxos ballot, or does not vouch for the record's link (X23)."""
     return record[:FLAGS] + bytes((record[FLAGS] | UNVOTED,)) + record[FLAGS + 1 :]
 
 
@@ -520,6 +565,8 @@ def overtaken(op: Op, record: bytes | None, now_ms: int) -> OpResult | None:
     """
     if record is None or op.condition != IF_VERSION or op.retry or has_expired(record, now_ms):
         return None
+    if record[FLAGS] & LINKED:  # Its version may be rolled back (X20).
+        return None
     state = state_of(record)
     if state.value is None or state.version <= op.version:
         return None
@@ -556,23 +603,21 @@ def outcome(
 
     # The operation may be recorded. Both histories are searched, because this round's operations displace old entries.
     history = base.done
+    name = op.name
     for entry in history if state is base else (*history, *state.done):
-        if entry.name == op.name:
+        if entry[0] == name:
             return _recorded_result(entry, state)
 
-    # It is not recorded, so it has either never taken effect or been displaced. Displaced entries are no newer than
-    # the oldest one that remains.
-    forgotten_up_to = abs(history[0].version) if history else floor
-    if len(history) < WINDOW:  # The history never overflowed, so only reclaiming a tombstone can have lost entries.
-        forgotten_up_to = min(forgotten_up_to, floor)
-    if forgotten_up_to <= op.since:
+    # It is not recorded, so it has either never taken effect or been displaced.
+    forgotten = forgotten_up_to(base, floor)
+    if forgotten <= op.since:
         return None  # Its version would be above `since`, so it would still be recorded.
     if op.condition == IF_VERSION and op.version == state.version:
         return None  # It would have changed the version, and versions never recur.
 
     if not late and not op.retry:
         # Only this coordinator has had it, so it can only have taken effect with a version that was sent from here.
-        may_be_displaced = 0 < first_sent_version <= forgotten_up_to
+        may_be_displaced = 0 < first_sent_version <= forgotten
     elif newest_seen is not None:
         # It had not taken effect at the previous check, so it would be recorded after `newest_seen`.
         may_be_displaced = newest_seen not in history
@@ -586,6 +631,16 @@ def outcome(
     if not may_be_displaced:
         return None
     return OpResult(error=HIDDEN_OUTCOME)
+
+
+def forgotten_up_to(state: State, floor: int) -> int:
+    """Returns the highest version whose operation may be missing from a key's history. `floor` is the version up to
+    which the key may have been reclaimed."""
+    if not state.done:
+        return floor
+    oldest = abs(state.done[0].version)  # Displaced entries are no newer.
+    # If the history never overflowed, only reclaiming a tombstone can have lost entries.
+    return min(oldest, floor) if len(state.done) < WINDOW else oldest
 
 
 def _recorded_result(entry: Done, state: State) -> OpResult:
@@ -611,7 +666,7 @@ class Round:
         sets: the replica sets. A majority of each is needed.
     """
 
-    __slots__ = ("_answered", "_failed", "_sets", "accepting", "ballot", "found", "record")
+    __slots__ = ("_answered", "_failed", "_is_split", "_sets", "accepting", "ballot", "found", "record")
 
     def __init__(self, sets: Sequence[Sequence[str]], ballot: bytes) -> None:
         self._sets = sets
@@ -623,6 +678,17 @@ class Round:
         """The record that this Paxos round asks the replicas to accept. Empty until `propose` is called."""
         self._answered: set[str] = set()
         self._failed: set[str] = set()
+        self._is_split = False
+
+    @property
+    def has_promises(self) -> bool:
+        """Whether a quorum has promised, and nothing is proposed yet."""
+        return not self.accepting and self._enough()
+
+    @property
+    def is_vouched(self) -> bool:
+        """Whether every replica that has promised returned the same record, and none has flagged it (X23)."""
+        return not self._is_split and self.found is not None and not self.found[FLAGS] & UNVOTED
 
     def has_sole_acceptor(self, replica: str) -> bool:
         """Whether no other replica votes in this round. That is never so during a transition."""
@@ -632,6 +698,8 @@ class Round:
         """Counts a replica's promise and its stored record. Returns whether a quorum has promised."""
         if self.accepting or replica in self._answered:
             return False
+        if self._answered and record != self.found:
+            self._is_split = True
         self._answered.add(replica)
         # Records compare as bytes: registers by ballot, and above all plain records (R2).
         if record is not None and (self.found is None or record > self.found):
@@ -645,8 +713,8 @@ class Round:
         self.record = record
         self.ballot = record[:BALLOT_BYTES]
         self.accepting = True
-        self._answered = set()
-        self._failed = set()
+        self._answered.clear()
+        self._failed.clear()
 
     def accepted(self, replica: str) -> bool:
         """Counts a replica's acceptance. Returns whether a quorum has accepted, which means that the record is
@@ -680,7 +748,10 @@ class Round:
 
     def _enough(self) -> bool:
         """Whether a majority of every replica set has answered (T5)."""
-        return all(len(self._answered.intersection(names)) >= _majority(names) for names in self._sets)
+        for names in self._sets:  # noqa: SIM110  # A generator would double the cost of every vote.
+            if 2 * len(self._answered.intersection(names)) <= len(names):
+                return False
+        return True
 
 
 def _majority(replicas: Sequence[str]) -> int:

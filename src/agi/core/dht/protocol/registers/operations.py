@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TypeAlias
 
 import msgspec
 
@@ -35,10 +36,15 @@ from agi.core.dht.protocol.registers.consensus import (
     plain_of,
     with_refusal,
 )
+from agi.core.dht.protocol.registers.fences import KeyFence
+from agi.core.dht.protocol.registers.linked import PASSING_KINDS
 from agi.core.dht.protocol.registers.queues import apply_encoded
 from agi.core.dht.protocol.registers.transactions import apply_step
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import TTL_MS_MAX
+
+_Content: TypeAlias = tuple[bytes | None, int, int]
+"""A key's value, expiry time and creation time."""
 
 
 def apply(
@@ -54,21 +60,17 @@ def apply(
     finds no value to change. A fenced operation raises the key's fence, and with it the version, even if the value is
     unchanged.
     """
-    has_expired = state.value is not None and 0 < state.expires_ms <= now_ms
-    if has_expired and state.intent is None:  # An intent relies on the value, which therefore stays for now (X9).
-        # The expiry is chosen like a delete, so that no coordinator with a slower clock sees the value again (V4).
-        version = tick(max(state.version, state.abort_marker))
-        state = State(version, None, 0, now_ms, state.done, state.fence, None, state.commit_records)
+    if state.link is not None and op.kind not in PASSING_KINDS:
+        violated("X20", f"an operation must wait while its key is in doubt; got one of kind {op.kind}")
+    if 0 < state.expires_ms <= now_ms:
+        state = _expired(state, now_ms, tick)
     lives_from_ms = now_ms + uncertainty_ms
     if op.tx is not None:
         return apply_step(op, op.tx, state, now_ms, tick, lives_from_ms, floor)
 
     result_record = None
-    is_late = 0 < op.deadline_ms < now_ms
-    # A retried write has reached another coordinator too. That one must find its outcome in the history (R4).
-    is_retried_write = op.retry and op.kind != LOOK
     try:
-        if is_late:
+        if _is_late(op, now_ms):
             raise Unavailable(f"{PAST_DEADLINE}; nothing was written")
         fence = fence_after(op, state)
         _check(op, state)
@@ -77,26 +79,9 @@ def apply(
             op = msgspec.structs.replace(op, kind=EDIT, value=value)
         after, number = _changed(op, state, now_ms, lives_from_ms)
     except DHTError as error:
-        # The current value saves a queued writer a read. And only the client can compare a chunked value with the
-        # expected one.
-        is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
-        result_record = plain_of(key, state) if op.turn or is_chunked else None
-        result = OpResult(state.version if state.value is not None else 0, 0, result_record, error.to_wire())
-        # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
-        if is_retried_write and (is_late or op.condition != IF_VERSION):
-            state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
-        return state, result
-
-    if after is None:  # A read, or a write that found no value to change.
-        result_record = plain_of(key, state)
-        if fence != state.fence:
-            # A tombstone's age counts from the last update of its fence.
-            created_ms = now_ms if state.value is None else state.created_ms
-            state = state._replace(fence=fence, created_ms=created_ms)
-        if is_retried_write:
-            applied = Done(op.name, tick(highest_version(op, state)), 0)
-            state = state._replace(done=history_with(state, applied), created_ms=now_ms)
-        return state, OpResult(state.version, 0, result_record)
+        return _refused(op, key, state, now_ms, tick, error)
+    if after is None:
+        return _unchanged(op, key, state, now_ms, tick, fence)
 
     if state.intent is not None:
         # The proposer should have parked this write, whose new state would drop the intent.
@@ -105,8 +90,53 @@ def apply(
     done = history_with(state, Done(op.name, version, number))
     # Other keys may still have intents that depend on the commit records (X5). The abort marker can go, because the
     # new version is above it (X3).
-    after = after._replace(version=version, done=done, fence=fence, commit_records=state.commit_records)
-    return after, OpResult(version, number, result_record)
+    return State(version, *after, done, fence, None, state.commit_records), OpResult(version, number, result_record)
+
+
+def _expired(state: State, now_ms: int, tick: Callable[[int], int]) -> State:
+    """Deletes a value that is past its expiry time, so that no coordinator with a slower clock sees it again (V4)."""
+    if state.value is None or state.intent is not None or state.link is not None:
+        return state  # A transaction relies on the value, which therefore stays for now (X9).
+    version = tick(max(state.version, state.abort_marker))
+    return State(version, None, 0, now_ms, state.done, state.fence, None, state.commit_records)
+
+
+def _is_late(op: Op, now_ms: int) -> bool:
+    return 0 < op.deadline_ms < now_ms
+
+
+def _is_retried_write(op: Op) -> bool:
+    """Whether another coordinator has received this write too, and must find its outcome in the history (R4)."""
+    return op.retry and op.kind != LOOK
+
+
+def _refused(
+    op: Op, key: bytes, state: State, now_ms: int, tick: Callable[[int], int], error: DHTError
+) -> tuple[State, OpResult]:
+    # The current value saves a queued writer a read. And only the client can compare a chunked value with the
+    # expected one.
+    is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
+    record = plain_of(key, state) if op.turn or is_chunked else None
+    result = OpResult(state.version if state.value is not None else 0, 0, record, error.to_wire())
+    # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
+    if _is_retried_write(op) and (_is_late(op, now_ms) or op.condition != IF_VERSION):
+        state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
+    return state, result
+
+
+def _unchanged(
+    op: Op, key: bytes, state: State, now_ms: int, tick: Callable[[int], int], fence: KeyFence | None
+) -> tuple[State, OpResult]:
+    """Completes a read, or a write that found no value to change."""
+    record = plain_of(key, state)
+    if fence != state.fence:
+        # A tombstone's age counts from the last update of its fence.
+        created_ms = now_ms if state.value is None else state.created_ms
+        state = state._replace(fence=fence, created_ms=created_ms)
+    if _is_retried_write(op):
+        applied = Done(op.name, tick(highest_version(op, state)), 0)
+        state = state._replace(done=history_with(state, applied), created_ms=now_ms)
+    return state, OpResult(state.version, 0, record)
 
 
 def _check(op: Op, state: State) -> None:
@@ -121,31 +151,31 @@ def _check(op: Op, state: State) -> None:
         raise VersionConflict("the current value does not match the expected value", version=version)
 
 
-def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[State | None, int]:
-    """Computes the effect of a read, write, delete or increment on a key. Returns the key's new state without a version
-    (None if unchanged), and the `number` of the operation's result, such as a counter's new value."""
+def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Content | None, int]:
+    """Computes the effect of a read, write, delete or increment on a key. Returns the key's new content (None if
+    unchanged), and the `number` of the operation's result, such as a counter's new value."""
     if op.kind == LOOK:
         return None, 0
     if op.kind == REMOVE:
         if state.value is None and op.condition != UNCONDITIONAL:
             return None, 0
         # An unconditional delete always leaves a newer tombstone, as a plain delete does.
-        return State(0, None, 0, now_ms), int(state.value is not None)
+        return (None, 0, now_ms), int(state.value is not None)
     if op.kind == TOUCH and state.value is None:
         return None, 0
     expires_ms = expiry_after(op, lives_from_ms)
     created_ms = now_ms if state.value is None else state.created_ms
     if op.kind == PUT:
-        return State(0, op.value, expires_ms, created_ms), int(bool(op.turn))
+        return (op.value, expires_ms, created_ms), int(bool(op.turn))
     if op.kind == TOUCH:
         extends_ttl = state.expires_ms != 0 and (expires_ms == 0 or expires_ms > state.expires_ms)
         if extends_ttl and (state.value or b"").startswith(LARGE_MARK):  # The manifest would outlive its chunks.
             raise InvalidRequest(
                 "the TTL of a chunked value can be extended only by a Python client or `agi-dht touch`"
             )
-        return State(0, state.value, expires_ms, created_ms), 1
+        return (state.value, expires_ms, created_ms), 1
     if op.kind == EDIT:
-        return State(0, op.value, state.expires_ms, created_ms), int(bool(op.turn))
+        return (op.value, state.expires_ms, created_ms), int(bool(op.turn))
     if op.kind not in (ADD, ADD_IN_WINDOW):
         raise InvalidRequest(f"{UNKNOWN_OPERATION} {op.kind}")
     number = _counter(state.value) + op.delta
@@ -155,7 +185,7 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[Sta
         expires_ms = state.expires_ms  # A window's TTL counts from its first increment.
     elif op.ttl_ms == TTL_MS_MAX:  # 0 keeps the expiry, so this value stands for removing it.
         expires_ms = 0
-    return State(0, b"%d" % number, expires_ms, created_ms), number
+    return (b"%d" % number, expires_ms, created_ms), number
 
 
 def _counter(value: bytes | None) -> int:

@@ -26,12 +26,15 @@ from collections.abc import Callable
 
 from agi.core.dht.errors import DHTError, Overloaded, VersionConflict
 from agi.core.dht.protocol.invariants import violated
+from agi.core.dht.protocol.registers import linked
 from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     COMMIT,
+    COMMIT_ALL,
     FORGET,
     IF_VERSION,
     LOOK,
+    PROBE,
     RESOLVE,
     TRY_ABORT,
     WRITE_INTENT,
@@ -41,6 +44,7 @@ from agi.core.dht.protocol.registers.consensus import (
     State,
     expiry_after,
     fence_after,
+    forgotten_up_to,
     highest_version,
     history_with,
     plain_of,
@@ -61,7 +65,7 @@ BULK_HEARTBEAT = 1 << 20
 SILENCE_MAX_S = 60.0
 """The longest silence that a transaction can announce in its heartbeats (X14)."""
 NOT_STARTED = 0
-"""The `number` of a COMMIT_ALL that the node did not execute."""
+"""The `number` of a COMMIT_ALL that has written nothing, and never will."""
 
 SHOWN = 2
 """The `number` of a WRITE_INTENT result that includes the key's value. A deduplicated retry does not include it."""
@@ -139,6 +143,10 @@ def apply_step(
     key may have been reclaimed."""
     if op.kind == FORGET:
         return _forget(step, state)
+    if op.kind == PROBE:
+        return state, OpResult(state.version, linked.trace_of(step.name, state))
+    if op.kind == COMMIT_ALL:  # Its round has failed, and the history shows that the anchor never chose it (X24).
+        return state, OpResult(number=NOT_STARTED)
     # New versions and abort markers must be above `step.since`, or a late step would not notice them (X3).
     highest = max(highest_version(op, state), step.since)
     if op.kind == RESOLVE:
@@ -248,7 +256,7 @@ def _with_value(state: State, version: int, value: bytes | None, expires_ms: int
     return state._replace(
         version=version,
         value=value,
-        expires_ms=expires_ms,
+        expires_ms=0 if value is None else expires_ms,
         created_ms=state.created_ms if is_update else now_ms,
         intent=None,
         unclaimed=None,
@@ -259,7 +267,11 @@ def _with_value(state: State, version: int, value: bytes | None, expires_ms: int
 def _resolve(
     step: TransactionStep, state: State, now_ms: int, tick: Callable[[int], int], highest: int
 ) -> tuple[State, OpResult]:
-    """Applies or discards the transaction's intent. The result's `number` is 1 if the intent still existed (X6)."""
+    """Applies or discards the transaction's intent or link. The result's `number` is 1 if it still existed (X6)."""
+    if state.link is not None and state.link.name == step.name:
+        # The sender learns of a commit only from a commit record, so this key needs none (X21).
+        state = linked.confirmed(state, needs_record=False) if step.committed else linked.rolled_back(state)
+        return state, OpResult(state.version, 1)
     intent = state.intent
     if intent is None or intent.name != step.name:
         # The client and any number of waiters may resolve the same intent, and one of them already has.
@@ -305,7 +317,9 @@ def _try_abort(
         can_commit = max(state.version, state.abort_marker) <= step.since
     if not can_commit:
         # Any COMMIT will be refused without a marker. An earlier one may have succeeded and been cleaned up (X6).
-        return state, OpResult(state.version, PAST)
+        # But a COMMIT_ALL would be in the history, if that reaches back to the transaction's start (X11).
+        is_absent = step.is_one_round and forgotten_up_to(state, floor) <= step.since
+        return state, OpResult(state.version, ABORTED if is_absent else PAST)
 
     # The anchor may have been committed, deleted and garbage-collected since the transaction began (X6). The abort
     # marker is still needed, because a coordinator with a lower floor would accept a late COMMIT.

@@ -127,6 +127,8 @@ class Hello(Message):
     """As a coordinator, the sender checks an old fencing token against its lock (L5)."""
     checks_space: bool = False
     """The sender answers SpaceCheck (S2)."""
+    reads_links: bool = False
+    """The sender can decode the linked records of a one-round commit (X25). Clients set it too."""
 
 
 class Refused(Message):
@@ -277,6 +279,7 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
         waits: wait for other transactions' intents on the key, and return its value afterwards.
         beat: a heartbeat counter that the client increments while it waits to lock further keys.
         demand: for a step that writes a value, the space that the whole transaction needs (protocol/space.py).
+        is_one_round: for TRY_ABORT, whether the transaction has sent COMMIT_ALL and no COMMIT.
     """
 
     name: bytes
@@ -290,6 +293,7 @@ class TransactionStep(msgspec.Struct, array_like=True, gc=False):
     waits: bool = False
     beat: int = 0
     demand: tuple[int, int] | None = None
+    is_one_round: bool = False
 
 
 class Op(msgspec.Struct, array_like=True, gc=False):
@@ -615,13 +619,15 @@ class RegisterPromises(Message):
 
 class RegisterAccept(Request):
     """A batch of Paxos Accept requests for these register records. `freeing` lists the indexes of those that belong to
-    a transaction that frees space, which a replica cannot tell from one record."""
+    a transaction that frees space, which a replica cannot tell from one record. If there are `groups`, they are the
+    sizes of consecutive runs of records, each with all records of one transaction (X12)."""
 
     epoch: int
     trace: str
     keys: list[bytes]
     records: list[Record]
     freeing: list[int] = []
+    groups: list[Annotated[int, msgspec.Meta(gt=0)]] = []
 
 
 class RegisterAccepted(Message):

@@ -1,0 +1,176 @@
+"""Resolves the links of one-round commits at a coordinator (protocol/registers/linked.py).
+
+Usually the coordinator knows that a transaction has committed, and the next write of each key removes its link at no
+cost. Keys that stay idle get rounds of their own after LINGER_S. If the coordinator is gone, the replicas find the
+links like any other leftovers of a transaction, and a key in doubt probes the others.
+
+Rules such as (X22) are in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TypeAlias
+
+from agi.core.dht.coordinator.chosen_cache import ChosenValues
+from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
+from agi.core.dht.protocol.formats.record import FLAGS, LINKED
+from agi.core.dht.protocol.registers.consensus import LOOK_NAME, PROBE, RESOLVE, CommitLink, CommitRecord, State
+from agi.core.dht.protocol.registers.linked import HAS_LINK, KnownCommits, has_committed, keys_to_probe_again
+from agi.core.dht.protocol.timers import TimerWheel
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
+from agi.core.dht.runtime.clock import Clock
+
+LINGER_S = 1.0
+"""How long a link waits for its key's next write. It must be gone before the replicas take it for abandoned."""
+CROWDED = 4
+"""A key with this many commit records has their transactions cleaned up immediately."""
+STEP_S = 1.0
+"""The timeout of a probe or a rollback."""
+RETRY_S = 0.02
+"""The pause before the operations of a key in doubt run again, if its outcome could not be determined."""
+
+_Probed: TypeAlias = Callable[[dict[bytes, int] | None], None]
+"""Receives the trace at each key, or None if a probe has failed."""
+
+
+class LinkResolver:
+    """Parks the operations of keys that are in doubt, finds their outcome, and cleans up after committed transactions.
+
+    Args:
+        run: executes an operation by a deadline (coordinator/consensus.py).
+        requeue: requeues a key's operations ahead of those that arrived since.
+
+    Attributes:
+        doubts: the number of keys in doubt whose outcome this node has determined.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        chosen: ChosenValues,
+        run: Callable[[Op, float, Answer], None],
+        requeue: Callable[[bytes, list[PendingOp]], None],
+    ) -> None:
+        self._clock = clock
+        self._chosen = chosen
+        self._run = run
+        self._requeue = requeue
+        self.known = KnownCommits()
+        self._parked: dict[tuple[bytes, bytes], list[PendingOp]] = {}
+        """The operations that wait, by their key and the transaction of its link."""
+        self._lingering: TimerWheel[tuple[bytes, list[bytes]]] = TimerWheel(clock.monotonic())
+        self._cleaning: set[bytes] = set()
+        self.doubts = 0
+
+    def simplify(self, key: bytes, state: State, *, is_vouched: bool) -> tuple[State, bytes]:
+        """Returns the state on which a round builds, and the transaction whose link that has dropped, if any.
+        `is_vouched` means that a quorum has vouched for the key's record (X23)."""
+        link = state.link
+        if link is None:
+            return self.known.simplified(state), b""
+        if is_vouched:
+            self.note_committed(link.name, [key, *link.keys])
+        state = self.known.simplified(state)
+        return state, link.name if state.link is None else b""
+
+    def note_committed(self, name: bytes, keys: list[bytes]) -> None:
+        if name not in self.known:
+            self.known.add(name, keys)
+            self._lingering.add(self._clock.monotonic() + LINGER_S, (name, keys))
+
+    # --- keys in doubt
+
+    def park(self, pending: PendingOp, link: CommitLink) -> None:
+        """Parks an operation until the outcome of its key's link is known. The key has chosen that link."""
+        key = pending.op.key
+        parked = self._parked.setdefault((key, link.name), [])
+        parked.append(pending)
+        if len(parked) == 1:
+            self._probe(link.name, link.keys, partial(self._probed_once, key, link))
+
+    def _probed_once(self, key: bytes, link: CommitLink, traces: dict[bytes, int] | None) -> None:
+        if traces is None:
+            self._decide(key, link, None)
+            return
+
+        def probed_again(later: dict[bytes, int] | None) -> None:
+            self._decide(key, link, None if later is None else traces | later)
+
+        self._probe(link.name, keys_to_probe_again(traces), probed_again)
+
+    def _decide(self, key: bytes, link: CommitLink, traces: dict[bytes, int] | None) -> None:
+        resume = partial(self._resume, key, link.name)
+        if traces is None:  # The link has to stay, however long the other keys are unavailable (X22).
+            asyncio.get_running_loop().call_later(RETRY_S, resume)
+            return
+        self.doubts += 1
+        if has_committed(traces.values()):
+            self.note_committed(link.name, [key, *link.keys])
+            resume()
+        else:
+            self._run_step(key, RESOLVE, link.name, lambda result: resume())
+
+    def _resume(self, key: bytes, name: bytes) -> None:
+        if unanswered := [pending for pending in self._parked.pop((key, name)) if not pending.answered]:
+            self._requeue(key, unanswered)
+
+    # --- committed transactions
+
+    def relieve(self, commit_records: Sequence[CommitRecord]) -> None:
+        """Keeps the commit records of a hot key from piling up while the other keys of their transactions are idle."""
+        if len(commit_records) >= CROWDED:
+            for record in commit_records:
+                if record.name in self.known:
+                    self._clean_up(record.name, record.keys)
+
+    def advance(self, now: float) -> None:
+        for name, keys in self._lingering.advance(now):
+            self._clean_up(name, keys)
+
+    def sleep(self, until: float, wake: Callable[[], object]) -> float:
+        return self._lingering.sleep(until, wake)
+
+    def _clean_up(self, name: bytes, keys: list[bytes]) -> None:
+        """Removes a transaction's links, and then its commit records. Any round does that, so probes suffice."""
+        if name in self._cleaning:
+            return
+        if linked := self.known.next_to_unlink(name):
+            self._cleaning.add(name)
+            self._probe(name, linked, partial(self._unlinked, name, keys))
+            return
+        for key in keys:
+            record = self._chosen.get(key)
+            # A key with a later link is cleaned up for that one. The replicas find those that are not cached.
+            if record is not None and not record[FLAGS] & LINKED and name in record:
+                self._run_step(key, PROBE, name, lambda result: None)
+
+    def _unlinked(self, name: bytes, keys: list[bytes], traces: dict[bytes, int] | None) -> None:
+        self._cleaning.remove(name)
+        if traces is None or HAS_LINK in traces.values():
+            self.known.discard(name)  # The replicas find what is left.
+            return
+        for key in traces:
+            self.known.note_unlinked(name, key)
+        self._clean_up(name, keys)
+
+    # --- rounds
+
+    def _probe(self, name: bytes, keys: list[bytes], done: _Probed) -> None:
+        results: dict[bytes, OpResult] = {}
+
+        def probed(key: bytes, result: OpResult) -> None:
+            results[key] = result
+            if len(results) == len(keys):
+                has_failed = any(each.error is not None for each in results.values())
+                done(None if has_failed else {key: each.number for key, each in results.items()})
+
+        if not keys:
+            done({})
+        for key in keys:
+            self._run_step(key, PROBE, name, partial(probed, key))
+
+    def _run_step(self, key: bytes, kind: int, name: bytes, answer: Answer) -> None:
+        self._run(Op(LOOK_NAME, key, kind, tx=TransactionStep(name)), self._clock.monotonic() + STEP_S, answer)

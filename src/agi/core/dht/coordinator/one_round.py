@@ -1,0 +1,449 @@
+"""Commits a transaction in one round, if all of its keys have the same replicas (X12).
+
+The commit borrows its keys from the proposer, so their other operations wait. It needs a promise for each key, which is
+usually cached. It then checks the read set, and sends all records in one Accept, which a replica stores whole or not at
+all. At several replicas the records are linked (protocol/registers/linked.py). A sole replica needs no links, and no
+promises either, because it reads and accepts in one step.
+
+Whatever does not fit is declined, and the client then commits in two phases.
+
+    run          queues a transaction for the end of this event loop iteration
+    _start       borrows the keys, and sends Prepare for those without a cached ballot
+    _propose     checks the read set, and makes the records
+    _ask         sends one Accept for all transactions that have the same replicas
+    chose        reports the commit, once a majority has accepted
+    give_up      declines it, or asks the anchor's history if its records were sent
+
+Rules such as (X12) are in docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NamedTuple
+
+from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, ROUND_S, RegisterProposer
+from agi.core.dht.coordinator.pending_ops import Answer, KeyRounds, PendingOp
+from agi.core.dht.errors import DHTError, Overloaded, StorageFull, TransportError
+from agi.core.dht.protocol.invariants import InvariantViolation
+from agi.core.dht.protocol.registers.commit_all import (
+    COMMITTED,
+    CONFLICT,
+    DECLINED,
+    LINKED_BYTES_MAX,
+    LINKED_KEYS_MAX,
+    WholeTransaction,
+    decide,
+    parse,
+)
+from agi.core.dht.protocol.registers.consensus import (
+    BALLOT_BYTES,
+    NAME_BYTES,
+    Round,
+    State,
+    next_ballot,
+    register_of,
+    round_of,
+)
+from agi.core.dht.protocol.registers.linked import with_link
+from agi.core.dht.protocol.space import KEY_OVERHEAD, demand_of_transaction
+from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterAccept, RegisterAccepted, WireError
+from agi.core.dht.replica.acceptor import Refusals
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.ring.transition import JointSet
+from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.peers import Peer
+from agi.core.dht.types import LOCK_PREFIX
+
+COMMIT_RECORDS_MAX = 16
+"""A key with this many commit records takes part in no linked commit until they are cleaned up."""
+
+
+class _Base(NamedTuple):
+    """What a key's new record builds on: its ballot, the key's state, and the transaction whose link that state has
+    dropped, if any."""
+
+    ballot: bytes
+    state: State
+    unlinks: bytes
+
+
+class _Commit:
+    """One transaction on its way. It is the `Borrower` of its keys.
+
+    Attributes:
+        name: the id in its links. It is not the client's, which a two-phase commit may use after this one has failed.
+        bases: the keys that are ready for their new record.
+        states, records: the new states, and their records. These count as sent as soon as they exist.
+    """
+
+    __slots__ = (
+        "acceptances", "bases", "failures", "has_ended", "name", "owner", "pending", "records", "registers", "replicas",
+        "states", "transaction",
+    )  # fmt: skip
+
+    def __init__(self, owner: OneRoundCommits, pending: PendingOp, transaction: WholeTransaction) -> None:
+        self.owner = owner
+        self.pending = pending
+        self.transaction = transaction
+        self.name = b""
+        self.replicas: tuple[str, ...] = ()
+        self.registers: list[KeyRounds] = []
+        self.bases: dict[bytes, _Base] = {}
+        self.states: dict[bytes, State] = {}
+        self.records: dict[bytes, bytes] = {}
+        self.acceptances = self.failures = 0
+        self.has_ended = False
+
+    @property
+    def is_ready(self) -> bool:
+        return not self.has_ended and len(self.bases) == len(self.transaction.versions)
+
+    def promised(self, key: bytes, round_: Round) -> None:
+        self.owner.promised(self, key, round_)
+
+    def interrupted(self) -> None:
+        self.owner.give_up(self)
+
+
+class _CommitFrame:
+    """One Accept with the records of several transactions. `Requests` tracks it as a pending group."""
+
+    __slots__ = ("commits", "id", "proposer", "waiting")
+
+    def __init__(self, proposer: RegisterProposer, commits: list[_Commit]) -> None:
+        self.proposer = proposer
+        self.commits = commits
+        self.waiting = dict.fromkeys(commits[0].replicas)
+        self.id = 0
+
+    def accepted(self, replica: str, refusals: Refusals, error: WireError | None) -> None:
+        if replica not in self.waiting or (error is not None and self.proposer.requests.stale(replica, error)):
+            return  # Adopting the newer topology ends the commits.
+        if error is not None:
+            self.proposer.requests.metrics.replica_errors += 1
+            self.proposer.missed.add(replica)
+            self._failed(replica, error)
+            return
+        self._stop_waiting(replica)
+        refused, first = dict(refusals or ()), 0
+        for commit in self.commits:
+            if (higher := refused.get(first)) is not None:  # A replica refuses all of a commit's records or none.
+                self.proposer.note_preempted(higher)
+                commit.owner.give_up(commit)
+            else:
+                commit.acceptances += 1
+                if 2 * commit.acceptances > len(commit.replicas):
+                    commit.owner.chose(commit)
+            first += len(commit.records)
+
+    def lost(self, replica: str, error: DHTError | None) -> None:
+        if replica in self.waiting:
+            self.proposer.missed.add(replica)
+            self._failed(replica, None)
+
+    def expired(self) -> None:
+        for replica in [*self.waiting]:
+            self.proposer.missed.add(replica, overdue=self.id)
+            self._failed(replica, None)
+
+    def restart(self) -> None:
+        self.waiting.clear()  # `RegisterProposer.adopt` interrupts its commits.
+
+    def _failed(self, replica: str, error: WireError | None) -> None:
+        self._stop_waiting(replica)
+        for commit in self.commits:
+            commit.failures += 1
+            if len(commit.replicas) == 1 and error is not None and error[0] == StorageFull.code:
+                commit.owner.end(commit, OpResult(error=error))  # Nothing is stored, and a round would take space (S2).
+            elif 2 * commit.failures >= len(commit.replicas):
+                commit.owner.give_up(commit)
+
+    def _stop_waiting(self, replica: str) -> None:
+        del self.waiting[replica]
+        if not self.waiting:
+            self.proposer.requests.pending.pop(self.id, None)
+
+
+class OneRoundCommits:
+    """Executes the COMMIT_ALL operations of one coordinator.
+
+    Attributes:
+        committed: the number of transactions that have committed here in one round.
+    """
+
+    def __init__(self, proposer: RegisterProposer, node: NodeBase) -> None:
+        self._proposer = proposer
+        self._requests = proposer.requests
+        self._node = node
+        self._queued: list[_Commit] = []
+        self._unsent_bytes = 0
+        """The bytes that this node has admitted as a sole replica, and not yet passed to its store."""
+        self.committed = 0
+
+    def run(self, op: Op, deadline: float, answer: Answer) -> None:
+        """Runs a COMMIT_ALL. `answer` gets its result by the deadline."""
+        assert op.tx is not None
+        if op.retry:  # The first request may have committed, so a conflict would prove nothing (X11).
+            answer(DECLINED)
+        elif op.fence is not None and op.fence[0] not in op.tx.keys:
+            answer(DECLINED)  # An older client does not check the lock, so the rounds must (L5).
+        else:
+            try:
+                transaction = parse(op)
+            except DHTError as error:
+                answer(OpResult(error=error.to_wire()))
+                return
+            self._enqueue(_Commit(self, self._proposer.pending_ops.add(op, deadline, answer), transaction))
+
+    def _enqueue(self, commit: _Commit) -> None:
+        if not self._queued:
+            asyncio.get_running_loop().call_soon(self._flush)
+        self._queued.append(commit)
+
+    def _flush(self) -> None:
+        """Starts the new commits, and sends those that are ready. Nothing may write to the store in between, because a
+        sole replica has no promises."""
+        queued, self._queued = self._queued, []
+        by_replicas: dict[tuple[str, ...], list[_Commit]] = {}
+        self._unsent_bytes = 0
+        for commit in queued:
+            try:
+                result = None if commit.replicas else self._start(commit)
+                if result is None and commit.is_ready:
+                    result = self._propose(commit)
+            except (DHTError, InvariantViolation):
+                result = DECLINED  # An ordinary round reports the damage, or reads around it.
+            if result is not None:
+                self.end(commit, result)
+            elif commit.records:
+                by_replicas.setdefault(commit.replicas, []).append(commit)
+        for commits in by_replicas.values():
+            while commits:
+                count = _count_for_frame(commits)
+                self._ask(commits[:count])
+                commits = commits[count:]
+
+    # --- promises
+
+    def _start(self, commit: _Commit) -> OpResult | None:
+        """Borrows the keys, and finds or requests their bases. Returns a result if the commit ends here."""
+        proposer, (versions, writes) = self._proposer, commit.transaction
+        commit.replicas = self._shared_replicas([*versions])
+        is_sole = len(commit.replicas) == 1
+        if not commit.replicas or not (is_sole or self._may_link(commit)):
+            return DECLINED
+        to_borrow = writes if is_sole else versions
+        for key in versions:
+            if (register := proposer.rounds_of(key)) is None:
+                continue
+            if isinstance(other := register.borrower, _Commit) and key in other.transaction.writes:
+                return CONFLICT
+            if key in to_borrow:  # The steps of a two-phase commit can queue behind the key's other operations.
+                return DECLINED
+        commit.registers = [proposer.lend(key, commit) for key in to_borrow]
+        if is_sole:
+            self._read_own_store(commit)
+            return None
+        for register, header in zip(commit.registers, self._node.replica.headers([*versions]), strict=True):
+            if (base := self._cached_base(register.key, header, versions[register.key])) is not None:
+                commit.bases[register.key] = base
+            elif not proposer.prepare_lent(register, commit.replicas):
+                return DECLINED
+        return None
+
+    def _shared_replicas(self, keys: list[bytes]) -> tuple[str, ...]:
+        """Returns the replicas of these keys. It is empty if they differ, are changing, or do not include this node."""
+        replica_sets = [*map(self._requests.replicas, keys)]
+        if JointSet in map(type, replica_sets) or len({frozenset(replicas) for replicas in replica_sets}) > 1:
+            return ()
+        return tuple(sorted(replica_sets[0])) if self._requests.me in replica_sets[0] else ()
+
+    def _may_link(self, commit: _Commit) -> bool:
+        """Whether a transaction on keys with several replicas may write linked records now."""
+        op, keys, peers = commit.pending.op, commit.transaction.versions, self._requests.peers
+        if not all(peer.reads_links for peer in peers.all.values()):  # Any member may coordinate the keys (X25).
+            return False
+        if len(keys) > LINKED_KEYS_MAX or len(op.value) > LINKED_BYTES_MAX:
+            return False
+        # A rollback restores no fence, and the wait queue of a lock relies on its record.
+        if op.fence is not None or any(key.startswith(LOCK_PREFIX) for key in keys):
+            return False
+        reachable = 1 + sum(name in peers.usable for name in commit.replicas)
+        # A store that is nearly full needs the checks of a two-phase commit (S3).
+        size = 2 * len(op.value) + KEY_OVERHEAD * len(keys)
+        return 2 * reachable > len(commit.replicas) and self._proposer.space.is_ample(commit.replicas, size)
+
+    def _read_own_store(self, commit: _Commit) -> None:
+        """Finds the bases at a sole replica. The new ballots are above its promises, which ends their rounds."""
+        replica, clock, (versions, writes) = self._node.replica, self._node.clock, commit.transaction
+        wall_ms, now = clock.wall_ms(), clock.monotonic()
+        for key in versions:
+            record, ballot = replica.newest(key), b""
+            if key in writes:
+                promise = max(replica.watermarks.promise, replica.promises.get(key, b""))
+                ballot = self._proposer.ballots.overwrite(key, record, promise, wall_ms, now)
+            commit.bases[key] = self._base(key, ballot, record)
+
+    def _cached_base(self, key: bytes, header: bytes | None, version: int) -> _Base | None:
+        """Returns a key's base if its promise is cached, unless another coordinator seems to have intervened. `header`
+        is this node's own record, and `version` is what the transaction read."""
+        chosen = self._proposer.promised_record(key)
+        if chosen is None or header is None or header[:BALLOT_BYTES] != chosen[:BALLOT_BYTES]:
+            return None
+        if self._node.replica.promises.get(key, b"") > round_of(chosen):
+            return None
+        base = self._base(key, _ballot_after(chosen), chosen)
+        state = base.state
+        # An outdated cache only gets the Accept refused. But it may justify a conflict only by a later version (R11).
+        is_as_read = state.intent is None and version == (0 if state.value is None else state.version)
+        return base if is_as_read or 0 < version < state.version else None
+
+    def promised(self, commit: _Commit, key: bytes, round_: Round) -> None:
+        """Takes a quorum's promise for one of a commit's keys."""
+        if key in commit.bases:  # A further replica has answered.
+            return
+        try:
+            commit.bases[key] = self._base(key, _ballot_after(round_.ballot), round_.found, round_.is_vouched)
+        except DHTError:
+            self.end(commit, DECLINED)
+        if commit.is_ready:
+            self._enqueue(commit)
+
+    def _base(self, key: bytes, ballot: bytes, record: bytes | None, is_vouched: bool = False) -> _Base:
+        state = self._proposer.chosen.decode(key, record)
+        return _Base(ballot, *self._proposer.links.simplify(key, state, is_vouched=is_vouched))
+
+    # --- acceptance
+
+    def _propose(self, commit: _Commit) -> OpResult | None:
+        """Checks the read set, and makes the records. Returns a result if the commit ends here."""
+        if commit.pending.answered:  # It was reported as timed out, so it must not take effect.
+            return DECLINED
+        clock, states = self._node.clock, {key: base.state for key, base in commit.bases.items()}
+        now_ms, uncertainty_ms = clock.wall_ms(), clock.uncertainty_ms()
+        result, written = decide(
+            commit.transaction, states, now_ms, uncertainty_ms, self._floor_of, partial(self._tick, now_ms)
+        )
+        if not written:
+            return result
+        is_linked = len(commit.replicas) > 1
+        if not is_linked and (reason := self._space_refusal(states, written)):
+            return OpResult(error=StorageFull(reason).to_wire())
+        proposed = self._linked_states(commit, written) if is_linked else written
+        records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}
+        if not records or (is_linked and sum(map(len, records.values())) > LINKED_BYTES_MAX):
+            return DECLINED
+        commit.states, commit.records = proposed, records
+        commit.pending.first_sent_version = written[commit.pending.op.key].version  # It may take effect now (D3).
+        for register in commit.registers:
+            register.round = None
+            self._proposer.chosen.forget(register.key)  # These ballots must never carry another value (R3).
+        return None
+
+    def _linked_states(self, commit: _Commit, written: dict[bytes, State]) -> dict[bytes, State]:
+        """Returns a linked state for every key, including those that were only read (X19), or none if a key cannot be
+        linked."""
+        commit.name = self._node.rng.randbytes(NAME_BYTES)
+        keys, states = [*commit.transaction.versions], {}
+        for index, key in enumerate(keys):
+            before = commit.bases[key].state
+            if before.intent is not None or len(before.commit_records) >= COMMIT_RECORDS_MAX:
+                return {}
+            states[key] = with_link(before, written.get(key, before), commit.name, keys[:index] + keys[index + 1 :])
+        return states
+
+    def _space_refusal(self, states: dict[bytes, State], written: dict[bytes, State]) -> str:
+        """Admits a transaction at its sole replica, or returns why it has no space (S1)."""
+        demand = demand_of_transaction((key, states[key].value, new.value) for key, new in written.items())
+        if not (reason := self._node.replica.refusal(demand, self._unsent_bytes)):
+            self._unsent_bytes += demand.size
+        return reason
+
+    def _floor_of(self, key: bytes) -> int:
+        replica = self._node.replica
+        return replica.watermarks.at(replica.token_of(key)).sealed
+
+    def _tick(self, now_ms: int, floor: int, above: int) -> int:
+        hlc = self._node.hlc
+        hlc.observe(max(above, floor))
+        return hlc.tick(now_ms)
+
+    def _ask(self, commits: list[_Commit]) -> None:
+        """Sends one Accept with the records of these commits to their replicas."""
+        requests, frame = self._requests, _CommitFrame(self._proposer, commits)
+        frame.id = requests.enter(frame, self._node.clock.monotonic() + ROUND_S)
+        keys = [key for commit in commits for key in commit.records]
+        records = [record for commit in commits for record in commit.records.values()]
+        groups = [len(commit.records) for commit in commits]
+        admitted = range(len(keys))
+        if peers := [name for name in frame.waiting if name != requests.me]:
+            admitted, first = range(0), commits[0].pending.op
+            trace = first.trace or first.name.hex()
+            packed = encode(RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups))
+            for name in peers:
+                try:
+                    requests.peers.usable[name].send(packed)
+                except (KeyError, TransportError, Overloaded):
+                    frame.lost(name, None)
+        self._node.acceptor.accept(keys, records, partial(frame.accepted, requests.me), admitted, groups)
+
+    def reply(self, peer: Peer, reply: RegisterAccepted) -> None:
+        if isinstance(frame := self._requests.pending.get(reply.id), _CommitFrame):
+            frame.accepted(peer.node_id, reply.refusals, reply.error)
+
+    # --- results
+
+    def chose(self, commit: _Commit) -> None:
+        """Ends a commit whose records a majority has accepted."""
+        if commit.has_ended:
+            return
+        proposer = self._proposer
+        self.committed += 1
+        proposer.intents.committed += 1
+        self._requests.metrics.rounds += 1
+        if commit.name:
+            proposer.links.note_committed(commit.name, [*commit.records])
+        for key, record in commit.records.items():
+            proposer.note_chosen(key, record, commit.states[key], commit.bases[key].unlinks)
+        for state in commit.states.values():
+            proposer.links.relieve(state.commit_records)
+        self.end(commit, COMMITTED)
+
+    def give_up(self, commit: _Commit) -> None:
+        """Ends a commit whose round cannot go on. Its records are never proposed again (X19)."""
+        if commit.has_ended:
+            return
+        if not commit.records:
+            self.end(commit, DECLINED)
+            return
+        self.end(commit, None)
+        # An ordinary round waits while the anchor is in doubt, and then finds the outcome in its history (X24).
+        self._proposer.requeue(commit.pending.op.key, [commit.pending])
+
+    def end(self, commit: _Commit, result: OpResult | None) -> None:
+        """Returns the keys to the proposer, and reports the result if there is one."""
+        if commit.has_ended:
+            return
+        commit.has_ended = True
+        for register in commit.registers:
+            self._proposer.take_back(register)
+        if result is not None:
+            self._proposer.pending_ops.answer(commit.pending, result)
+
+
+def _ballot_after(record: bytes) -> bytes:
+    ballot = next_ballot(record[:BALLOT_BYTES])
+    assert ballot is not None, "a promise has room in its sequence"
+    return ballot
+
+
+def _count_for_frame(commits: list[_Commit]) -> int:
+    """Returns how many of the first commits share a frame. The last one may take it past FRAME_RECORDS_BYTES."""
+    size = 0
+    for count, commit in enumerate(commits, 1):
+        size += sum(map(len, commit.records)) + sum(map(len, commit.records.values()))
+        if size >= FRAME_RECORDS_BYTES:
+            return count
+    return len(commits)

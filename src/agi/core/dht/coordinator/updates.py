@@ -1,0 +1,146 @@
+"""Admits a client's batch of consensus operations, passes each to the proposer, and replies once with all results."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+
+from agi.core.dht.coordinator.consensus import RegisterProposer
+from agi.core.dht.coordinator.reads import TRUNCATED
+from agi.core.dht.coordinator.requests import ReplyTo, refusal
+from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown
+from agi.core.dht.protocol.registers.consensus import LOOK_WITHIN_S, validate
+from agi.core.dht.protocol.replication.dedup import RequestTable
+from agi.core.dht.protocol.wire.messages import Op, OpResult, Update, UpdateReply
+from agi.core.dht.replica.node_state import NodeBase
+from agi.core.dht.transport.sessions import deliver
+from agi.core.dht.types import BATCH_BYTES_MAX
+
+TIMEOUT_MS_MAX = 3_600_000
+CUT = OpResult(error=TRUNCATED.to_wire())
+"""The result of a read whose record does not fit the reply."""
+
+
+class _InFlightBatch:
+    """An in-flight batch, its results so far, and the callback for its reply."""
+
+    __slots__ = ("client", "cost", "deadline", "reply", "reply_bytes", "request", "results", "started", "unfinished")
+
+    def __init__(self, request: Update, reply: ReplyTo, client: str, started: float, cost: int) -> None:
+        self.request = request
+        self.reply = reply
+        self.client = client
+        self.started = started
+        self.deadline = started + min(request.timeout_ms, TIMEOUT_MS_MAX) / 1000
+        self.cost = cost
+        self.results = [OpResult()] * len(request.ops)
+        self.unfinished = len(request.ops)
+        self.reply_bytes = 0
+
+
+class Updates:
+    """Runs the Update requests that one node coordinates.
+
+    Attributes:
+        delay_s: returns by how long to delay the reply to these operations, while garbage collection is behind.
+    """
+
+    def __init__(self, proposer: RegisterProposer, node: NodeBase) -> None:
+        self.requests = proposer.requests
+        self._proposer = proposer
+        self._hlc = node.hlc
+        self._clock = node.clock
+        self._dedup: RequestTable[_InFlightBatch | UpdateReply] = RequestTable(node.config.requests.dedup_entries)
+        self.delay_s: Callable[[list[Op], float], float] = lambda ops, longest_s: 0.0
+
+    def start(self, request: Update, reply: ReplyTo, client: str) -> None:
+        """Runs a batch of operations. `reply` gets one UpdateReply by the deadline. A duplicate request gets the
+        original reply, because a condition that failed the first time may be true by now."""
+        known = self._dedup.get(client, request.id)
+        if known is not None:
+            self.requests.metrics.retries_deduplicated += 1
+            if isinstance(known, UpdateReply):
+                reply(known)
+            elif request.retry:  # The original frame may arrive after its retry, over a link that has closed.
+                known.reply = reply
+            return
+        started = self._clock.monotonic()
+        try:
+            cost = self._admit(request, client, started)
+        except DHTError as error:
+            answer = self._stamped(UpdateReply(request.id, [], refusal(error).to_wire()))
+            self._dedup.add(client, request.id, answer, 1)  # Also refuses a first attempt that is still in flight.
+            reply(answer)
+            return
+        batch = _InFlightBatch(request, reply, client, started, cost)
+        self._dedup.add(client, request.id, batch, len(request.ops))
+        stale_after = math.inf
+        if request.asked_us:  # The client may fail over. It cannot have sent the request in the future.
+            stale_after = min(request.asked_us / 1e6, self._clock.boottime()) + LOOK_WITHIN_S
+        for index, op in enumerate(request.ops):
+            self._proposer.run(op, batch.deadline, partial(self._take_result, batch, index), stale_after)
+
+    def _admit(self, request: Update, client: str, now: float) -> int:
+        """Returns the memory that admission control charges for a request. Raises a DHTError if it must not run."""
+        requests = self.requests
+        # The table is bounded and is lost in a restart, so an unknown retry may have run here all the same.
+        if request.retry and not self._dedup.never_came(client, request.id):
+            raise OutcomeUnknown(f"the request was resent, and {requests.me} cannot tell if it ran the first time")
+        if not request.ops:
+            raise InvalidRequest("a batch must contain at least one operation; got none")
+        limit = requests.replica.limit()
+        for op in request.ops:
+            validate(op)
+            # The new version must exceed `since`, so a wrong one would drag this node's clock ahead (V3).
+            since = op.since if op.tx is None else max(op.since, op.tx.since)
+            if since > limit:
+                raise ClockSkew(f"the clock of {requests.me} is too far behind that of a previous coordinator")
+        values = [value for op in request.ops for value in (op.value, op.expected) if value]
+        return requests.admit(now, "update", [op.key for op in request.ops], values)
+
+    def _take_result(self, batch: _InFlightBatch, index: int, result: OpResult) -> None:
+        if result.record is not None:
+            size = len(result.record)
+            # The first record is always included, so a client that asks again for the rest makes progress.
+            if batch.reply_bytes and batch.reply_bytes + size > BATCH_BYTES_MAX:
+                result = CUT
+            else:
+                batch.reply_bytes += size
+        batch.results[index] = result
+        batch.unfinished -= 1
+        if not batch.unfinished:
+            self._finish(batch)
+
+    def _finish(self, batch: _InFlightBatch) -> None:
+        requests, request, results, now = self.requests, batch.request, batch.results, self._clock.monotonic()
+        requests.release(now, batch.cost, len(results))
+        requests.metrics.operations["update"] += len(results)
+        requests.metrics.latencies["update"].observe(now - batch.started, len(results))
+        requests.metrics.fail_keys("update", [(i, r.error) for i, r in enumerate(results) if r.error is not None])
+        answer = remembered = self._stamped(UpdateReply(request.id, results))
+        if batch.reply_bytes:  # Values are not cached for duplicates, because reads are safe to retry.
+            without_values = [result if result.record is None else CUT for result in results]
+            remembered = msgspec.structs.replace(answer, results=without_values)
+        self._dedup.update(batch.client, request.id, remembered)
+        if (delay_s := self.delay_s(request.ops, (batch.deadline - now) / 2)) > 0:
+            asyncio.get_running_loop().call_later(delay_s, deliver, batch.reply, answer)
+        else:
+            deliver(batch.reply, answer)
+
+    def knows(self, client: str, number: int) -> bool:
+        return self._dedup.get(client, number) is not None
+
+    def never_had(self, client: str, number: int) -> bool:
+        return self._dedup.never_came(client, number)
+
+    def _stamped(self, reply: UpdateReply) -> UpdateReply:
+        reply.boottime_us, reply.hlc = self.now()
+        return reply
+
+    def now(self) -> tuple[int, int]:
+        """Returns this node's `boottime_us` and `hlc`, as reported to clients in an UpdateReply."""
+        return int(self._clock.boottime() * 1e6), self._hlc.tick(self._clock.wall_ms())

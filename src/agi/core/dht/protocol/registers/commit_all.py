@@ -1,0 +1,108 @@
+"""Decodes a COMMIT_ALL, and applies the whole transaction to the states of its keys (X12).
+
+Rule numbers such as X12 refer to docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Annotated, NamedTuple
+
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, VersionConflict
+from agi.core.dht.protocol.registers.consensus import COMMIT, IF_ABSENT, IF_VERSION, State, validate
+from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.registers.transactions import NOT_STARTED, committed_in_one_phase
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
+
+LINKED_KEYS_MAX = 32
+"""The most keys of a one-round commit at several replicas. Each of its records lists all the others."""
+LINKED_BYTES_MAX = 256 * 1024
+"""The most bytes in its records. Each has the old and the new value, and is written again without the old one."""
+
+COMMITTED = OpResult(number=1)
+DECLINED = OpResult(number=NOT_STARTED)
+"""Nothing was written, and the transaction should commit in two phases."""
+CONFLICT = OpResult(error=VersionConflict("a key has changed since the transaction read it, or is in use").to_wire())
+
+_decode = msgspec.msgpack.Decoder(
+    list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[bytes | None, int, int] | None]]
+).decode
+"""Decodes the value of a COMMIT_ALL: for each key, the version read and any new value with its TTL and expiry time."""
+
+
+class WholeTransaction(NamedTuple):
+    """The version that a transaction read of each key, starting with its anchor, and a COMMIT for each written key."""
+
+    versions: dict[bytes, int]
+    writes: dict[bytes, Op]
+
+
+def parse(op: Op) -> WholeTransaction:
+    """Decodes a COMMIT_ALL. Raises InvalidRequest if it does not match the keys whose permissions were checked."""
+    assert op.tx is not None
+    keys = op.tx.keys
+    try:
+        parts = _decode(op.value)
+    except UNREADABLE as error:
+        raise InvalidRequest(f"a one-phase commit cannot be decoded: {error}") from None
+    if not 0 < op.delta <= len(parts) == len(keys) == len(set(keys)) or keys[0] != op.key or not all(keys):
+        raise InvalidRequest("a one-phase commit must list each key once, starting with its anchor")
+    transaction = WholeTransaction({}, {})
+    for index, (key, (version, new)) in enumerate(zip(keys, parts, strict=True)):
+        if (new is not None) != (index < op.delta):
+            raise InvalidRequest(f"a one-phase commit must write exactly its first {op.delta} keys")
+        transaction.versions[key] = version
+        if new is None:
+            continue
+        value, ttl_ms, expires_ms = new
+        write = Op(op.name, key, COMMIT, IF_VERSION if version else IF_ABSENT, value or b"", version, ttl_ms=ttl_ms)
+        write.expires_ms, write.fence, write.since = expires_ms, op.fence, op.since
+        write.tx = TransactionStep(op.name, since=op.tx.since, deletes=value is None)
+        validate(write)
+        transaction.writes[key] = write
+    return transaction
+
+
+def decide(
+    transaction: WholeTransaction,
+    states: Mapping[bytes, State],
+    now_ms: int,
+    uncertainty_ms: int,
+    floor_of: Callable[[bytes], int],
+    tick: Callable[[int, int], int],
+) -> tuple[OpResult, dict[bytes, State]]:
+    """Returns a transaction's result and the new states of its written keys, or no states if it writes nothing now.
+
+    Args:
+        floor_of: returns the version up to which a key may have been reclaimed.
+        tick: returns a version above both of its arguments.
+    """
+    if any(state.link is not None for state in states.values()):  # Only ordinary rounds wait for a key in doubt.
+        return DECLINED, {}
+    anchor = next(iter(transaction.writes.values()))
+    if committed_in_one_phase(anchor.name, states[anchor.key]):  # The request was delivered twice.
+        return COMMITTED, {}
+    written: dict[bytes, State] = {}
+    for key, version in transaction.versions.items():
+        state, write = states[key], transaction.writes.get(key)
+        if write is None:
+            if (objection := _check_read(version, state, now_ms)) is not None:
+                return objection, {}
+            continue
+        floor = floor_of(key)
+        written[key], result = apply(write, key, state, now_ms, partial(tick, floor), uncertainty_ms, floor)
+        if result.error is not None:
+            return result, {}
+    return COMMITTED, written
+
+
+def _check_read(version: int, state: State, now_ms: int) -> OpResult | None:
+    """Returns None if a key that was only read still has this version, or is absent if `version` is 0."""
+    if state.intent is not None and not state.intent.admits_reads:
+        return CONFLICT
+    if state.value is not None and 0 < state.expires_ms <= now_ms:
+        return DECLINED  # A round has to choose the expiry first (V4).
+    return None if version == (0 if state.value is None else state.version) else CONFLICT

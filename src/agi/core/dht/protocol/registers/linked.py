@@ -1,0 +1,156 @@
+"""Linked records, with which a transaction commits in one round (X19 to X25).
+
+The idea is that of CockroachDB's parallel commits. The transaction proposes a record for each of its keys at once. Each
+has the key's new value and a *link*: the transaction's other keys, and the content to restore if it aborts. Nothing
+else records the outcome at first. **The transaction has committed once every key has chosen its linked record.**
+
+    a round on a key finds                               the key's next state
+    a link of a transaction that is known to be done     the new value, and a commit record unless another key has one
+    any other link                                       the same link. The key is *in doubt*, and its operations wait
+
+A key in doubt probes the other keys. A probe is a round, so a linked record that it does not find is never chosen.
+
+These rules concern only chosen states, so they hold however a record reaches a replica, and across membership changes.
+
+Rule numbers such as X19 refer to docs/protocol.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from agi.core.dht.errors import VersionConflict
+from agi.core.dht.protocol.invariants import violated
+from agi.core.dht.protocol.registers.consensus import (
+    FORGET,
+    PROBE,
+    RESOLVE,
+    CommitLink,
+    CommitRecord,
+    Done,
+    State,
+    Undo,
+)
+
+NO_TRACE, HAS_LINK, HAS_COMMIT_RECORD = 0, 1, 2
+"""The results of a PROBE."""
+PASSING_KINDS = frozenset((PROBE, RESOLVE, FORGET))
+"""The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""
+FINISHED_MAX = 16_384
+"""How many transactions without links a coordinator remembers, to drop their commit records with other writes."""
+
+
+class InDoubt:
+    """The result of an operation that must wait until the outcome of its key's link is known."""
+
+    __slots__ = ("link",)
+
+    def __init__(self, link: CommitLink) -> None:
+        self.link = link
+
+
+def with_link(before: State, after: State, name: bytes, other_keys: list[bytes]) -> State:
+    """Returns the state that the transaction `name` proposes for a key. `after` is `before` if it only reads it."""
+    if before.link is not None or before.intent is not None:
+        violated("X19", "a linked record must not replace another transaction's link or intent")
+    undo = None
+    if after is not before:
+        undo = Undo(before.version, before.value, before.expires_ms, before.created_ms, before.abort_marker)
+    return after._replace(link=CommitLink(name, other_keys, undo))
+
+
+def confirmed(state: State, *, needs_record: bool) -> State:
+    """Removes the link of a committed transaction. It needs a commit record unless another key has chosen one (X21)."""
+    link = state.link
+    assert link is not None
+    if not needs_record:
+        return state._replace(link=None)
+    return state._replace(link=None, commit_records=(*state.commit_records, CommitRecord(link.name, link.keys)))
+
+
+def rolled_back(state: State) -> State:
+    """Removes the link of a transaction that cannot commit, and restores the key's content."""
+    assert state.link is not None
+    if (undo := state.link.undo) is None:
+        return state._replace(link=None)
+    *earlier, write = state.done
+    if write.version != state.version:
+        violated("X20", f"a key in doubt must stay at version {write.version}; got {state.version}")
+    # The write stays in the history as a refusal, so that its version never recurs (R3) and no entry is lost (R4).
+    history = (*earlier, Done(write.name, -write.version, VersionConflict.code))
+    return state._replace(**undo._asdict(), done=history, link=None)
+
+
+def trace_of(name: bytes, state: State) -> int:
+    """Returns the result of a PROBE for the transaction `name`."""
+    if state.link is not None and state.link.name == name:
+        return HAS_LINK
+    return HAS_COMMIT_RECORD if any(record.name == name for record in state.commit_records) else NO_TRACE
+
+
+def keys_to_probe_again(traces: Mapping[bytes, int]) -> list[bytes]:
+    """Returns the keys that a second pass must probe before `has_committed` may be asked.
+
+    A key without a trace may have dropped its link during the first pass, because another key chose a commit record
+    after it was probed. That record stays for as long as the key in doubt has its link (X22).
+    """
+    if has_committed(traces.values()):
+        return []
+    return [key for key, trace in traces.items() if trace == HAS_LINK]
+
+
+def has_committed(traces: Collection[int]) -> bool:
+    """Whether a transaction has committed, given the latest traces at all of its keys but the one in doubt (X22).
+    False only justifies a rollback of that key, which does nothing if its link has gone in the meantime."""
+    return HAS_COMMIT_RECORD in traces or NO_TRACE not in traces
+
+
+class KnownCommits:
+    """The committed transactions that one coordinator knows of, and which of their keys may still be linked.
+
+    With this knowledge, a round removes a link or a commit record as a side effect. Losing it is always safe.
+    """
+
+    def __init__(self) -> None:
+        self._linked: dict[bytes, tuple[int, list[bytes]]] = {}
+        """For each transaction, how many keys it has, and those that may still have its link."""
+        self._finished: dict[bytes, None] = {}
+
+    def __contains__(self, name: bytes) -> bool:
+        return name in self._linked
+
+    def add(self, name: bytes, keys: list[bytes]) -> None:
+        """Notes that every one of a transaction's keys has chosen its linked record."""
+        self._linked.setdefault(name, (len(keys), [*keys]))
+
+    def discard(self, name: bytes) -> None:
+        self._linked.pop(name, None)
+
+    def note_unlinked(self, name: bytes, key: bytes) -> None:
+        """Notes that a key has chosen a state without this transaction's link."""
+        _, linked = self._linked.get(name, (0, []))
+        if key not in linked:
+            return
+        linked.remove(key)
+        if not linked:
+            del self._linked[name]
+            self._finished[name] = None
+            if len(self._finished) > FINISHED_MAX:  # Removing the first entries one by one takes quadratic time.
+                self._finished = dict.fromkeys([*self._finished][FINISHED_MAX // 2 + 1 :])
+
+    def next_to_unlink(self, name: bytes) -> list[bytes]:
+        """Returns the keys whose links should go next. One goes first, so that the others need no commit record."""
+        count, linked = self._linked.get(name, (0, []))
+        return linked[: 1 if len(linked) == count else None]
+
+    def simplified(self, state: State) -> State:
+        """Returns the state without the link and the commit records that are known to be unnecessary."""
+        # No key can be in doubt about a finished transaction (X5).
+        needed = tuple([record for record in state.commit_records if record.name not in self._finished])
+        if len(needed) < len(state.commit_records):
+            state = state._replace(commit_records=needed)
+        if state.link is None or (known := self._linked.get(state.link.name)) is None:
+            return state
+        count, linked = known
+        # The first link to go always leaves a commit record, so there is one if any link has gone.
+        return confirmed(state, needs_record=len(linked) == count)
