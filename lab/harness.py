@@ -140,9 +140,13 @@ class ProgramsRun:
         cls, seed: int, profile: Profile | None = None, turn: Turn | None = None, trace_path: Path | None = None
     ) -> Report:
         profile = profile or random.Random(f"{seed}/about").choices([*cls.profiles], [*cls.profiles.values()])[0]
-        scenario = node_faults_only(Scenario.draw(seed, profile, turn))
+        scenario = node_faults_only(cls.draw(seed, profile, turn))
         report = Report(seed, f"{cls.about}, {scenario}", str(scenario.plan), f"{seed} {cls.about.upper()}=1")
         return guarded(report, lambda sim: cls(sim, scenario, report).run(), cls.limit_s, trace_path)
+
+    @classmethod
+    def draw(cls, seed: int, profile: Profile, turn: Turn | None) -> Scenario:
+        return Scenario.draw(seed, profile, turn)
 
     def client_of(self, host: Host) -> DHTClient:
         return self.cluster.client(host, self.rng_of(host))

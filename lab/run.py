@@ -6,10 +6,10 @@
     python -m lab.run --profile churn --turn lag  only clusters of one kind
     python -m lab.run --swarm --seeds 200         only the swarm
 
-Each seed runs eight clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
-(lab/transactions.py), a job queue (lab/queues.py), submitted jobs (lab/submitted_jobs.py), vector search
-(lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py). The exit code is 1 if a seed failed, or
-if a fault that the run must cover never occurred.
+Each seed runs nine clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
+(lab/transactions.py), one-round commits (lab/one_round.py), a job queue (lab/queues.py), submitted jobs
+(lab/submitted_jobs.py), vector search (lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py).
+The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from pathlib import Path
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.formation import run_formation
+from lab.one_round import run_commits
 from lab.queues import run_queues
 from lab.report import MUST_HAPPEN, RARE, Report
 from lab.search import run_searches
@@ -45,7 +46,8 @@ def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None,
         return [run_swarm(seed, profile)]
     if profile is not None:
         return [run_seed(seed, profile=profile, turn=turn)]
-    runs = run_seed, run_formation, run_transactions, run_queues, run_submitted, run_searches, run_snapshots, run_swarm
+    features = run_transactions, run_commits, run_queues, run_submitted, run_searches, run_snapshots
+    runs = run_seed, run_formation, *features, run_swarm
     return [run(seed) for run in runs]
 
 
@@ -80,6 +82,7 @@ def main(argv: list[str] | None = None) -> int:
         "--formation", action="store_true", help="with --seed: run its bootstrap instead of the main workload"
     )
     parser.add_argument("--transactions", action="store_true", help="with --seed: run its transaction workload")
+    parser.add_argument("--commits", action="store_true", help="with --seed: run its one-round commit workload")
     parser.add_argument("--queues", action="store_true", help="with --seed: run its job queue workload")
     parser.add_argument("--submitted", action="store_true", help="with --seed: run its workload of submitted jobs")
     parser.add_argument("--searches", action="store_true", help="with --seed: run its vector search workload")
@@ -98,6 +101,7 @@ def main(argv: list[str] | None = None) -> int:
     if given.seed is not None:
         others = {
             "transactions": run_transactions,
+            "commits": run_commits,
             "queues": run_queues,
             "submitted": run_submitted,
             "searches": run_searches,

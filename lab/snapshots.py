@@ -15,6 +15,7 @@ import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import msgspec
 
@@ -28,6 +29,7 @@ from agi.core.dht.protocol.wire.snapshots import SNAPSHOT, SnapshotInfo
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Topology, unpack
 from agi.core.dht.testing.checks import Finding
+from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Scenario
 from agi.core.dht.testing.simulation import Simulation
@@ -64,6 +66,14 @@ def merged_values(topology: Topology, checkpoints: Mapping[str, Mapping[bytes, b
     sources = {node: RecordsInMemory(records, topology.hash_algorithm) for node, records in checkpoints.items()}
     values = {key: state_of(record).value for key, record in SnapshotMerge(topology, sources).records()}
     return {key.decode("latin-1"): value for key, value in values.items() if value is not None}
+
+
+def checkpoints_of(cluster: SimCluster, taken: Mapping[str, Any]) -> tuple[Topology, dict[str, Mapping[bytes, bytes]]]:
+    """Returns the topology and each node's records of a snapshot, given the result of the call that took it."""
+    name, nodes = taken["name"], taken["nodes"]
+    disks = {d.name: d for d in (*cluster.wiped, *cluster.disks.values()) if name in d.labels}
+    topology = unpack(msgspec.json.decode(disks[nodes[0]].labels[name], type=SnapshotInfo).topology)
+    return topology, {node: disks[node].checkpoints[name] for node in nodes}
 
 
 @dataclass(slots=True)
@@ -196,9 +206,7 @@ class SnapshotRun(ProgramsRun):
         began = self.sim.now
         taken = await client.snapshot(max_pause=max_pause)
         name, nodes = taken["name"], taken["nodes"]
-        disks = {d.name: d for d in (*self.cluster.wiped, *self.cluster.disks.values()) if name in d.labels}
-        topology = unpack(msgspec.json.decode(disks[nodes[0]].labels[name], type=SnapshotInfo).topology)
-        checkpoints = {node: disks[node].checkpoints[name] for node in nodes}
+        topology, checkpoints = checkpoints_of(self.cluster, taken)
         self.counts["snapshots"] += 1
         self.counts["snapshots without a member"] += bool(taken["absent"])
         self.counts["snapshots with open transactions"] += any(
