@@ -80,6 +80,17 @@ class GossipProtocol:
     It pings one node per interval, in shuffled round-robin order. Dead nodes are pinged too, so they recover
     automatically.
 
+    It differs from AGI-HPC's class in these ways:
+
+    - A ping times out after `gossip_interval`, and one failed ping does not make a node suspect. Indirect probes use
+      the `relay_fn` of `start`.
+    - Every heartbeat marks its node alive, even with an old incarnation. Clearing a suspicion increases that node's
+      incarnation.
+    - `receive_suspect` also starts monitoring `from_node`. A suspicion about an earlier incarnation of this node does
+      not increase `incarnation`.
+    - `incarnation` is read-only, and the timing is fixed by the constructor, which requires positive values.
+    - A second `start` raises InvalidRequest, and `add_node` ignores this node's own id.
+
     Args:
         node_id: this node's id.
         gossip_interval: seconds between pings.

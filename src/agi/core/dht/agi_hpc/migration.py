@@ -119,8 +119,17 @@ class DataMigrator:
     """Moves exactly the entries whose owner changes, preserving their versions, timestamps and TTLs.
 
     An entry is deleted from the source once the target has it. If the application modifies it in the meantime, it is
-    copied again. After an error or a crash, repeat the call to resume. docs/agi-hpc.md says which value wins if both
-    stores have one.
+    copied again. After an error or a crash, repeat the call to resume. Run one migration per source at a time.
+
+    - The application may go on writing to the source. Before each copy, the migrator stores an intent record there,
+      under `agi-dht-migration:`. A resumed migration therefore recognizes its own copy and replaces it, and deletes the
+      records that the interruption left behind.
+    - If the application has written a key to both stores, the higher version wins, and then the later `updated_at`. A
+      cluster gives entries new versions, so if one store is a cluster, only `updated_at` counts and the clocks must
+      agree. Do not write a key to the target while that key is being copied.
+    - This package's backends check atomically that an entry is unchanged when they delete it. Your own gets a `get` and
+      then a `delete`, and loses a write that comes between them.
+    - A delete leaves no tombstone. While a migration is interrupted, delete a key from both stores.
 
     Args:
         ring: determines which node owns a key. It may or may not include the joining or leaving node.

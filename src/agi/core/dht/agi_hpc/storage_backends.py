@@ -36,7 +36,14 @@ _LOCKED: ContextVar[object] = ContextVar("locked store", default=None)
 
 
 class StorageBackend(abc.ABC):
-    """The interface of entry stores. An application's own subclass works wherever this package accepts one."""
+    """The interface of entry stores. An application's own subclass works wherever this package accepts one.
+
+    Unlike AGI-HPC's backends, those of this package round timestamps to milliseconds, and leave expired entries out of
+    `scan` and `count`. `delete` returns whether the key existed. A `DHTEntry` is also a `(key, value)` tuple, and code
+    that reads tuples at the C level, such as `%` formatting and msgspec, does not see later edits.
+
+    The backends open themselves on first use, and the persistent ones need `open` only after `close`.
+    """
 
     @abc.abstractmethod
     async def open(self) -> None:
@@ -223,6 +230,9 @@ class MemoryBackend(StoredEntries):
     """Stores entries in memory. `close` discards them.
 
     For backward compatibility, passing `token_of` returns a node's memory store instead.
+
+    Unlike AGI-HPC's, it scans in key order, returns no entries for a `limit` of 0, and raises StorageFull at half of
+    the process's available memory.
     """
 
     def __new__(cls, token_of: Callable[[bytes], bytes] | None = None, **settings: Any) -> Any:

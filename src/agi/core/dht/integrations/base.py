@@ -216,6 +216,10 @@ class Integration:
     ) -> Self:
         """Creates an instance that owns its client.
 
+        Raises ConnectFailed if the cluster is down. The instance reconnects in a forked child. Its copies share its
+        client, also those made with `pickle`. In another process they share one client there, which connects on first
+        use and waits up to 10 s for the cluster.
+
         Args:
             addresses: see `DHTClient.connect`.
             identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.

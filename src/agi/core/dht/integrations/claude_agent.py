@@ -52,6 +52,9 @@ class DHTSessionStore(KeepsValues, SessionStore):
 
         ClaudeAgentOptions(session_store=DHTSessionStore.connect("localhost:7000"), resume=session_id)
 
+    An update takes a few small requests, however long the session is. Entries that the SDK resends are stored once. A
+    new session with the id of an expired one starts empty.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.

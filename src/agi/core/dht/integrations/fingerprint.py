@@ -1,8 +1,8 @@
 """Hashes the code of functions, for use in cache keys.
 
 Frameworks identify a function by its module and name. That is not enough in a shared cluster: two applications may both
-define `process` in `__main__`, and would get each other's results. docs/integrations.md lists what the hash cannot see.
-That list is final: `cache_version` covers the rest, so add no further cases here.
+define `process` in `__main__`, and would get each other's results. `cache_version` lists what the hash cannot see.
+That list is final: the decorator covers the rest, so add no further cases here.
 """
 
 from __future__ import annotations
@@ -67,6 +67,40 @@ def cache_version(version: str | int) -> Callable[[F], F]:
         @memory.cache
         @cache_version(f"weights-3, torch {torch.__version__}")
         def embed(text): ...
+
+    On every call, the joblib and Parsl caches fingerprint a function's bytecode and defaults, and the functions,
+    classes and variables of your program that it uses, directly or through each other. Comments do not count, but
+    docstrings and the Python version do.
+
+    - A function is followed through decorators, partials and bound methods. A decorator that is an object, such as
+      `dask.delayed`, must keep the function in an attribute, or in a tuple there.
+    - A class counts with its bases, attributes, docstring and annotations, and with the field settings and options of
+      dataclasses, Pydantic and msgspec.
+    - Your functions and classes count anywhere inside an argument. Parsl accepts only functions, in lists, tuples and
+      dicts.
+    - A module of yours that is imported in a function's body counts as a whole, with the modules that it imports, and
+      is read without being imported.
+
+    The fingerprint cannot see:
+
+    - Files, databases, environment variables, the time and other programs that the function consults while it runs.
+    - The code, versions and settings of the standard library and of packages in `site-packages`, including your own
+      unless they are installed with `pip install -e`.
+    - Names that are computed at run time, as in `importlib.import_module(name)`, `globals()[name]` or `eval`.
+    - Modules that are missing on the calling host, are in a zip file, or differ from the workers' copies.
+    - For a module that is imported in a function's body and has already been loaded: later changes to its classes,
+      decorated functions and computed or reassigned variables.
+    - The contents of an object that cannot be pickled, such as a connection. The items of a list, tuple or dict and the
+      `__dict__` of a namespace or of your own class still count.
+    - The settings of a library's decorator, a function's own annotations, and whatever a library stores about your
+      class outside that class.
+    - With joblib, mutable state outside the arguments: variables that the function assigns to, and the contents of
+      mutable objects, even a function inside a scikit-learn `Pipeline`. A list, set, deque or dict does count if each
+      item is a callable, a tuple that contains one, or another such container. An object whose class has no `__hash__`
+      of its own is taken to be mutable, except for a frozen dataclass or a library's named constant, such as
+      `torch.float32`.
+    - With joblib, anything but the source text of a function that uses nothing else of your program, as with joblib's
+      own backend. That includes which library an imported name comes from. Restart the program after editing its file.
     """
     if not isinstance(version, str | int):
         raise InvalidRequest(f"cache_version requires a str or an int; got {type(version).__name__}")

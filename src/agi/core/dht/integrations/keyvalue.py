@@ -42,6 +42,14 @@ class DHTKeyValue(
     Any client with read access to the cluster can read the entries. To store tokens, use a secured cluster
     (docs/security.md) or py-key-value's `FernetEncryptionWrapper`.
 
+    It also serves as `EventStore(storage=store)` for resumable streams, and as an OAuth provider's `client_storage`. A
+    client's `OAuth(token_storage=store)` needs a prefix for each user, because tokens are keyed by the server's
+    address.
+
+    FastMCP servers with different names, functions, mounted servers, proxy targets or credentials for those targets
+    have separate caches, unless you give them the same `prefix`. A user who logs in to a target through OAuth is not
+    recognized, so give each such user a prefix.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.

@@ -33,6 +33,9 @@ class DHTSession(KeepsValues, SessionABC):
 
         await Runner.run(agent, "Hello", session=DHTSession(client, "ada"))
 
+    `DHTSession.connect("localhost:7000", session_id="ada")` creates a client for a single session. Loading the latest
+    items takes one read, and saving a turn takes one conditional write.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md). Sessions may share one.
         session_id: identifies the session. Use the same id to continue it on any machine.

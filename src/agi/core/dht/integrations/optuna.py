@@ -82,6 +82,10 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     Writes are stored before the call returns, except that `study.optimize` buffers a trial's parameters and attributes
     until its result, for at most 0.1 s.
 
+    `study.optimize` also sees the writes of other processes up to 0.01 s late. Processes that use the same study name
+    share the study, so users who might pick the same name need separate prefixes. `agi-dht delete --prefix optuna:`
+    deletes all studies; a process that has one open then reports an error, and needs a new storage object.
+
     Args:
         client: see `Integration`.
         prefix: the prefix of all keys. Each prefix holds one journal, which may contain any number of studies.

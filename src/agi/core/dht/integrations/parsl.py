@@ -36,6 +36,10 @@ class DHTMemoizer(CachesValues, Memoizer):
     An app runs again if its code has changed, or if its cached result cannot be fetched or decoded. Exceptions are not
     cached.
 
+    Mutable state that an app uses is hashed as it is when the task is submitted. This takes time on every call, and an
+    app that changes a global runs again, unless it only appends to a list or adds to a set. If a constant or function
+    changes before the task ends, its result is not stored.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.

@@ -22,6 +22,9 @@ def read(value: bytes | None) -> Value:
 
     A string is returned as bytes, and a hash, list, set or sorted set as a dict, list, set or `Scores`. Raises
     InvalidRequest for a stream, and for the manifest of a collection whose members are in other keys.
+
+    All native reads, including scans, watches and transactions, return a collection as one value, and so does gRPC up
+    to 8 MiB.
     """
     found = load(value)
     if isinstance(found, Stream):

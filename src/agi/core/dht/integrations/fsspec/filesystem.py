@@ -100,6 +100,16 @@ class _Rooted:
 class DHTFileSystem(AsyncFileSystem):
     """The file system behind `dht://path`. The arguments are its storage options.
 
+    Errors are `OSError`s, with the store's error as their cause. Reads, and writes of up to 4 MiB without a condition,
+    are retried for 30 s. So is `rm`, which raises FileNotFoundError if an earlier attempt has already deleted the file.
+    A transfer times out when it stalls, and not because the link is slow.
+
+    A download replaces an existing local file by a rename. If that would lose something, as with a hard link, another
+    user's file or an open `NamedTemporaryFile`, the complete download is copied over it.
+
+    Calls ignore the tuning keywords of other file systems, such as `refresh`. Any other unknown keyword, such as
+    `version_id`, raises an error unless it is None.
+
     Args:
         connect: node addresses, or a directory for local mode. Defaults to AGI_DHT_CONNECT.
         identity: the client's certificate file, for secured clusters. Defaults to AGI_DHT_IDENTITY.
@@ -329,7 +339,10 @@ class DHTFileSystem(AsyncFileSystem):
 
     def mv(self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any) -> None:
         """Copies files with their expiry times, and then deletes the versions that it has copied. Each file appears
-        atomically, but a directory does not."""
+        atomically, but a directory does not.
+
+        Refuses targets that overlap the sources or each other.
+        """
         _check_hints("mv", options)
         if self._strip_protocol(path1) != self._strip_protocol(path2):
             pairs = sync(self.loop, self._plan_move, path1, path2, recursive, maxdepth)
@@ -533,7 +546,23 @@ class DHTFileSystem(AsyncFileSystem):
         compression: str | None = None,
         **options: Any,
     ) -> Any:
-        """Opens a file. The inherited method would never commit a compressed file, or an "r+b" one in a transaction."""
+        """Opens a file. Pass `version=` to read a known version.
+
+        Mode "xb" raises FileExistsError at the latest when the file is closed. Modes "ab" and "r+b" keep the file's
+        expiry time, unless `ttl_seconds` is set. A writer that is suspended, for however long, stores the whole file or
+        gets an error, provided that `expiry.parts_interval_ms` is at least an hour.
+
+        A file is dropped if its own `with` block fails, or that of a context manager whose `__exit__` closes it. It
+        cannot see a failure behind `simplecache::`, if another thread closes it, if the only block is that of a wrapper
+        such as `gzip.open`, or if your own `io.TextIOWrapper` closes a file of `fsspec.open`. A transaction covers
+        these cases, and holds the last 20 MiB or so of each closed file in memory. To include another thread's file in
+        it, open the file first and pass it on.
+
+        A file that is never closed is stored when it is garbage-collected or the interpreter exits. A failed
+        `to_parquet` leaves such a file, so it replaces neither a later save through the same file system nor, if it is
+        empty, the old content.
+        """
+        # The inherited method would never commit a compressed file, or an "r+b" one in a transaction.
         if mode in ("r", "rt", "tr", "rb"):
             return super().open(path, mode, block_size, cache_options, compression, **options)
         if "b" not in mode:

@@ -66,6 +66,10 @@ class DHTCache(CachesValues, BaseCache):
 
     A cache error never fails a model call: a warning is logged and the model is called.
 
+    A Pydantic object in a response, such as parsed structured output, is cached as a dict, provided that validating the
+    dict gives an equal object. Otherwise, as with an excluded field or a validator that converts units, the response is
+    not cached. Neither is one with an object of another custom class.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.

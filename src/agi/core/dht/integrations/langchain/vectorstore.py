@@ -36,6 +36,15 @@ class DHTVectorStore(Integration, VectorStore):
     Searches take a metadata `filter` (docs/search.md), also spelled `where`, and a `score_threshold`. Arguments that a
     method does not know raise InvalidRequest.
 
+    A relevance score is the cosine similarity, but at least 0. Documents may have any size, but metadata of a type such
+    as `Path` raises InvalidRequest.
+
+    For mem0, the store also supports its filter syntax, `get_all`, `delete_all`, `reset` and an atomic `update`. As in
+    Qdrant, `eq` and `in` match a list that has such an element, and `ne` and `nin` exclude that list. A range of ISO
+    8601 timestamps compares points in time, in UTC if they have no time zone. The client evaluates it, so it may read
+    all memories that match the other conditions. Calls for a `collection_name` that ends in `_entities` are refused,
+    because mem0's provider would mix entities with memories.
+
     Args:
         client, prefix: as for all integrations (docs/integrations.md).
         embedding: the embedding model. All processes that share a prefix must use the same one.

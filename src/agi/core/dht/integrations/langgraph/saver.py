@@ -39,6 +39,18 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
 
         graph = builder.compile(checkpointer=DHTSaver.connect("localhost:7000"))
 
+    Saving a checkpoint takes one batch and one conditional write, and loading the latest one takes three calls. A TTL
+    adds a read to each. Loading a delta channel reads the checkpoints since its last snapshot, so `snapshot_frequency`
+    bounds that cost. `delete_thread`, `copy_thread` and `prune` scan the thread's keys, and `delete_for_runs` those of
+    all threads. `agi-dht dump langgraph:THREAD:` exports a thread.
+
+    With a TTL, readers see all of a thread or none of it, and the id of an expired thread can be used again.
+    Checkpoints renew the thread in the background. Closing the client, or exiting, waits up to five minutes for that.
+    If the process is killed first, the next checkpoint renews the thread; without one, it expires as if the last run
+    had not happened. If a thread expires during a run, the next checkpoint stores the whole state again, or raises
+    InvalidRequest if the history of a delta channel is gone. A saver without a TTL removes that of a thread that it
+    continues.
+
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
         prefix: the prefix of all keys.
