@@ -265,8 +265,9 @@ def publish(costs: dict[str, dict[str, float]], jobs: int, root: Path) -> None:
     pages.write(
         root,
         "redis-headline",
-        f"Redis task queues such as Celery and RQ cost [{min(ratios):.0f} to {max(ratios):.0f} times]"
-        "(docs/redis.md#performance) a real Redis' CPU time.",
+        "Redis compatibility has a price. Task queues such as Celery and RQ need\n"
+        f"[{min(ratios):.0f} to {max(ratios):.0f} times](docs/benchmarks.md#redis-port)"
+        " as much server CPU time here as on Redis itself.",
     )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
 
@@ -11,6 +12,7 @@ from bench.peers.loads import SMALL, Cell
 from bench.peers.ratios import COLUMNS, fastest, ratios
 from bench.peers.report import MIXED, NONE
 from bench.peers.results import Named, Results, values
+from bench.peers.stats import ratio
 
 CELLS = (
     *(Cell("a", SMALL, callers) for callers in plots.CALLERS),
@@ -35,12 +37,18 @@ PEERS = {
     "nats": "NATS JetStream KV",
 }
 """The peers that the documentation shows, with their titles there."""
+STORES = {
+    "etcd": ("etcd", "etcd-rust"),
+    "Redis Cluster": ("redis-cluster-glide-always", "redis-cluster-pipelined-always"),
+    "Tarantool": ("tarantool-fsync",),
+}
+"""The stores in the README, each with its peers: one for every client. All of them sync before they acknowledge."""
 CALLERS = [pages.callers(count) for count in plots.CALLERS]
 
 
 def write(results: Results, root: Path) -> None:
     """Writes the blocks and the plot. Raises ValueError if a result is missing, because without it the headline could
-    name a peer that is not the fastest."""
+    compare us with a client or a store that is not the fastest."""
     missing = [
         name
         for name in (*OURS, *PEERS)
@@ -63,19 +71,22 @@ def _promise(peer: Named) -> str:
     return f"{peer.guarantee} ({peer.durability})"
 
 
+def _relative(results: Results, names: Iterable[str], cell: str) -> str:
+    """Returns our throughput with fsync, divided by that of the fastest of these peers."""
+    ours = values(results.peers["ours-group"], cell, "ops_per_s")
+    found = [each for name in names if (each := ratio(ours, values(results.peers[name], cell, "ops_per_s")))]
+    return f"{min(found):.2f}" if found else NONE
+
+
 def _headline(results: Results) -> str:
-    titles = {results.peers[name].title: title for name, title in PEERS.items()}
-    rows, promises = [], dict[str, str]()
-    for ours in plots.CLASSES:
-        found = [each for cell in MIXED if (each := fastest(results, ours, cell))]
-        rows.append([f"**{OURS[ours]}**", *(_median(results.peers[ours], cell) for cell in MIXED)])
-        rows.append(["relative to the fastest peer", *(f"{ratio:.2f} ({titles[peer.title]})" for peer, ratio in found)])
-        promises |= {titles[peer.title]: _promise(peer) for peer, _ in found}
+    rows = [["operations per second", *(_median(results.peers["ours-group"], cell) for cell in MIXED)]]
+    for store, names in STORES.items():
+        rows.append([f"relative to {store}", *(_relative(results, names, cell) for cell in MIXED)])
+    deferred = [found[1] for cell in MIXED if (found := fastest(results, "ours-interval", cell))]
     return (
-        pages.table(["operations per second", *CALLERS], rows)
-        + "\nBelow 1 the peer is faster. We acknowledge a write once two of three replicas have it."
-        + " The peers offer:\n\n"
-        + "".join(f"- {title}: {promise}.\n" for title, promise in promises.items())
+        pages.table(["", *CALLERS], rows)
+        + "\nA ratio below 1 means that the other store is faster. With an fsync only every 100 ms, throughput is"
+        + f" {min(deferred):.2f} to {max(deferred):.2f}\ntimes that of the fastest store that also puts off syncing."
     )
 
 
@@ -94,7 +105,7 @@ def _peers(results: Results) -> str:
         rows = [["this store", *["1"] * len(COLUMNS), _cpu(results.peers[ours]), _promise(results.peers[ours])]]
         for name, title in PEERS.items():
             if (peer := results.peers[name]).against == ours:
-                cells = [NONE if ratio is None else f"{ratio:.2f}" for ratio in ratios(results, name)]
+                cells = [NONE if each is None else f"{each:.2f}" for each in ratios(results, name)]
                 rows.append([title, *cells, _cpu(peer), _promise(peer)])
         head = ["store and client", *COLUMNS.values(), "CPU us, servers + client", "what it promises"]
         parts += [f"**Our nodes {OURS[ours]}:**\n", pages.table(head, rows)]

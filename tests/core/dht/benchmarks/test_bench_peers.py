@@ -427,7 +427,7 @@ def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None
 
 
 def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_path: Path) -> None:
-    speeds = {"ours-interval": 1000, "tarantool-write": 4000, "etcd": 250}
+    speeds = {"ours-interval": 1000, "tarantool-write": 4000, "etcd": 250, "redis-cluster-pipelined-always": 200}
     found = results(
         **{
             about.name: named(
@@ -442,14 +442,20 @@ def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_p
     page.write_text("".join(f"<!-- figures: {n} -->\n<!-- /figures -->\n" for n in ("headline", "throughput", "peers")))
     summary.write(found, tmp_path)
     headline, _, peers = (block[2] for _, block in pages.blocks(tmp_path))
-    assert "1,000 |\n| relative to the fastest peer | 0.25 (Tarantool) |" in headline
-    assert "| 0.40 (etcd, aetcd) |" in headline and "- Tarantool: may lose writes (some)." in headline
+    assert "| operations per second | 100 | 100 | 100 |\n| relative to etcd | 0.40 | 0.40 | 0.40 |" in headline
+    assert "| relative to Redis Cluster | 0.50 | 0.50 | 0.50 |\n| relative to Tarantool | 1.00 |" in headline
+    assert "throughput is 0.25 to 0.25\n" in headline and "| may lose writes (some) |" in peers
     assert "| Redis Cluster, valkey-glide | 10.00 | 10.00 | 10.00 | - | - | 10 + 5 | some (some) |" in peers
     assert "(docs/benchmarks/callers.svg)" in peers and MEASURED in peers
     assert 'id="callers-etcd"' in (tmp_path / "docs/benchmarks/callers.svg").read_text()
     del found.peers["tarantool-write"].cells[report.MIXED[0]]
     with pytest.raises(ValueError, match="too few of tarantool-write"):
         summary.write(found, tmp_path)
+
+
+def test_the_readme_compares_with_every_documented_peer_that_syncs() -> None:
+    syncing = {peer.facts.name for peer in PEERS if peer.facts.against == "ours-group"} & set(summary.PEERS)
+    assert {name for names in summary.STORES.values() for name in names} == syncing
 
 
 def test_every_benchmark_states_its_version_and_machine() -> None:
