@@ -20,6 +20,7 @@ theme:
   features:
     - content.code.copy
     - navigation.footer
+    - navigation.sections
     - navigation.tabs
     - navigation.top
     - search.highlight

@@ -11,6 +11,7 @@ import re
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TypeAlias
 
 import griffe
 from mkdocs.config.defaults import MkDocsConfig
@@ -31,6 +32,9 @@ _MODULE_ROW = re.compile(rf"^\| `({PACKAGE}[\w.]*)` \|(.*)\|$", re.M)
 _NAME = re.compile(r"(?<!\[)`([\w.]+)`")
 _LANGUAGES = {".py": "python", ".js": "javascript", ".sh": "bash", ".proto": "protobuf", ".yml": "yaml"}
 _MERMAID = "assets/mermaid/mermaid.min.js"
+
+_Menu: TypeAlias = list[dict[str, "str | _Menu"]]
+"""Entries of the navigation, each with a title and either a URI or a submenu."""
 
 _origins: dict[str, str] = {}
 """For each page that was written by hand, its path in the repository."""
@@ -127,6 +131,20 @@ def _reference(overview: str) -> Iterator[tuple[str, str, str]]:
         )
 
 
+def _navigation(text: str, api: _Menu, level: int = 2) -> _Menu:
+    """Returns the menu for a section of the index: its pages, and then a submenu for each heading of this level.
+
+    The page of the Python API becomes the submenu `api`, after the other pages.
+    """
+    own, *sections = text.split(f"\n{'#' * level} ")
+    listed = {title: _uri(_resolve("docs/index.md", link)) for title, link in _LISTED.findall(own)}
+    return [
+        *({title: uri} for title, uri in listed.items() if uri != "api.md"),
+        *({title: api} for title, uri in listed.items() if uri == "api.md"),
+        *({section.partition("\n")[0]: _navigation(section, api, level + 1)} for section in sections),
+    ]
+
+
 def on_files(files: Files, config: MkDocsConfig) -> Files:
     def add(uri: str, content: str | bytes) -> None:
         files.append(File.generated(config, uri, content=content, inclusion=InclusionLevel.NOT_IN_NAV))
@@ -141,13 +159,8 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     add("assets/mermaid/LICENSE", (mermaid / "LICENSE").read_bytes())
     add("assets/site.css", Path(__file__).with_name("site.css").read_bytes())
 
-    config.nav = [{"Home": "index.md"}]
-    for section in (ROOT / "docs/index.md").read_text(encoding="utf-8").split("\n## ")[1:]:
-        heading = section.partition("\n")[0]
-        listed = [{title: _uri(_resolve("docs/index.md", link))} for title, link in _LISTED.findall(section)]
-        config.nav.append({heading: [entry for entry in listed if "api.md" not in entry.values()]})
-        if heading == "Reference":  # The Python API has too many pages to share a tab.
-            config.nav.append({"Python API": [{"Overview": "api.md"}, *({title: uri} for title, uri, _ in reference)]})
+    api: _Menu = [{"Overview": "api.md"}, *({title: uri} for title, uri, _ in reference)]
+    config.nav = [{"Home": "index.md"}, *_navigation((ROOT / "docs/index.md").read_text(encoding="utf-8"), api)]
     return files
 
 

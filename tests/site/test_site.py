@@ -97,6 +97,11 @@ def test_the_reference_has_every_integration() -> None:
     assert sorted({*names, *(f"agi.core.dht.integrations.{name}" for name in rows)} - _documented()) == []
 
 
+def test_the_navigation_shows_the_three_parts() -> None:
+    tabs = re.findall(r'class="md-tabs__link">\s*([^<]*?)\s*</a>', _pages()["index.html"])
+    assert tabs == ["Home", "Guide", "Reference", "Design"]
+
+
 def test_search_finds_guides_and_calls() -> None:
     places = {entry["location"] for entry in json.loads((SITE / "search/search_index.json").read_bytes())["docs"]}
     assert {"locks.html", "api/agi.core.dht.DHTClient.html#agi.core.dht.DHTClient.try_lock"} <= places

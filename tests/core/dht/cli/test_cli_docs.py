@@ -36,7 +36,7 @@ def test_a_comment_in_a_code_block_does_not_end_a_section():
 def test_the_index_lists_every_page_once(capfdbinary):
     assert main(["docs", "--json"]) == 0
     listing = json.loads(capfdbinary.readouterr().out)
-    assert list(listing["groups"]) == ["Tutorial", "How-to: build", "How-to: operate", "Reference", "Internals"]
+    assert list(listing["groups"]) == ["Guide", "Reference", "Design"]
     listed = [name for names in listing["groups"].values() for name in names]
     assert sorted([*listed, "index"]) == sorted(listing["pages"]) == sorted(pages()), "update docs/index.md"
 
@@ -48,7 +48,7 @@ def test_only_a_terminal_gets_group_headings(capfdbinary, monkeypatch):
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert main(["docs"]) == 0
     shown = capfdbinary.readouterr().out.decode()
-    assert re.match(r"Tutorial\n  quickstart +Quickstart\n  client +.*\n\nHow-to: build\n  transactions ", shown)
+    assert re.match(r"Guide\n  quickstart +Quickstart\n(  .+\n)+\nReference\n  api ", shown)
 
 
 def test_unknown_page_is_a_usage_error(capfdbinary):
