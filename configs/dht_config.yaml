@@ -32,8 +32,10 @@ dht:
     # of a NUMA domain, or empty)
     numa: ""
 
-    # The number of nodes that agi-dht serve runs on this host, on consecutive ports. A node uses about one core.
-    # (integer, 1 to 64) [nodes]
+    # The number of nodes that agi-dht serve runs on this host, on consecutive ports. A node uses about one core. The
+    # first node has the settings of a single node. For the others, every configured port counts up, and an explicit
+    # node id or path gets the suffix -1, -2 and so on. In a container, put {node_id} in the path to keep all data
+    # directories on the volume. cluster.expected_nodes counts nodes, not hosts. (integer, 1 to 64) [nodes]
     per_host: 1
 
   # The cluster that this node belongs to, and how to find it.
@@ -208,8 +210,10 @@ dht:
   # Certificates and TLS (docs/security.md).
   security:
     # The certificate directory. If set, every port uses TLS and every client needs a certificate. If the directory is
-    # missing or empty, the node creates a CA and an admin identity in it. Empty: no TLS, and anyone who can reach a
-    # port has full access. (a path, or empty)
+    # missing or empty, the node creates a CA and an admin identity in it. To use your own CA, first concatenate its
+    # certificate and unencrypted key into ca.key. The key must be RSA with at least 2048 bits, or on curve P-256,
+    # P-384 or P-521. Nodes trust only that CA, not its parent. Empty: no TLS, and anyone who can reach a port has
+    # full access. (a path, or empty)
     certs: ""
 
     # Whether plaintext connections are refused. optional: the node accepts them, and uses them for nodes without
@@ -367,8 +371,9 @@ dht:
     # has already been down for this long does not start. (integer, 1000 to 86400000) [ms]
     join_timeout_ms: 300000
 
-    # A member is removed once it has been down for this long, and its data is re-replicated. Members are removed one
-    # at a time, never while several are down, and never if fewer nodes than replicas would remain. 0: never.
+    # A member is removed once it has been down for this long, and its data is re-replicated. The nodes of one host
+    # are removed together. Eviction is postponed, and eviction_suspended is logged, while any other member is down
+    # too, if fewer nodes or hosts than replicas would remain, or if a recent attempt was rolled back. 0: never.
     # (integer, 0 to 2592000000) [ms]
     eviction_timeout_ms: 3600000
 
@@ -446,6 +451,7 @@ dht:
     # does not see those that a Python client sends to replicas directly. 0: log none. (integer, 0 to 600000) [ms]
     slow_request_ms: 500
 
-    # Whether to export the node's trace spans to the OpenTelemetry collector at OTEL_EXPORTER_OTLP_ENDPOINT. This
-    # requires pip install 'agi-hpc[tracing]'. (true or false)
+    # Whether to export the node's trace spans to the OpenTelemetry collector at OTEL_EXPORTER_OTLP_ENDPOINT, always
+    # with OTLP over gRPC. OTEL_SERVICE_NAME, OTEL_RESOURCE_ATTRIBUTES and OTEL_SDK_DISABLED apply too. This requires
+    # pip install 'agi-hpc[tracing]'. (true or false)
     export_spans: false

@@ -61,7 +61,10 @@ class NodeConfig:
     per_host: int = knob(
         1,
         integer(1, 64),
-        "The number of nodes that `agi-dht serve` runs on this host, on consecutive ports. A node uses about one core.",
+        "The number of nodes that `agi-dht serve` runs on this host, on consecutive ports. A node uses about one "
+        "core. The first node has the settings of a single node. For the others, every configured port counts up, and "
+        "an explicit node id or path gets the suffix `-1`, `-2` and so on. In a container, put `{node_id}` in the "
+        "path to keep all data directories on the volume. `cluster.expected_nodes` counts nodes, not hosts.",
         unit="nodes",
         more="the host uses more cores, and each node gets a smaller share of its memory",
         less="the nodes with the highest ports no longer start, so let them leave first",

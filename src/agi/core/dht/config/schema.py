@@ -170,8 +170,10 @@ class SecurityConfig:
         "",
         text("a path, or empty", r".*"),
         "The certificate directory. If set, every port uses TLS and every client needs a certificate. If the "
-        "directory is missing or empty, the node creates a CA and an admin identity in it. Empty: no TLS, and anyone "
-        "who can reach a port has full access.",
+        "directory is missing or empty, the node creates a CA and an admin identity in it. To use your own CA, first "
+        "concatenate its certificate and unencrypted key into `ca.key`. The key must be RSA with at least 2048 bits, "
+        "or on curve P-256, P-384 or P-521. Nodes trust only that CA, not its parent. Empty: no TLS, and anyone who "
+        "can reach a port has full access.",
     )
     mode: str = knob(
         "required",
@@ -502,8 +504,10 @@ class MigrationConfig:
     eviction_timeout_ms: int = knob(
         3_600_000,
         integer(0, 2_592_000_000),
-        "A member is removed once it has been down for this long, and its data is re-replicated. Members are removed "
-        "one at a time, never while several are down, and never if fewer nodes than replicas would remain. 0: never.",
+        "A member is removed once it has been down for this long, and its data is re-replicated. The nodes of one "
+        "host are removed together. Eviction is postponed, and `eviction_suspended` is logged, while any other member "
+        "is down too, if fewer nodes or hosts than replicas would remain, or if a recent attempt was rolled back. 0: "
+        "never.",
         unit="ms",
         more="data stays under-replicated for longer after a failure",
         less="data moves although the node would have come back",
@@ -620,6 +624,7 @@ class ObservabilityConfig:
     export_spans: bool = knob(
         False,
         BOOLEAN,
-        "Whether to export the node's trace spans to the OpenTelemetry collector at `OTEL_EXPORTER_OTLP_ENDPOINT`. "
-        "This requires `pip install 'agi-hpc[tracing]'`.",
+        "Whether to export the node's trace spans to the OpenTelemetry collector at `OTEL_EXPORTER_OTLP_ENDPOINT`, "
+        "always with OTLP over gRPC. `OTEL_SERVICE_NAME`, `OTEL_RESOURCE_ATTRIBUTES` and `OTEL_SDK_DISABLED` apply "
+        "too. This requires `pip install 'agi-hpc[tracing]'`.",
     )

@@ -40,6 +40,9 @@ def set_role(role: str, read: tuple[str, ...], write: tuple[str, ...], lock: tup
     {user} in a prefix expands to the user's name, which gives each user a private key range. An empty prefix matches
     all keys. Connected users get the new permissions within 2 seconds.
 
+    The chunks of a large value need the same permission as its key. Deleting them with `delete_large`, or changing
+    their TTL, also needs permission to read that key.
+
     --json prints the same as `access show`.
 
     Example:
@@ -76,8 +79,12 @@ def remove(role: str) -> None:
 def revoke(user: str) -> None:
     """Revoke a user, invalidating all identities issued so far.
 
-    The user's connections are closed within 2 seconds. To restore access, issue a new identity. If the CA is in the
-    same directory as your own identity, revocation works regardless of clock skew.
+    The user's connections are closed within 2 seconds, or when a node that is down reconnects. A Redis connection
+    without a subscription stays open, but has no access to keys. To restore access, issue a new identity.
+
+    If the CA is in the same directory as your own identity, and that directory is writable, revocation works regardless
+    of clock skew. Otherwise an unused identity from a machine whose clock was ahead stays valid until you revoke the
+    user again, and a new one from a machine whose clock is behind needs `certs user --after`.
 
     --json prints the same as `access show`.
 

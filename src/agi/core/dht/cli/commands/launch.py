@@ -118,8 +118,7 @@ class _Options:
 @click.option(
     "--name",
     metavar="NAME",
-    help="A name for the cluster. Later launches with the same name reuse it instead of starting another, and "
-    "are refused if they ask for another --path or other settings.",
+    help="A name for the cluster. Later launches with the same name reuse it instead of starting another.",
 )
 @click.option(
     "--logs",
@@ -154,8 +153,23 @@ def launch(program: tuple[str, ...], **options: Any) -> None:
     SIGUSR1, SIGUSR2 and SIGXCPU, which batch systems send as warnings, are passed on to PROGRAM and never stop a node.
     These signals and SIGTERM reach the program's child processes only once it has exited, or with --signal-group.
 
-    Other users of the hosts are refused. Your own programs get the right certificate automatically; its path is in
-    AGI_DHT_IDENTITY.
+    Other users of the hosts are refused, unless you pass --open or set network.transport=ucx, which has no
+    certificates. Your own programs get the right certificate automatically, on any host that shares your home
+    directory. Its path is in AGI_DHT_IDENTITY, and ca.crt is in the same directory.
+
+    A node that is killed restarts. Without --path it recovers its data from the others, which needs at least three
+    nodes and a majority of them. A host that fails stays out. The nodes on a host use up to half of the job's memory
+    there, unless you set storage.memory_max_mb. With --per-host, each is bound to a NUMA domain if the job spans
+    several.
+
+    With --path, use the same number of hosts and the same --per-host in every job. Additional nodes join for good,
+    unless the cluster has only one, and too few are refused. The directory may be moved between jobs. If another job is
+    using it, the command exits and prints how to connect to that job's cluster.
+
+    With --name, a running cluster of that name is reused. The command fails if it asks for another --path, for other
+    storage or encryption settings, or for certificates that the cluster lacks, and warns about other options that
+    differ. If the cluster cannot be reached at all, a new one starts. Without Slurm or --hosts, the nodes listen on
+    loopback, so add --network to share them with other hosts.
 
     --json prints {"connect", "identity", "nodes": [{"node_id", "host", "address"}]} once all nodes are ready. With a
     program, it prints to stderr.

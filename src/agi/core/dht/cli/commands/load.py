@@ -109,8 +109,11 @@ def load(
     job queue are added to it, except for those that already wait or run there. Under a --prefix, the keys of queues and
     conversations are plain values.
 
-    A backup, a snapshot or a data directory is refused, with the command that reads it. So is a directory that contains
-    one, unless --glob selects the files.
+    A backup, a snapshot or a data directory is refused, with the command that reads it. A directory that contains one
+    among other files is loaded with a warning.
+
+    A conversation, session, queue or large Redis collection that still exists gets a new copy of its parts, so clients
+    may keep using it during the load.
 
     Exit code 10: the format is not recognised, and nothing was stored. Exit code 26: some files, rows or keys failed;
     they are listed, and the rest are stored. The import stops early, and reports how far it got, if the input becomes

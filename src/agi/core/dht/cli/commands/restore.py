@@ -25,8 +25,12 @@ def restore_folder(folder: Path) -> None:
     with their original ids, at any addresses. They form a new cluster with the data, which never merges with the old
     cluster even if both are running.
 
-    If one copy is lost, start that node on an empty directory with --replace and its own id. The other nodes stream its
-    data to it.
+    Never combine copies from different times, because that splits transactions. Copy a snapshot's directory before you
+    prepare it, because opening it changes it.
+
+    If a copy is lost, start that node on an empty directory with --replace and its own id. The other nodes stream its
+    data to it, provided that a majority of each key's replicas remains. If you have no machine for that node, list a
+    placeholder address in --peers and cluster.force_start_without on the others.
 
     --json prints {"folder", "node_id", "nodes": [the ids of all nodes in the backup]}.
 

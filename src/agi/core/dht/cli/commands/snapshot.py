@@ -58,9 +58,16 @@ def snapshot(
     The snapshot has all data as of one instant, with every transaction entirely or not at all. Writes pause for a
     moment, and no node stops. It needs a majority of every key's replicas.
 
-    With --to, only the files that the directory lacks are transferred. Without it, the snapshot stays in the nodes'
-    data directories, where it does not survive the loss of their disks. --keep, --list and --delete apply to the same
-    place.
+    With --to, only the files that the directory lacks are transferred. A new backup directory must be empty. Nodes with
+    damaged data are left out, and if no majority remains, the command fails and deletes no older snapshot.
+
+    Without --to, the snapshot stays in snapshots/NAME in each node's data directory, where it does not survive the loss
+    of the disk. It consists of hard links, which keep up to one more copy of the store. On a file system without them
+    it is a copy, which must finish within a minute.
+
+    --keep, --list and --delete apply to the same place as the snapshot. --keep neither counts nor deletes the snapshots
+    of another cluster, or one whose manifest is damaged. A --max-pause may be at most 5 s, and a pause over 0.1 s may
+    make open transactions retry.
 
     --json prints {"name", "taken_ms", "nodes", "absent": {node: reason}, "pause_ms", "deleted", and "folders" or, with
     --to, "bytes", "transferred" and "damaged": {older snapshot: reason}}. With --list it prints {"snapshots": [{"name",
@@ -243,13 +250,15 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
 def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[Path, ...]) -> None:
     """Restore a backup into a new directory or cluster.
 
-    The target must be empty, so nothing is ever overwritten. A cluster may have any size, and all of its nodes must be
-    up. It serves no data until the restore has finished; after an interruption, run the same command again.
+    The target must be empty, so nothing is ever overwritten. A cluster may have any size, but no keys, deleted keys or
+    roles, and all of its nodes must be up. It serves no data until the restore has finished; after an interruption, run
+    the same command again. If the backup has snapshots of several clusters, --snapshot is required.
 
     Keys keep their versions and expiry times. Locks, fences, queues, collections and roles are restored. Settings,
     certificates and audit logs are not.
 
-    An encrypted snapshot needs the key files of its time. The first one also encrypts the directory of --into.
+    An encrypted snapshot needs the key files of its time. The first one also encrypts the directory of --into, so serve
+    it with that storage.key_file. A cluster must have keys of its own.
 
     --json prints {"name", "taken_ms", "records": the number in the snapshot, including tombstones}.
 
