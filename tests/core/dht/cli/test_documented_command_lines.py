@@ -24,11 +24,12 @@ def test_documented_command_lines_parse() -> None:
     assert len(lines) > 50
     for line in lines:
         words = itertools.takewhile(lambda word: word not in ("|", "||", "&&", ">", "<", "&"), shlex.split(line, True))
-        context = click.Context(app)
+        # Click caches a command's help option, so later tests would find no -h unless it is named here.
+        context = click.Context(app, help_option_names=["-h", "--help"])
         try:
             _, command, arguments = app.resolve_command(context, list(words))
             while isinstance(command, click.Group):
                 _, command, arguments = command.resolve_command(context, arguments)
-            command.make_parser(click.Context(command, **command.context_settings)).parse_args(arguments)
+            command.make_parser(click.Context(command, context, **command.context_settings)).parse_args(arguments)
         except click.UsageError as error:
             pytest.fail(f"agi-dht {line}: {error}")
