@@ -640,6 +640,8 @@ def recorded_text(path: Path) -> list[RecordedOperation]:
 
 @pytest.mark.skipif(not RECORDED.is_dir(), reason=f"no recorded histories in {RECORDED}; set AGI_DHT_HISTORIES")
 def test_recorded_histories_get_their_verdicts() -> None:
+    """`verdicts.json` says of each file whether it is linearizable. A `*.log` file is the history of a single register,
+    and a `*.txt` file that of string values under keys."""
     verdicts: dict[str, bool] = json.loads((RECORDED / "verdicts.json").read_text())
     assert verdicts
     began = time.perf_counter()

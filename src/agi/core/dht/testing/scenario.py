@@ -25,15 +25,26 @@ ONLY_ROUNDS_SHARE = 0.3
 
 class Profile(enum.StrEnum):
     CALM = "calm"
+    """Delayed, reordered and occasionally lost messages."""
     NETWORK = "network"
+    """Symmetric and one-way partitions, stalled links, loss, duplicates."""
     POWER = "power"
+    """Crashes and power failures of one node or all; disks that are slow, full, or fail a sync."""
     CLOCKS = "clocks"
+    """Wall clocks that jump, or are all set back by up to an hour, with power failures."""
     CHAOS = "chaos"
+    """The faults of the four profiles above, plus process pauses."""
     CHURN = "churn"
+    """One membership change after another. Only reads and later writes heal a replica."""
     CONSENSUS = "consensus"
+    """Short faults of all kinds, contended keys, and locks in half of the seeds."""
     EXPIRY = "expiry"
+    """One clock is off by 20 minutes to 2 hours, and half of the values have a TTL of 15 minutes."""
     CACHES = "caches"
+    """Clients that read through a cache are partitioned away, alone or with two nodes. Messages are reordered."""
     WATCHES = "watches"
+    """Writes miss a replica, which does not heal soon. A node crashes before it reports its writes, or watchers are
+    disconnected or get few or late messages."""
 
 
 _SHARES = {Profile.CALM: 1, Profile.NETWORK: 3, Profile.POWER: 3, Profile.CLOCKS: 2, Profile.CHAOS: 3}
