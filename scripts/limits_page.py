@@ -8,28 +8,40 @@ import sys
 from agi.core.dht import server as program
 from agi.core.dht import types
 from agi.core.dht.client import async_client
-from agi.core.dht.client.api import large_values
+from agi.core.dht.client.api import large_values, semaphores, snapshots
+from agi.core.dht.client.api import scan as client_scan
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
+from agi.core.dht.client.queues import arguments, periodic, queue, results, submissions, worker
+from agi.core.dht.cognitive import codec, common, memories, skills, turns
 from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
+from agi.core.dht.launch import member
 from agi.core.dht.membership import joins, migration
-from agi.core.dht.node import chunk_gc, node
+from agi.core.dht.node import chunk_gc, node, queue_stats
 from agi.core.dht.node.grpc import health, messages, receipts, service, streams
 from agi.core.dht.node.grpc import jobs as grpc_jobs
 from agi.core.dht.node.grpc import locks as grpc_locks
 from agi.core.dht.node.grpc import queues as grpc_queues
 from agi.core.dht.node.handlers import queries, replica_requests
-from agi.core.dht.node.http import server
+from agi.core.dht.node.http import console, server
 from agi.core.dht.node.lifecycle import limits
-from agi.core.dht.observability import background_writer, rendering
+from agi.core.dht.observability import background_writer, log_rotation, rendering
 from agi.core.dht.protocol import admission, roles, space
 from agi.core.dht.protocol.formats import vectors
-from agi.core.dht.protocol.registers import locks, queues
+from agi.core.dht.protocol.registers import consensus as registers
+from agi.core.dht.protocol.registers import locks, queues, slot_table
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, slots
+from agi.core.dht.queues import additions, records, slots
 from agi.core.dht.queues import keys as queue_keys
+from agi.core.dht.redis import connection
+from agi.core.dht.redis.commands import keyspace
+from agi.core.dht.redis.commands import transactions as multi
+from agi.core.dht.redis.engine import atomic, executor, pubsub
+from agi.core.dht.redis.lua import runner
+from agi.core.dht.redis.model import chunked_list
+from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
@@ -41,6 +53,7 @@ from agi.core.dht.transport import base, descriptors, grpc, keepalive, legacy_gr
 from agi.core.dht.watch import feeds, inbox, subscriptions
 
 DEFAULTS = Config()
+DAY_S = 24 * 3600
 HOUR_MS = 3600 * 1000
 YEAR_MS = 366 * 24 * HOUR_MS
 
@@ -77,20 +90,22 @@ described in [configuration.md](configuration.md).
 | Results of a vector search | 1 to {vectors.HITS_MAX:,} per page | `InvalidRequest` |
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB | `InvalidRequest` |
 | Vectors per item | {vectors.VECTORS_MAX:,}, of up to {vectors.DIMS_MAX:,} dimensions each | `InvalidRequest` |
+| Metadata and vectors of an item | {size(types.VALUE_BYTES_MAX)}. Inside lists and dicts, numbers and non-ASCII text may take twice their size | searches omit the item, and the client logs a warning |
+| Hits of one page of a search | what fits in one reply | `InvalidRequest`; request smaller pages |
 | Timeout of a call | above 0, at most {types.TIMEOUT_S_MAX:g} s | `InvalidRequest` |
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
+| Permits of a semaphore | 1 to {semaphores.SLOTS_MAX:,} | `InvalidRequest` |
 | Keys that a transaction reads or writes | {attempt.KEYS_MAX} | `InvalidRequest` |
 | Total size of the values that a transaction writes | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
-| Size of a job in a queue | {additions.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
-| Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
-| Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
-| Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Length of a lock's name | that of a key, less the {len(types.LOCK_PREFIX)} bytes of `{types.LOCK_PREFIX.decode()}` | `InvalidKey` |
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
 | Queued updates per key and client | {read_modify_write.WAITING_MAX:,} | `Overloaded` |
+| Conditional operations that wait for one key at a node | {consensus.WAITING_MAX:,} | `Overloaded` |
+| Results of conditional operations that a key keeps for retries | the last {registers.WINDOW} | `OutcomeUnknown` for the retry of an older one |
 | Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); {async_client.ADMITTED_CALLS_MIN:,} in any case | `Overloaded` without a retry. Use `put_many` or fewer callers. |
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |
+| Chunked values that one `scan` returns | {size(client_scan.LARGE_BYTES_MAX)} | `InvalidRequest`; use `iterate` |
 | Frame of the native protocol | {size(types.FRAME_BYTES_MAX)} | `FrameTooLarge`, and the link is closed |
 | Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed | `InvalidRequest` |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
@@ -99,6 +114,65 @@ described in [configuration.md](configuration.md).
 | Reply to a gRPC `BatchGet` | about {size(messages.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
 
 Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`network.connection_pool_size`), so they do not delay small ones.
+
+## Job queues
+
+A queue can be of any length. Each is coordinated through one key, so use several to spread the load.
+
+| resource | limit | when exceeded |
+|---|---|---|
+| Size of a job from `add` | {additions.BODY_BYTES_MAX:,} bytes | `InvalidValue` |
+| Size of a submitted job | {submissions.SUBMITTED_BYTES_MAX:,} bytes | `InvalidValue` |
+| Size of a result | none; {grpc_jobs.RESULT_MIB_MAX} MiB for gRPC's `GetJob` | its error names the key to read with `GetStream` |
+| Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
+| Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
+| Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
+| `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |
+| `lease` | {queue.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
+| `concurrency` of a worker | {queue.CONCURRENCY_MAX:,} | `InvalidRequest` |
+| `set_limits` | up to {arguments.RUNNING_MAX:,} running jobs; from one start a day to {arguments.PER_SECOND_MAX:,} a second | `InvalidRequest` |
+| Schedules per queue | {periodic.SCHEDULES_MAX} | `InvalidRequest` |
+| Length of a schedule's name | {periodic.SCHEDULE_NAME_BYTES_MAX} bytes | `InvalidKey` |
+| Size of a schedule's job | {size(periodic.SCHEDULED_BYTES_MAX)} | `InvalidRequest` |
+| Interval of a schedule | {periodic.EVERY_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
+| Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
+| Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
+| Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
+| Transactions whose jobs a client is moving into queues | {worker.RELAYS_AT_ONCE} | further calls commit, and then wait within their timeout |
+| Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED:,} others are in flight or come from new clients | a call with a longer `timeout` may add its jobs twice, even with a `key` |
+
+## Agent state
+
+| resource | limit | when exceeded |
+|---|---|---|
+| Length of an id | {common.ID_BYTES_MAX} bytes | `InvalidKey` |
+| Size of a turn | {size(turns.TURN_BYTES_MAX)} | `InvalidValue` |
+| Size of one append | {size(turns.APPEND_BYTES_MAX)} | `InvalidValue` |
+| Size of any other record | {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
+| Turns that are checked for duplicates | at least the newest 10,000 | an older turn is appended again |
+| Integers in `data` | 2^{codec.EXACT_INT_MAX.bit_length() - 1} | `InvalidValue` in a dict. A message has already rounded the number, and `update` warns of that. |
+| Versions listed per skill | {skills.VERSIONS_MAX:,} | older ones can be read only by hash |
+| Tags per memory reference | {memories.TAGS_MAX} | `InvalidValue` |
+
+## Redis port
+
+| resource | limit | when exceeded |
+|---|---|---|
+| Length of a key | {types.KEY_BYTES_MAX:,} bytes, including its database's prefix | `ERR` |
+| Size of a string | just under {size(parser.REQUEST_BYTES_MAX)}; {size(types.VALUE_BYTES_MAX)} for `BITOP` and commands that modify part of it, such as `APPEND`, `SETRANGE` and `SETBIT` | `ERR` |
+| Size of a collection | none; {size(types.VALUE_BYTES_MAX)} if its key exceeds 962 bytes, counting `:` and `%` as three | `ERR` |
+| Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
+| Time to live | {executor.TTL_MS_MAX / YEAR_MS:.0f} years | it is shortened to that |
+| List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
+| Duration of `COPY` | one minute | an error |
+| Stream data that one command, such as `XDEL` or `XCLAIM`, loads | {size(chunked_list.PINNED_BYTES_MAX)}, at up to {size(chunked_list.CHUNK_BYTES)} per id | `ERR`; pass fewer ids |
+| Commands of a transaction | {multi.QUEUED_MAX:,} | `ERR` |
+| Atomic transaction | {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | it commits in parts; with `WATCH` it is refused |
+| Lua script | {runner.SCRIPT_S:g} s, 64 MiB and {attempt.BULK_KEYS_MAX:,} keys; one at a time per node | an error, and nothing is written |
+| Retries after write conflicts | {executor.STEP_S:g} s; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {attempt.KEYS_MAX} keys or {size(attempt.BYTES_MAX)} | `LOADING` |
+| Unread messages of a subscriber | {size(pubsub.BEHIND_BYTES)}, then {size(connection.UNREAD_BYTES_MAX)} | publishers wait for it (at most {pubsub.CATCH_UP_S:g} s if it reads under 1 MiB/s); then it is disconnected |
+| Pipelined commands that a port reads ahead | {size(connection.SHARED_WAITING_BYTES_MAX)} | it reads only as fast as it executes |
+| Lifetime of a `SCAN` cursor | {keyspace.CURSOR_S // 60} minutes | `ERR` |
 
 ## Per-node limits
 
@@ -121,6 +195,9 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node | `Overloaded` |
 | Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {subscriptions.WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client | the newest state of each key, without those in between |
 | Processes waiting for locks | {lock_lines.PLACES_MAX:,} | `Overloaded`; the process retries after a quarter of its lease |
+| Pause of writes for a snapshot | `--max-pause`, at most {snapshots.PAUSE_MS_MAX // 1000} s | the node resumes, and takes no part |
+| Queues in one node's metrics | {queue_stats.QUEUES_MAX:,}, longest wait first, of which {queue_stats.FINISHED_MAX} may be empty | `dht_queues_omitted` counts the others |
+| Value shown in the console | {size(console.PREVIEW_BYTES)} | the rest is not shown |
 
 ### Connections
 
@@ -132,6 +209,7 @@ Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`net
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
 | Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` and {grpc_jobs.FOLLOWERS_MAX:,} of `GetJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
+| Silence of a gRPC `PutStream` or `GetStream` | {streams.IDLE_S:g} s | the stream ends, and nothing is written |
 | HTTP connections | {server.CONNECTIONS_MAX} connections, {size(server.REQUEST_BYTES_MAX)} for a request, {server.IDLE_TIMEOUT_S:g} s of silence | a closed connection. A new one replaces the one that has waited longest for its client. |
 | Wait of a stopping node for its clients | {node.GOODBYE_S:g} s, and at most `network.drain_timeout_ms` | closed links |
 
@@ -172,6 +250,9 @@ fill its memory, with `Overloaded`.
 | The filter that tells the RocksDB store which keys are new | {size(key_filter.BYTES)} | More new keys need a disk lookup: 1 in 16 at 1,000,000 keys, and half at 10,000,000 |
 | Write-ahead log of RocksDB | {size(engine.WAL_BYTES_MAX)} | a flush to disk |
 | Audit log | `audit.keep_mb` ({DEFAULTS.audit.keep_mb:,} MiB) | the oldest file is deleted |
+| Log file that stderr is redirected to | {setting("observability.log_file_mb")} | the older half is dropped |
+| Other logs | {size(log_rotation.LOG_BYTES_MAX)} for `dht.log` in local mode, 16 MiB for RocksDB's, {member.LOG_FILE_MB} MiB per node for `launch --logs` | the oldest lines are dropped |
+| Size of a value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
 | Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.PERIOD_S:g} s apart, or more if a node has very many values | they are deleted |
 | Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
@@ -191,6 +272,9 @@ A full store admits a write by what it does to the data, whichever call makes it
 A write needs space on a quorum of its replicas. If only some are full, a plain put that misses its quorum raises
 `OutcomeUnknown`, because the others have stored it. Tombstones, and the records that finish jobs, may take a memory store
 past its reserve. A job that is completed in a transaction leaves about 450 bytes for a day.
+
+A worker waits for room if a job's result, progress and error exceed 3 KiB. A job with a delay or an idempotency key that
+a transaction committed just before the store filled up waits in the outbox until there is space.
 
 A full node does not keep the others from collecting tombstones. It keeps its own until it has had room to catch up with
 them, and so do all replicas for keys that were written conditionally or in transactions.

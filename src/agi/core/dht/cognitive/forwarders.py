@@ -133,6 +133,9 @@ class MemoryIndexForwarders(SyncWrapper[MemoryIndex]):
     ) -> list[tuple[MemoryRef, float]]:
         """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
         cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones.
+
+        All embeddings of one memory type must come from the same model. To change it, drop the type's collection, which
+        `agi-dht search` lists. That deletes only the embeddings.
         """
         return self._call(
             self._inner.nearest(
@@ -222,7 +225,11 @@ class SessionsForwarders(SyncWrapper[Sessions]):
         return self._call(self._inner.turns(session_id, limit))
 
     def end(self, session_id: str) -> bool:
-        """Deletes a session and all of its turns. Returns whether it existed."""
+        """Deletes a session and all of its turns. Returns whether it existed.
+
+        If the call is interrupted, the nodes delete what is left within a day. A new session with the same id starts
+        empty.
+        """
         return self._call(self._inner.end(session_id))
 
 

@@ -197,7 +197,11 @@ class MemoryIndex:
         limit: int = 10,
     ) -> list[tuple[MemoryRef, float]]:
         """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
-        cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones."""
+        cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones.
+
+        All embeddings of one memory type must come from the same model. To change it, drop the type's collection, which
+        `agi-dht search` lists. That deletes only the embeddings.
+        """
         given = _filter_labels(session_id, task_type, scenario_id, tag, success)
         limit = checked_k(limit)
         prefix = _prefix(memory_type)

@@ -67,6 +67,8 @@ _log = logging.getLogger("agi.core.dht.cognitive")
 class PlanCache(Generic[V]):
     """Caches plans, with cluster-wide single-flight: one caller computes a missing plan while the others wait.
 
+    A client with `once=("plan:",)` caches plans after the first read, but does not notice when they are deleted.
+
     Args:
         client: a connected client. `SyncPlanCache` takes a `SyncDHTClient`.
         codec: how plans are serialized. The default stores `PlanGraph` messages. `Json()` stores any dict that has a

@@ -73,6 +73,9 @@ _TURNS, _IDS = Proto(Turns), Proto(TurnIds)
 class Sessions:
     """Stores conversations as sessions with ordered turns.
 
+    Besides its turns, an append rewrites the session's fields and usually at most 128 KiB of earlier turns, however
+    long the session is. Concurrent appends through one client are combined into one write.
+
     Args:
         client: a connected client. `SyncSessions` takes a `SyncDHTClient`.
         ttl_seconds: a session expires this long after its last change, with all of its turns. None keeps it
@@ -257,7 +260,11 @@ class Sessions:
                 return (older + recent)[-missing:]
 
     async def end(self, session_id: str) -> bool:
-        """Deletes a session and all of its turns. Returns whether it existed."""
+        """Deletes a session and all of its turns. Returns whether it existed.
+
+        If the call is interrupted, the nodes delete what is left within a day. A new session with the same id starts
+        empty.
+        """
         key = _key(session_id)
         last: Session | None = None
         runs, atomic = 0, True

@@ -144,6 +144,9 @@ class LargeValueCalls(CallGroup):
         The new value replaces the old one atomically at the end, and readers get the old value until then. The whole
         value expires `ttl_seconds` after the call started. `timeout` applies to each request, not to the whole call.
 
+        Use this call for arbitrary bytes that may be a copy of a manifest, the record under a chunked value's key,
+        which `put` would store as a manifest.
+
         Raises InvalidKey, InvalidValue, InvalidTTL, Unavailable (the old value is unchanged), OutcomeUnknown.
         """
         values = LargeValues(self)

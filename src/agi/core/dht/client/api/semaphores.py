@@ -89,6 +89,8 @@ class Semaphore(Unsendable):
     """A distributed semaphore, returned by `client.semaphore`. Each `async with` block holds one `Permit`, and any
     number of tasks may share the object.
 
+    A generator needs an object of its own.
+
     Attributes:
         name: the semaphore's name.
         n: how many permits it has.

@@ -21,6 +21,9 @@ class WatchCalls(CallGroup):
         Intermediate states may be skipped if the application falls behind. A later QUORUM read returns the delivered
         state or a newer one. The watch survives lost connections and node failures (docs/watch.md).
 
+        The snapshot is a scan in key order, so it does not complete while writers add keys ahead of it faster than the
+        application takes them.
+
         Raises InvalidKey immediately. From the first `await` on it may raise AccessDenied, IdentityRefused, Overloaded
         (1,024 watches are open), ClientClosed and, until the snapshot is complete, Unavailable.
         """

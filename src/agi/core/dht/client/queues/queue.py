@@ -135,6 +135,11 @@ class Queue(Unsendable):
         `key` is an idempotency key: within one day, a job with the same key is added only once. Inside a transaction's
         function, or with its `tx`, the job is added if and only if the transaction commits.
 
+        Pass `tx` if the queue belongs to another client of the same cluster, or if the call is made in a thread that
+        the function started. Without it, another client's queue accepts only a job with a `key`, and adds it
+        immediately. In a task that outlives the function, the call waits for the outcome, and raises InvalidRequest
+        unless that run has committed.
+
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
         """
@@ -277,6 +282,8 @@ class Queue(Unsendable):
     async def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
         """Replaces the limits that all workers of the queue share. They stay until they are set again.
 
+        Without arguments, it lifts them. A dead worker's places are free when its lease expires.
+
         Args:
             running: how many jobs may run at a time. Jobs that started while there were no limits do not count.
             per_second: how many jobs may start per second. The starts are evenly spaced.
@@ -304,6 +311,10 @@ class Queue(Unsendable):
 
         The next tick stays as it is unless the times change, so every process may make this call when it starts.
 
+        A job's `key` is the schedule's name, `@` and the time of the tick in milliseconds. Daylight saving time works
+        as in Debian's cron: a job for a fixed time runs once if that time occurs twice, and right after the change if
+        it is skipped. An expression with `*` as its hour or minute follows the clock.
+
         Args:
             every: the interval in seconds. The first tick is one interval from now.
             cron: instead of `every`, a cron expression such as "30 2 * * mon-fri".
@@ -330,6 +341,8 @@ class Queue(Unsendable):
         Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
         once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages.
         Raises FolderUnusable if the directory of a local store was deleted.
+
+        A retry that is more than an hour away does not count either. The call needs only read permission.
         """
         if progress is not None and not callable(progress):
             raise InvalidRequest(f"progress must be a function; got {progress!r:.40}")
@@ -386,7 +399,10 @@ class Queue(Unsendable):
     # --- operators
 
     async def status(self) -> QueueStatus:
-        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
+        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited.
+
+        A cancelled job counts as waiting or delayed until a worker reaches it and discards it.
+        """
         return await self._lanes.status()
 
     async def jobs(self, state: str | None = None) -> AsyncIterator[JobStatus]:
@@ -447,6 +463,9 @@ class Queue(Unsendable):
         handles SIGTERM, a worker in the main thread shuts down as with `stop` before that signal ends the process.
         `current_job` gives the function the job's id and attempt.
 
+        A thread cannot be cancelled, so a blocking function runs on after its job has timed out or been handed back,
+        while a new thread takes its place. Under gevent, each job runs in a greenlet.
+
         Args:
             concurrency: the maximum number of jobs to run at a time.
             idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
@@ -496,6 +515,8 @@ class Queue(Unsendable):
 
         They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
+
+        A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
         """
         self._stopped = True
         if (running := _current_job.get()) is not None:
@@ -508,6 +529,8 @@ class Queue(Unsendable):
 
         The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During
         an outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
+
+        Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
         """
         seconds = timeout_of(timeout)
         async with self._ends_in_outage(seconds):
@@ -571,6 +594,12 @@ class QueueCalls(CallGroup):
 
     def queue(self, name: str, *, lease: float | timedelta = 30.0, tries: int = 5) -> Queue:
         """Returns the job queue with this name. Any number of clients can add jobs to it and run them (docs/queue.md).
+
+        A child process renews the lease while a job blocks the interpreter. Frozen executables, embedded interpreters
+        and clients with a custom transport object have no such process, so their `lease` must exceed any blocking call.
+
+        The queue's keys start with `queue:NAME:`, where the name is percent-encoded except for ASCII letters, digits,
+        spaces and `_.-~/@+=,`.
 
         Args:
             lease: if a worker crashes, its jobs are redelivered after about this many seconds.

@@ -132,6 +132,9 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
         None or 0 removes the expiry. Like every write, this creates a new version. A chunked value that was stored with
         a TTL is copied the first time that the TTL is extended.
 
+        If its key exceeds 953 bytes, every extension copies it. The copy must finish within 50 seconds of the old
+        expiry time. If it fails, the TTL may have been extended in part.
+
         Raises InvalidKey, InvalidTTL, Unavailable (nothing was written), OutcomeUnknown.
         """
         return self._call(self._inner.touch(key, ttl_seconds, timeout=timeout))
@@ -228,6 +231,9 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
         The new value replaces the old one atomically at the end, and readers get the old value until then. The whole
         value expires `ttl_seconds` after the call started. `timeout` applies to each request, not to the whole call.
 
+        Use this call for arbitrary bytes that may be a copy of a manifest, the record under a chunked value's key,
+        which `put` would store as a manifest.
+
         Raises InvalidKey, InvalidValue, InvalidTTL, Unavailable (the old value is unchanged), OutcomeUnknown.
         """
         self._call(self._inner.put_large(key, value, ttl_seconds=ttl_seconds, timeout=timeout))
@@ -275,6 +281,10 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
 
         The nodes free its memory, and it can be created again with another definition. Clients that still have it open
         get an error. If the call fails, repeat it to finish. `timeout` applies to each request.
+
+        Collections with longer prefixes stay. A put that is still running fails, and deletes what it wrote too late. It
+        overwrites no item of the next collection, unless it is delayed on its way to a coordinator while it is a retry,
+        has over 256 KiB, or writes a key under consensus.
 
         Raises AccessDenied before anything is changed, BatchError, and the errors of `update`.
         """
@@ -622,6 +632,9 @@ class CollectionForwarders(SyncWrapper[Collection]):
         The result is never partial: the call fails if a part of the collection cannot be searched. Unless `timeout` is
         given, it waits for nodes that are still loading the collection.
 
+        Metadata filters are described in docs/search.md. A field that is itself named `author.name` takes precedence
+        over the nested one.
+
         Args:
             where: a metadata filter, such as `{"kind": "taste", "year": {"$gte": 2025}}`.
             under: search only the items whose keys start with this prefix.
@@ -666,7 +679,11 @@ class CollectionForwarders(SyncWrapper[Collection]):
         consistency: Consistency | str | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Returns the number of items that match a filter. The arguments and errors are those of `search`."""
+        """Returns the number of items that match a filter. The arguments and errors are those of `search`.
+
+        The call reads every matching item from a quorum, a page at a time, so it is not atomic. `timeout` applies to
+        each page.
+        """
         return self._call(self._inner.count(where=where, under=under, consistency=consistency, timeout=timeout))
 
     def delete_where(self, where: Mapping[str, object], *, under: str = "", timeout: float | None = None) -> int:
@@ -731,6 +748,8 @@ class QueueForwarders(SyncWrapper[Queue]):
     def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
         """Replaces the limits that all workers of the queue share. They stay until they are set again.
 
+        Without arguments, it lifts them. A dead worker's places are free when its lease expires.
+
         Args:
             running: how many jobs may run at a time. Jobs that started while there were no limits do not count.
             per_second: how many jobs may start per second. The starts are evenly spaced.
@@ -757,6 +776,10 @@ class QueueForwarders(SyncWrapper[Queue]):
         run. Ticks that pass while none is running make a single job, as soon as one starts.
 
         The next tick stays as it is unless the times change, so every process may make this call when it starts.
+
+        A job's `key` is the schedule's name, `@` and the time of the tick in milliseconds. Daylight saving time works
+        as in Debian's cron: a job for a fixed time runs once if that time occurs twice, and right after the change if
+        it is skipped. An expression with `*` as its hour or minute follows the clock.
 
         Args:
             every: the interval in seconds. The first tick is one interval from now.
@@ -786,7 +809,10 @@ class QueueForwarders(SyncWrapper[Queue]):
         return self._call(self._inner.schedules())
 
     def status(self) -> QueueStatus:
-        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited."""
+        """Returns the number of waiting jobs, each worker's running jobs, and how long the next job has waited.
+
+        A cancelled job counts as waiting or delayed until a worker reaches it and discards it.
+        """
         return self._call(self._inner.status())
 
     def retry_dead(self) -> int:

@@ -265,6 +265,11 @@ class SyncQueue(QueueForwarders):
         `key` is an idempotency key: within one day, a job with the same key is added only once. Inside a transaction's
         function, or with its `tx`, the job is added if and only if the transaction commits.
 
+        Pass `tx` if the queue belongs to another client of the same cluster, or if the call is made in a thread that
+        the function started. Without it, another client's queue accepts only a job with a `key`, and adds it
+        immediately. In a task that outlives the function, the call waits for the outcome, and raises InvalidRequest
+        unless that run has committed.
+
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
         """
@@ -352,6 +357,8 @@ class SyncQueue(QueueForwarders):
         Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
         once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages. Raises
         FolderUnusable if the directory of a local store was deleted.
+
+        A retry that is more than an hour away does not count either. The call needs only read permission.
         """
         if not callable(progress) or (timeout is not None and not (real_number(timeout) or 0) > 0):
             return self._call(self._inner.join(timeout=timeout, progress=progress))
@@ -409,6 +416,9 @@ class SyncQueue(QueueForwarders):
         handles SIGTERM, a worker in the main thread shuts down as with `stop` before that signal ends the process.
         `current_job` gives the function the job's id and attempt.
 
+        A thread cannot be cancelled, so a blocking function runs on after its job has timed out or been handed back,
+        while a new thread takes its place. Under gevent, each job runs in a greenlet.
+
         Args:
             concurrency: the maximum number of jobs to run at a time.
             idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
@@ -443,6 +453,8 @@ class SyncQueue(QueueForwarders):
 
         They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
+
+        A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
         """
         if (running := _thread_job.get(None)) is not None:
             note_stop(unwrap(running[1]))
@@ -453,6 +465,8 @@ class SyncQueue(QueueForwarders):
 
         The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During an
         outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
+
+        Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
         """
         job = self._call(self._inner.take(timeout=timeout))
         return None if job is None else SyncJob(job, self._call)
@@ -551,6 +565,8 @@ class SyncTransaction(TransactionForwarders):
     ) -> None:
         """Buffers a write, which is applied atomically with the others when the transaction commits. With `keep_ttl`,
         the key keeps its expiry time.
+
+        Otherwise `ttl_seconds` counts from the commit, and a put without it removes the expiry.
         """
         self._inner.put(key, value, ttl_seconds, keep_ttl=keep_ttl)
 
