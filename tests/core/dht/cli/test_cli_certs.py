@@ -69,10 +69,11 @@ def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Pat
     assert "Then run this again with --drop-old" in run_cli("certs", "rotate", *certs).text
     assert "still trusts an earlier CA" in run_cli("certs", "rotate", *certs).err
     early = run_cli("certs", "rotate", "--drop-old", *certs)
-    assert early.code == 11 and "the old CA issued n3.pem in" in early.err
+    assert early.code == 0 and "an old CA issued n3.pem in" in early.err and "except by nodes" in early.text
+    assert "an old CA issued n3.pem in" in run_cli("certs", "rotate", "--drop-old", *certs).err
     assert run_cli("certs", "node", "n3", *certs).code == 0
     last = run_cli("certs", "rotate", "--drop-old", *certs).text
-    assert "only the new CA is trusted" in last and "Then reissue all user identities once more" in last
+    assert "only the new CA is trusted." in last and "Then reissue all user identities once more" in last
     assert len(run_cli("certs", "show", *certs, "--json").json) == 3
 
 
