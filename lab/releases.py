@@ -13,10 +13,10 @@ ROOT = Path(__file__).parents[1]
 GIT_TIMEOUT_S = 120.0
 
 
-def export(release: str, folder: Path) -> None:
-    """Writes all files of a release into a directory. Exits if the clone lacks its commit."""
+def export(release: str, folder: Path, *paths: str) -> None:
+    """Writes a release's files, or those below `paths`, into a directory. Exits if the clone lacks its commit."""
     commit = RELEASES[release]
-    archive = subprocess.run(["git", "archive", commit], cwd=ROOT, capture_output=True, timeout=GIT_TIMEOUT_S)
+    archive = subprocess.run(["git", "archive", commit, *paths], cwd=ROOT, capture_output=True, timeout=GIT_TIMEOUT_S)
     if archive.returncode:
         raise SystemExit(
             f"the clone must have commit {commit} (try `git fetch --unshallow`): {archive.stderr.decode()}"

@@ -21,8 +21,9 @@ from cluster import Cluster, KeptStore, until
 from redis_callers import Caller, empty_cache, node_keys, quiet
 from still_time import StillLoop
 
-from agi.core.dht import DHTClient, Transaction, system
+from agi.core.dht import DHTClient, JobHandle, Transaction, system
 from agi.core.dht.errors import OutcomeUnknown, StorageFull
+from agi.core.dht.queues.keys import PRIORITIES
 from agi.core.dht.redis.engine import chunks, trees
 from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.ring import token_bytes
@@ -44,6 +45,7 @@ class Shop:
         self.queue = client.queue("orders")
         self.keys: set[str] = set()
         self.jobs: set[int] = set()
+        self.handles: dict[int, JobHandle] = {}
         self.numbers = itertools.count()
 
     def value(self, number: int, size: int = 0) -> bytes:
@@ -90,6 +92,10 @@ class Shop:
         self.keys.add(f"order:{number}")
         self.jobs.add(number)
 
+    async def submit_job(self, number: int) -> None:
+        self.handles[number] = await self.queue.submit(self.value(number), priority=PRIORITIES[number % 3])
+        self.jobs.add(number)
+
     async def try_some(self, write: Write) -> int:
         """Runs concurrent writes, and returns how many the store admitted."""
         numbers = itertools.islice(self.numbers, AT_ONCE)
@@ -103,20 +109,24 @@ class Shop:
     async def drain(self) -> None:
         """Completes every job, alternately in a transaction that deletes its order and without one."""
 
-        async def ship(body: bytes) -> None:
+        async def ship(body: bytes) -> int | None:
             async def book(tx: Transaction) -> None:
                 tx.delete(f"order:{number}")
-                await self.queue.current_job().done(tx=tx)
+                await self.queue.current_job().done(result, tx=tx)
 
-            if (number := int.from_bytes(body[:4])) % 2:
+            number = int.from_bytes(body[:4])
+            result = number if number in self.handles else None
+            if number % 2:
                 await self.client.transact(book, timeout=30)
                 self.keys.discard(f"order:{number}")
             self.jobs.remove(number)
+            return result
 
         left = len(self.jobs)
         while self.jobs:  # A job may not be due yet, or still be on its way from its transaction to the queue.
             left -= await self.queue.work(ship, concurrency=AT_ONCE, idle=0.1)
         assert not left
+        assert [await handle.result(0) for handle in self.handles.values()] == list(self.handles)
 
     async def delete_all(self) -> None:
         keys = sorted(await self.stored_keys())
@@ -143,6 +153,7 @@ WRITES: list[Write] = [
     Shop.add_job_once,
     Shop.add_delayed_job,
     Shop.add_job_in_transaction,
+    Shop.submit_job,
 ]
 each_write = pytest.mark.parametrize("write", WRITES, ids=lambda write: write.__name__)
 

@@ -9,6 +9,7 @@ from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import FenceRejected, InvalidRequest, LockHeld, LockLost
+from agi.core.dht.client.api.semaphores import Semaphore
 
 
 def now() -> float:
@@ -118,3 +119,11 @@ async def test_bad_arguments_are_refused(cluster: Cluster) -> None:
     for arguments in (("", 1), (None, 1), ("s" * 1015, 1), ("s", 0), ("s", 1.5), ("s", 1025), ("s", True)):
         with pytest.raises(InvalidRequest):
             client.semaphore(*arguments)
+
+
+def test_a_mutant_with_a_slot_too_many_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    """L7: a semaphore has one lock per permit."""
+    candidates = Semaphore._candidates
+    monkeypatch.setattr(Semaphore, "_candidates", lambda self, holders: [*candidates(self, holders), self.n])
+    with pytest.raises(AssertionError):
+        test_callers_without_time_get_exactly_the_free_permits()

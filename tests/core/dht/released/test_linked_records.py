@@ -22,7 +22,10 @@ LINKED_RECORD = (
 DECODE = """
 import json, sys
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.consensus import state_of
+try:
+    from agi.core.dht.protocol.registers.consensus import state_of
+except ImportError:
+    from agi.core.dht.protocol.consensus import state_of
 try:
     print(json.dumps(repr(state_of(bytes.fromhex(sys.argv[1])))))
 except StorageCorrupt:

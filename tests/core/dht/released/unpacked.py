@@ -1,4 +1,4 @@
-"""Unpacks the files that stand for released versions: the sources of all, `packages.tar.xz`, and the data of each,
+"""Unpacks the files that stand for released versions: the sources, `packages.tar.xz`, and the data of each,
 `VERSION/data.tar.xz`, `VERSION/programs.tar.xz`, `VERSION/features.tar.xz` and `VERSION/backup.tar.xz`."""
 
 from __future__ import annotations
@@ -6,15 +6,22 @@ from __future__ import annotations
 import tarfile
 from pathlib import Path
 
+from lab.releases import export
+
 HERE = Path(__file__).parent
 VERSIONS = ("0.1.0", "0.4.0", "0.6.1", "0.7.1")
 """Applications and data from these versions must keep working. The versions in between were never deployed."""
-ROLLING = ("0.7.1", "0.8.0")
+ROLLING = ("0.7.1", "0.8.0", "0.9.1")
 """Nodes of these versions can serve in one cluster with current ones."""
+IN_GIT = ("0.9.1",)
+"""The sources of these versions come from git."""
 
 
 def package(version: str, folder: Path) -> Path:
     """Unpacks a version's sources into this directory, and returns the path to import them from."""
+    if version in IN_GIT:
+        export(version, folder / version, "src")
+        return folder / version / "src"
     _unpack(HERE / "packages.tar.xz", folder, f"{version}/")
     return folder / version
 
