@@ -50,7 +50,12 @@ def first_property(_nothing: None) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Excludes all existing objects from garbage collection, which would otherwise pause tests for 0.4 s at a time."""
     first_property()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _frozen_heap() -> None:
+    """Excludes all existing objects from garbage collection, which would otherwise pause tests for a second at a time.
+    Each file does so again, because a simulation unfreezes them when it ends."""
     gc.collect()
     gc.freeze()
