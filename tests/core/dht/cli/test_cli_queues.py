@@ -17,6 +17,7 @@ from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.backup import NewJobs, QueueDump
 from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.settings import settings_of
 
 
 def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,6 +56,45 @@ def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any,
             assert queue.status().waiting == 101
         assert queue.work(lambda body: 1 / (body != b"new"), concurrency=8, idle=0) == 100
     assert dht("queue", "loaded", "--wait").code == 26
+
+
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
+def test_load_keeps_a_queues_outcomes_schedules_and_tickets(dht: Any, cluster: Any, options: tuple[str, ...]) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue, keys = client.queue("kept"), QueueKeys("kept")
+        handle = queue.submit(b"")
+        queue.schedule("dumped", every=3600)
+        client.put(keys.tickets, b"of other workers")
+        dump = dht("dump", keys.prefix).out
+        assert keys.tickets.encode() not in dump
+        client.delete(keys.tickets)
+        assert handle.cancel() and queue.unschedule("dumped")
+        queue.schedule("own", every=3600)
+        queue.set_limits(running=2)
+        assert dht("load", "-", *options, stdin=dump).code == 0
+        settings = settings_of(client.get(keys.settings))
+        assert (sorted(settings.ticks), settings.limits.running) == (["dumped", "own"], 2)
+        assert handle.status().state == "cancelled"
+        client.delete_prefix(keys.prefix)
+
+
+def test_load_stores_delayed_jobs_after_their_records(dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    put_many, written = SyncDHTClient.put_many, list[set[str]]()
+
+    def note(client: SyncDHTClient, values: dict[str, bytes], **options: Any) -> Any:
+        written.append({kind for kind in (":~state:", ":job-later:") for key in values if kind in key})
+        return put_many(client, values, **options)
+
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("delayed")
+        queue.submit_many([b""] * 100, delay=3600)
+        dump = dht("dump", "queue:delayed:").out
+        client.delete_prefix("queue:delayed:")
+        monkeypatch.setattr(SyncDHTClient, "put_many", note)
+        assert dht("load", "-", stdin=dump).code == 0
+        assert [kinds for kinds in written if kinds] == [{":~state:"}, {":job-later:"}]
+        assert queue.status().delayed == len(list(queue.jobs())) == 100
+        client.delete_prefix("queue:delayed:")
 
 
 @pytest.mark.parametrize("count", [5, 1500])

@@ -541,18 +541,19 @@ async def test_a_dump_has_no_record_without_its_job(cluster: Cluster) -> None:
     queue = client.queue("jobs")
     await queue.add(b"plain")
     finishing, waiting = await queue.submit_many([b""] * 2, priority="high")
-    read_head, late = QueueDump._head, []
+    read_head, late, large = QueueDump._head, [], bytes(70_000)
 
     async def head_after_a_change(dump):
         if dump._keys.priority and not late:
             late.append(await queue.submit(b"", priority="low"))
-            await (await queue.take()).done("result")
+            await (await queue.take()).done(large)
         return await read_head(dump)
 
     with mock.patch.object(QueueDump, "_head", head_after_a_change):
         dump = {whole.entry.key: whole.entry.value async for whole in client.iterate_whole("queue:")}
     states = {key.rpartition(":")[2]: record_of(value).state for key, value in dump.items() if ":~state:" in key}
     assert states == {finishing.id: "done", waiting.id: "waiting"}
+    assert [value for key, value in dump.items() if ":~value:" in key] == [large]
 
 
 @in_virtual_time()

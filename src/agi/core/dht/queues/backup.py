@@ -99,6 +99,21 @@ def is_left_behind(entry: Entry, dumped: Collection[bytes], within: str) -> bool
         return False
 
 
+def result_key_of(record: Entry) -> str | None:
+    """Returns the key of a job's result, if that is too large for the job's record."""
+    with contextlib.suppress(InvalidRequest):  # Foreign data.
+        keys, result = QueueKeys.of(record.key)[0], record_of(record.value).result
+        if keys is not None and result is not None and result.suffix:
+            return keys.results + result.suffix
+    return None
+
+
+def is_transient(key: str) -> bool:
+    """Returns whether a key is a queue's line of tickets, which would replace that of the copy's own workers."""
+    keys = QueueKeys.of(key)[0] if key.startswith(KEYS) and key.endswith(":~tickets") else None
+    return keys is not None and key == keys.tickets
+
+
 class QueueDump:
     """Reads all unfinished jobs of a queue, without writing to it. It keeps the id of each job in memory.
 

@@ -27,6 +27,7 @@ from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import with_own_parts
+from agi.core.dht.cli.transfer.submitted_jobs import merged_with_queues, with_entries_last
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.parts import is_part
@@ -106,8 +107,9 @@ def load(
     and TTLs. Other clients see strings as plain values. Any key that is left out, even if skipped, gives exit code 26.
 
     Keys that start with lock: are skipped and listed, because another process may hold those locks. The jobs of a
-    job queue are added to it, except for those that already wait or run there. Under a --prefix, the keys of queues and
-    conversations are plain values.
+    job queue are added to it, except for those that already wait or run there, or have an outcome. It keeps its own
+    schedules, and its limits unless the input has some. Under a --prefix, the keys of queues and conversations are
+    plain values.
 
     A backup, a snapshot or a data directory is refused, with the command that reads it. A directory that contains one
     among other files is loaded with a warning.
@@ -199,7 +201,7 @@ def _import(source: _Source, atomic: bool) -> LoadReport:
 
         items, total = source.open(opened, connect, atomic)
         client = connect()
-        items = joined(_without_process_keys(items))
+        items = merged_with_queues(joined(_without_process_keys(items)), client.get_many)
         progress = opened.enter_context(ProgressBar("loaded", total))
         if atomic:
             return _store_atomically(client, items)
@@ -398,7 +400,9 @@ def _store(
         if not report.stopped:
             yield from missing.held(client.get_many)
 
-    for item in in_order():
+    for item in with_entries_last(in_order(), flush):
+        if report.stopped:
+            return report
         if item.skipped:
             report.skipped.append((item.source, item.skipped))
             progress.note(f"skipped: {item.source}: {item.skipped}")

@@ -20,7 +20,7 @@ from agi.core.dht.parts import SHARED, claims_on, declared, is_inner, is_part, p
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.queues.backup import EntryStore, QueueDump, is_left_behind, queue_of
+from agi.core.dht.queues.backup import EntryStore, QueueDump, is_left_behind, is_transient, queue_of, result_key_of
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
@@ -267,7 +267,7 @@ class PartsStore:
                 cursor.queue = cursor.queue or queue_of(entry.key, entry.value, cursor.prefix)
                 if cursor.queue is not None and not cursor.queue.owns(entry.key):
                     break
-                if cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key):
+                if is_transient(entry.key) or (cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key)):
                     cursor.entries.popleft()
                     continue
                 if is_left_behind(entry, cursor.submitted, cursor.prefix):
@@ -312,8 +312,13 @@ class PartsStore:
 
         Returns the record in a list if the job has finished, and otherwise an empty list.
         """
-        entry = (await self._queue_store(cursor).get_entries([record.key]))[record.key]
-        return [] if entry is None or is_left_behind(entry, (), cursor.prefix) else [EntryWithParts(entry)]
+        store = self._queue_store(cursor)
+        entry = (await store.get_entries([record.key]))[record.key]
+        if entry is None or is_left_behind(entry, (), cursor.prefix):
+            return []
+        if (key := result_key_of(entry)) is not None:  # It may be newer than the page that the scan has read.
+            cursor.entries.extendleft(filter(None, (await store.get_entries([key])).values()))
+        return [EntryWithParts(entry)]
 
     async def _reassemble(self, entry: Entry, timeout: float | None) -> list[EntryWithParts]:
         """Reassembles a chunked value. Returns an empty list if it was deleted concurrently."""

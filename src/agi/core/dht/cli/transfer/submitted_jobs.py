@@ -1,0 +1,72 @@
+"""Imports the submitted jobs, limits and schedules of a dumped queue into one that may be in use (Q17)."""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import tempfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from agi.core.dht.cli.transfer.rows import LoadItem
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.queues.keys import KEYS, QueueKeys
+from agi.core.dht.queues.settings import QueueSettings, settings_of
+
+GetMany = Callable[[Iterable[str]], Mapping[str, bytes | None]]
+RECORDS_AT_ONCE = 64
+
+
+def _queue_of(item: LoadItem) -> QueueKeys | None:
+    is_plain = item.blocks is None and not item.error and not item.skipped
+    return QueueKeys.of(item.key)[0] if is_plain and item.key.startswith(KEYS) and ":~" in item.key else None
+
+
+def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator[LoadItem]:
+    """Adds a queue's own limits and schedules to the imported ones. Leaves out the records of jobs that the queue
+    already has, because a job's outcome never changes."""
+    records: list[LoadItem] = []
+    for item in items:
+        keys = _queue_of(item)
+        is_record = keys is not None and item.key.startswith(keys.record(""))
+        if records and (not is_record or len(records) == RECORDS_AT_ONCE):
+            yield from _absent(records, get_many)
+            records = []
+        if is_record:
+            records.append(item)
+        elif keys is not None and item.key == keys.settings:
+            yield _merged_settings(item, get_many([item.key])[item.key])
+        else:
+            yield item
+    yield from _absent(records, get_many)
+
+
+def _absent(items: list[LoadItem], get_many: GetMany) -> list[LoadItem]:
+    found = get_many([item.key for item in items]) if items else {}
+    return [item for item in items if found[item.key] is None]
+
+
+def _merged_settings(item: LoadItem, stored: bytes | None) -> LoadItem:
+    with contextlib.suppress(InvalidRequest):  # Foreign data is imported as it is.
+        own, dumped = settings_of(stored), settings_of(item.value)
+        if merged := QueueSettings(dumped.limits or own.limits, own.ticks | dumped.ticks).encode():
+            return replace(item, value=merged)
+    return item
+
+
+def with_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]) -> Iterator[LoadItem]:
+    """Holds back the delayed jobs and outbox entries of lanes until `flush` has stored all other items. A worker may
+    take such a job at once, and discards it if its record is missing (J2)."""
+    with contextlib.ExitStack() as stack:
+        spool, count = None, 0
+        for item in items:
+            if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox)):
+                spool = spool or stack.enter_context(tempfile.TemporaryFile())
+                pickle.dump(item, spool)
+                count += 1
+            else:
+                yield item
+        if spool is not None:
+            flush()
+            spool.seek(0)
+            yield from (pickle.load(spool) for _ in range(count))
