@@ -12,7 +12,7 @@ from agi.core.dht.client.api import large_values, semaphores, snapshots
 from agi.core.dht.client.api import scan as client_scan
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
-from agi.core.dht.client.queues import arguments, periodic, queue, results, submissions, worker
+from agi.core.dht.client.queues import periodic, queue, results, submissions, worker
 from agi.core.dht.cognitive import codec, common, memories, skills, turns
 from agi.core.dht.config import KNOBS, Config
 from agi.core.dht.coordinator import consensus, requests, scan, search, writes
@@ -33,7 +33,7 @@ from agi.core.dht.protocol.formats import vectors
 from agi.core.dht.protocol.registers import consensus as registers
 from agi.core.dht.protocol.registers import locks, queues, slot_table
 from agi.core.dht.protocol.replication import group_commit, merkle
-from agi.core.dht.queues import additions, records, slots
+from agi.core.dht.queues import additions, arguments, records, slots
 from agi.core.dht.queues import keys as queue_keys
 from agi.core.dht.redis import connection
 from agi.core.dht.redis.commands import keyspace

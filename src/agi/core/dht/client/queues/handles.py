@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from agi.core.dht.client.queues.arguments import timeout_of
 from agi.core.dht.client.queues.outcomes import OutcomeWatcher
 from agi.core.dht.client.queues.results import decode_progress, decode_result
 from agi.core.dht.errors import InvalidRequest, JobCancelled, JobFailed, NotFound, TimedOut
+from agi.core.dht.queues.arguments import timeout_of
 from agi.core.dht.queues.records import JobRecord, JobState
 from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.loop_affinity import Unsendable

@@ -16,7 +16,6 @@ from agi.core.dht.client.api.transactions import (
     enclosing_transaction,
     is_inside,
 )
-from agi.core.dht.client.queues.arguments import seconds_of
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.failures import describe
 from agi.core.dht.client.queues.results import encode_progress, encode_result
@@ -24,6 +23,7 @@ from agi.core.dht.client.queues.transactions import effects_of
 from agi.core.dht.client.queues.work_loop import awaited
 from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
 from agi.core.dht.queues.additions import DONE
+from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.queues.leases import REDELIVERY_S
 from agi.core.dht.queues.records import Result
 from agi.core.dht.runtime.loop_affinity import Unsendable

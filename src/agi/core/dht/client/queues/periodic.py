@@ -8,9 +8,9 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction
-from agi.core.dht.client.queues.arguments import priority_of, result_ttl_of, seconds_of
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter, submitted_body
 from agi.core.dht.errors import InvalidKey, InvalidRequest
+from agi.core.dht.queues.arguments import priority_of, result_ttl_of, seconds_of
 from agi.core.dht.queues.records import record_of
 from agi.core.dht.queues.schedules import Schedule, schedule_of
 from agi.core.dht.queues.settings import QueueLimits, QueueSettings, settings_of

@@ -20,15 +20,6 @@ from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.transactions import Transaction, belongs_to, client_of, enclosing_transaction
 from agi.core.dht.client.queues import handles
-from agi.core.dht.client.queues.arguments import (
-    idempotency_key_of,
-    in_seconds,
-    limits_of,
-    priority_of,
-    result_ttl_of,
-    seconds_of,
-    timeout_of,
-)
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.handles import JobAccess, JobHandle, JobStatus
 from agi.core.dht.client.queues.job import Job, run_submitted
@@ -44,6 +35,15 @@ from agi.core.dht.protocol.registers.queues import NextJobs
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.additions import TAKEOVER_S
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
+from agi.core.dht.queues.arguments import (
+    idempotency_key_of,
+    in_seconds,
+    limits_of,
+    priority_of,
+    result_ttl_of,
+    seconds_of,
+    timeout_of,
+)
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps

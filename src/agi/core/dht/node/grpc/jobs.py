@@ -27,7 +27,8 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.registers.consensus import LOOK, PUT
 from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.protocol.wire.messages import Get, Op, Update
-from agi.core.dht.queues.keys import PRIORITIES, QueueKeys
+from agi.core.dht.queues.arguments import DELAY_S_MAX, idempotency_key_of, priority_of
+from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.outbox import OutboxEntry
@@ -38,7 +39,7 @@ from agi.core.dht.watch.inbox import Events
 from agi.core.dht.watch.ranges import of_key
 
 DAY_MS = 86_400_000
-DURATION_MS_MAX = 366 * DAY_MS
+DURATION_MS_MAX = int(1000 * DELAY_S_MAX)
 """The longest delay, and the longest time to keep a result."""
 FOLLOWERS_MAX = 4096
 """How many calls may wait for the end of a job at one node."""
@@ -75,16 +76,12 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
 
 
 def _new_record(request: pb.SubmitJobRequest) -> JobRecord:
-    priority, keep_ms = request.priority or "normal", request.result_ttl_ms or DAY_MS
-    if priority not in PRIORITIES:
-        raise InvalidRequest(f"priority must be 'high', 'normal' or 'low'; got {priority!r:.40}")
+    priority, keep_ms = priority_of(request.priority or "normal"), request.result_ttl_ms or DAY_MS
     if request.delay_ms > DURATION_MS_MAX:
         raise InvalidTTL(f"delay_ms must be at most {DURATION_MS_MAX}; got {request.delay_ms}")
     if not 1000 <= keep_ms <= DURATION_MS_MAX:
         raise InvalidTTL(f"result_ttl_ms must be between 1000 and {DURATION_MS_MAX}; got {keep_ms}")
-    if request.key:
-        encode_key(request.key)
-    entry = new_entry_id(request.key, secrets.token_bytes(ENTRY_ID_BYTES))
+    entry = new_entry_id(idempotency_key_of(request.key), secrets.token_bytes(ENTRY_ID_BYTES))
     return JobRecord(entry, priority, keep_ms / 1000, request.key)
 
 
