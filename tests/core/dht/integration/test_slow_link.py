@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -67,7 +68,7 @@ class SlowLink:
 
 @pytest.fixture(scope="module")
 def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
-    cluster = LocalCluster(3, tmp_path_factory.mktemp("nodes"), storage="memory", settings={"network.unix_socket": ""})
+    cluster = LocalCluster(3, tmp_path_factory.mktemp("nodes"), storage="rocksdb", settings={"network.unix_socket": ""})
 
     async def start() -> None:
         await cluster.__aenter__()
@@ -105,6 +106,11 @@ async def client(addresses: list[str], link: SlowLink):
         yield client
 
 
+async def test_a_snapshot_gets_through(client: DHTClient, tmp_path: Path) -> None:
+    await client.snapshot(tmp_path)
+    assert sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()) > 2 * len(DATA)
+
+
 async def test_a_record_is_written_and_read(client: DHTClient) -> None:
     _, found = await asyncio.gather(client.put("record", DATA[: 5 * MIB]), client.get("old:record"))
     assert found == DATA[: 5 * MIB]
@@ -121,6 +127,11 @@ async def test_a_conditional_write_gets_through_although_it_arrives_late(client:
 
 async def test_a_scan_gets_through(client: DHTClient) -> None:
     assert await client.scan("old:record") == [("old:record", DATA[: 5 * MIB])]
+
+
+async def test_a_dump_gets_through(client: DHTClient) -> None:
+    dumped = {whole.entry.key: whole.entry.value async for whole in client.iterate_whole("old:")}
+    assert dumped == {"old:chunked": DATA, "old:record": DATA[: 5 * MIB]}
 
 
 @pytest.mark.parametrize("call", ["put", "get"])
