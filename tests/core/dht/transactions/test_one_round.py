@@ -10,6 +10,7 @@ from cluster import Cluster, until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CROWDED
+from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.protocol.formats.record import CUT, FLAGS, HELD, LINKED
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import linked
@@ -28,6 +29,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Changes, Op
+from agi.core.dht.transactions.attempt import LINKED_READ_BYTES
 
 NAME = b"n" * 16
 OLD = State(10, b"old", 0, 1, (Done(b"o" * 16, 10, 0),))
@@ -134,6 +136,8 @@ async def test_what_does_not_fit_commits_in_two_phases() -> None:
         await client.put("plain", b"1")
         for key in "pqr":
             await client.incr(key)
+        await client.put("large", bytes(LINKED_READ_BYTES + 1), if_absent=True)
+        await copy(client, ["large"], ["a"])
         await copy(client, ["plain"], ["a", "b"])
         await copy(client, ["absent"], ["c", "d"])
         await copy(client, [*"pqr"], ["e", "f"])
@@ -162,6 +166,31 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) 
             await live.catch_up()
             assert (live.get("a"), live.get("b")) == (b"1", b"1")
         assert {each for each in flags if each & LINKED} == {LINKED if reads_links else LINKED | CUT}
+
+
+async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys() -> None:
+    received = []
+
+    def note(source: str, target: str, message: object) -> None:
+        if target == "ann":
+            received.extend(filter(None, getattr(message, "records", ())))
+
+    async with Cluster(3) as cluster:
+        ann = await cluster.client(host="ann")
+        for node in cluster.living():
+            for session in node.sessions:
+                if session.kind == "client":
+                    session.permissions = Permissions(read=(b"shared",))
+        client = await cluster.client()
+        await client.incr("shared")
+        cluster.rule(note)
+        async with ann.copy("shared") as live:
+            await client.transact(partial(add, keys=("shared", "secret")))
+            assert await ann.get("shared") == b"2"
+            await live.catch_up()
+            assert live.get("shared") == b"2"
+        assert commits(cluster) == 1
+    assert any(record[FLAGS] & LINKED for record in received) and not any(b"secret" in record for record in received)
 
 
 def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:

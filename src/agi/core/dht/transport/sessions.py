@@ -76,6 +76,12 @@ class PeerSession:
         """The sequence number of the last usage statistics that this client sent to the node."""
 
     @property
+    def sees_transaction_state(self) -> bool:
+        """Whether the process may get the body of a record that a transaction has touched. That may be a link, and it
+        names other keys (X25)."""
+        return self.reads_links and (self.permissions is None or b"" in self.permissions.readable)
+
+    @property
     def key(self) -> tuple[str, str, str]:
         """Identifies the process. The client's name is not enough, because another client could use the same name and
         receive its replies."""

@@ -434,7 +434,7 @@ class Feeds:
         span: KeyRange | None = None,
     ) -> None:
         self._metrics.watch_records += len(keys)
-        if feed.session is not None and not feed.session.reads_links:  # The client then reads the key (X25).
+        if feed.session is not None and not feed.session.sees_transaction_state:  # The client then reads the key (X25).
             records = [_header_of(record) if record and record[FLAGS] & HELD else record for record in records]
         first = next(iter(feed.sent.batches), number)
         self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))

@@ -45,7 +45,7 @@ class _Loopback:
 
     peer = "this node"
     key = ("node", "this one", "")
-    reads_links = True
+    sees_transaction_state = True
 
     def __init__(self, watches: RelayedWatches, node_id: str) -> None:
         self.node_id = node_id
