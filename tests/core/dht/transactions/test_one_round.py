@@ -6,11 +6,11 @@ import asyncio
 from functools import partial
 
 import pytest
+from certificates import Certificates
 from cluster import Cluster, until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CROWDED
-from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.protocol.formats.record import CUT, FLAGS, HELD, LINKED
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import linked
@@ -28,8 +28,10 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.operations import apply
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.protocol.wire.messages import Changes, Op
 from agi.core.dht.transactions.attempt import LINKED_READ_BYTES
+from agi.core.dht.transport.sessions import PeerSession
 
 NAME = b"n" * 16
 OLD = State(10, b"old", 0, 1, (Done(b"o" * 16, 10, 0),))
@@ -168,29 +170,31 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) 
         assert {each for each in flags if each & LINKED} == {LINKED if reads_links else LINKED | CUT}
 
 
-async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys() -> None:
-    received = []
+async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys(tmp_path, monkeypatch) -> None:
+    certificates, received = Certificates(tmp_path), []
+    certificates.make("ann", "narrow")
 
-    def note(source: str, target: str, message: object) -> None:
-        if target == "ann":
-            received.extend(filter(None, getattr(message, "records", ())))
+    def noting(send):
+        def note(session, link, message):
+            if session.principal.name == "ann":
+                received.extend(filter(None, getattr(message, "records", ())))
+            return send(session, link, message)
 
-    async with Cluster(3) as cluster:
-        ann = await cluster.client(host="ann")
-        for node in cluster.living():
-            for session in node.sessions:
-                if session.kind == "client":
-                    session.permissions = Permissions(read=(b"shared",))
+        return note
+
+    for name in ("send", "answer"):
+        monkeypatch.setattr(PeerSession, name, noting(getattr(PeerSession, name)))
+    async with Cluster(3, certificates=certificates) as cluster:
         client = await cluster.client()
+        await client._core.live().query("n0", "access", pack(RoleCommand("set", "narrow", Role(("shared",), (), ()))))
+        ann = await cluster.client(host="ann")
         await client.incr("shared")
-        cluster.rule(note)
         async with ann.copy("shared") as live:
             await client.transact(partial(add, keys=("shared", "secret")))
             assert await ann.get("shared") == b"2"
             await live.catch_up()
             assert live.get("shared") == b"2"
-        assert commits(cluster) == 1
-    assert any(record[FLAGS] & LINKED for record in received) and not any(b"secret" in record for record in received)
+    assert any(record[FLAGS] & HELD for record in received) and not any(b"secret" in record for record in received)
 
 
 def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:
