@@ -34,7 +34,7 @@ STORAGE ?= memory,rocksdb
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
 .PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
-  bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
+  bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
 	@awk '/^##@ / {printf "\n%s\n", substr($$0, 5)} \
@@ -66,7 +66,7 @@ clean:  ## remove the environment and every cache
 ##@ Test
 
 test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
-	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=0))
+	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) -m "not heavy" $(QUICK_TESTS)
@@ -91,13 +91,20 @@ ifeq ($(SHORT),)
 	@PYTHONPATH=$(abspath dist/macos-frameworks) scripts/test_macos "$(VENV)" dist/macos $(LAPTOP_INTEGRATIONS)
 endif
 
-test-frameworks:  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
+# These scripts install their environment before they run pytest.
+dist/frameworks/.installed: pyproject.toml
+	@scripts/test_frameworks "$(PYTHON)" dist/frameworks --version
+
+dist/redis/.installed: pyproject.toml
+	@scripts/test_redis "$(PYTHON)" dist/redis --version
+
+test-frameworks: dist/frameworks/.installed  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
 
-test-releases: $(STAMP) system-packages  ## the examples, documentation and public tests of earlier releases on today's code; with the frameworks and Redis applications, if those are installed
+test-releases: $(STAMP) system-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code
 	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py \
-	  $(addprefix --frameworks ,$(wildcard dist/frameworks/bin/python)) $(addprefix --redis ,$(wildcard dist/redis/bin/python))
+	  --frameworks dist/frameworks/bin/python --redis dist/redis/bin/python
 
 test-docs: $(STAMP) docs system-packages  ## build the site, and check its API reference, and its diagrams in a browser
 	@$(BIN)/python -m pytest -n 0 tests/site
@@ -108,7 +115,7 @@ test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is kille
 	@npm ci --loglevel error --ignore-scripts --no-audit --no-fund --prefix dist/nodejs
 	@NODE_PATH=$(abspath dist/nodejs/node_modules) $(BIN)/python -m pytest -n 0 tests/nodejs
 
-test-redis:  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
+test-redis: dist/redis/.installed  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
 	@scripts/test_redis "$(PYTHON)" dist/redis $(if $(ONLY),-k $(ONLY))
 
 test-redis-backlog:  ## task queues with large backlogs, beside a real Redis; takes hours and needs npm: SCALE=0.1, ONLY=celery
@@ -124,10 +131,10 @@ format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples
 	@$(BIN)/ruff check --fix src lab tests bench examples
 
-sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k] [SWARM=1], or one seed: SEED=k [SWARM=1 [SHRINK=1]] [FORMATION=1] [TRANSACTIONS=1] [QUEUES=1] [SUBMITTED=1] [SEARCHES=1] [SNAPSHOTS=1] [PROFILE=churn TURN=lag] [TRACE=file]
+sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k] [SWARM=1], or one seed: SEED=k [SWARM=1 [SHRINK=1]] [FORMATION=1] [TRANSACTIONS=1] [QUEUES=1] [COMMITS=1] [SUBMITTED=1] [SEARCHES=1] [SNAPSHOTS=1] [PROFILE=churn TURN=lag] [TRACE=file]
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
 	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
-	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
 
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
 	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \
@@ -223,6 +230,9 @@ bench-backup: $(STAMP)  ## snapshots and restores against dump and load: KEYS, N
 
 bench-redis:  ## server CPU per job of Redis task queues, and per command by collection size, in the environment of test-redis-backlog
 	@NODE_PATH=$(abspath dist/redis/node_modules) dist/redis/bin/python -m bench.redis_port
+
+bench-jobs: dist/redis/.installed system-packages  ## submit-to-result against RQ and Celery on a Redis that syncs: SECONDS, JSON
+	@dist/redis/bin/python -m bench.jobs --seconds $(or $(SECONDS),5) $(if $(JSON),--json $(JSON))
 
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
 	@$(BIN)/python -m bench.watching --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import signal
+from collections.abc import Generator
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -14,6 +16,14 @@ from agi.core.dht import system
 
 SYSTEMS = {"linux": ("Linux",), "posix": ("Linux", "macOS"), "root": ("Linux",)}
 """The systems on which the tests with each marker run."""
+LOAD_TESTS = {
+    "test_bench_peers_run",
+    "test_changes_processes",
+    "test_chaos",
+    "test_rolling_restart",
+    "test_tls_rollout",
+}
+"""The files whose long tests keep real nodes under as much load as the machine can generate."""
 
 if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
@@ -27,6 +37,18 @@ def pytest_runtest_setup() -> None:
     """Makes Ctrl-C work in each test. A shell starts background jobs with SIGINT ignored, and a test that runs a
     command in this process may leave the command's handler behind."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)  # The wait is not part of the test's timeout.
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Lets the workers run only one load test at a time. Several would starve each other's nodes."""
+    if item.path.stem not in LOAD_TESTS or item.get_closest_marker("long") is None or system.NAME == "Windows":
+        return (yield)
+    import fcntl
+
+    with Path(__file__).open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        return (yield)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
