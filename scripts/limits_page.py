@@ -86,6 +86,7 @@ described in [configuration.md](configuration.md).
 |---|---|---|
 | Length of a key | 1 to {types.KEY_BYTES_MAX:,} bytes of UTF-8 | `InvalidKey` |
 | Size of a value | none: one over {size(types.VALUE_BYTES_MAX)} is stored in chunks of {size(large_values.CHUNK_BYTES)}. Transactions and gRPC calls other than streams take up to {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
+| Length of a chunked value's key | as for any key, but only 953 bytes fit into the names of its chunks, counting `:` and `%` as three | roles need permission for `large:`, every `touch` that extends the TTL copies the value, and old chunks take up to a day to be freed |
 | Time to live (TTL) | at most {types.TTL_MS_MAX // YEAR_MS} years; 0 for no expiry | `InvalidTTL` |
 | Results of a vector search | 1 to {vectors.HITS_MAX:,} per page | `InvalidRequest` |
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB | `InvalidRequest` |
@@ -252,7 +253,8 @@ fill its memory, with `Overloaded`.
 | Audit log | `audit.keep_mb` ({DEFAULTS.audit.keep_mb:,} MiB) | the oldest file is deleted |
 | Log file that stderr is redirected to | {setting("observability.log_file_mb")} | the older half is dropped |
 | Other logs | {size(log_rotation.LOG_BYTES_MAX)} for `dht.log` in local mode, 16 MiB for RocksDB's, {member.LOG_FILE_MB} MiB per node for `launch --logs` | the oldest lines are dropped |
-| Size of a value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
+| Size of a key and its value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
+| Memory that the shared-memory cache must leave its node | {size(memory_limit.BASE_BYTES + memory_limit.SPARE_BYTES)} | the node runs without the cache |
 | Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.PERIOD_S:g} s apart, or more if a node has very many values | they are deleted |
 | Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
