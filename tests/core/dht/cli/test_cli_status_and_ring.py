@@ -294,6 +294,16 @@ def test_a_cluster_that_has_not_formed(
         assert failed.code in (13, 23) and failed.out == b"" and failed.err.startswith("error: ")
 
 
+@pytest.mark.heavy
+def test_wait_healthy_waits_for_as_many_nodes_as_it_is_given(run_cli: Any, helpers: Any, tmp_path: Path) -> None:
+    with helpers.local_cluster(1, tmp_path) as started, ThreadPoolExecutor(1) as beside:
+        two_addresses = f"{started.connect},{started.connect.replace('127.0.0.1', 'localhost')}"
+        joining = beside.submit(started.run, started.cluster.add_node())
+        told = run_cli("wait-healthy", "--wait", "100", "--connect", two_addresses)
+        joining.result()
+    assert told.code == 0 and "2 of 3 replicas exist" in told.err, told
+
+
 def test_wait_healthy_waits_for_the_cluster_to_form(
     run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

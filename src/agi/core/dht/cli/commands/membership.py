@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import shlex
+import threading
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -11,9 +13,9 @@ import click
 
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
-from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
+from agi.core.dht.cli.connection import addresses, cluster_options, connected, connection_options, with_early_fallback
 from agi.core.dht.cli.node_names import node_id
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.observability.humanize import left_text
 from agi.core.dht.types import parse_address
 
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
     from agi.core.dht.results import ChangePlan, ClusterTopology, MemberInfo
 
+POLL_S = 0.2
 PROGRESS_S = 2.0
 QUIET_S = 10.0
 """`wait-healthy` prints no progress for this long, since most waits are over by then."""
@@ -337,8 +340,8 @@ def wait_healthy(wait: float) -> None:
     yet or have not formed a cluster. During a long rebalancing or repair, it prints the progress and the estimated time
     left on stderr. On timeout, it reports what is missing.
 
-    If the cluster has fewer nodes than replicas, the command waits until every node has every key, then reports on
-    stderr how many nodes to add.
+    If the cluster has fewer nodes than replicas, the command first waits for as many as --connect lists, for up to
+    half of the timeout. It succeeds once every node has every key, and reports on stderr how many nodes to add.
 
     Nodes with repair.interval_ms set to 0 run no anti-entropy repair, so they may silently lack writes. They are listed
     on stderr.
@@ -363,6 +366,7 @@ def wait_healthy(wait: float) -> None:
             output.note("; ".join(estimates))
 
     with connected(create=True, find_timeout=wait) as client:
+        _await_listed_nodes(client, end)
         left = round(end - time.monotonic(), 1)
         # Allow time for one check even if connecting used up the timeout.
         unchecked = client.wait_healthy(max(left, min(wait, 1.0)), on_progress=show)
@@ -375,6 +379,19 @@ def wait_healthy(wait: float) -> None:
         {"healthy": True, "unchecked": unchecked, "too_few": lacking},
         "each node has every key, but there are too few nodes" if lacking else "fully replicated",
     )
+
+
+def _await_listed_nodes(client: SyncDHTClient, end: float) -> None:
+    """Waits until a cluster with too few replicas has as many members as --connect lists, because they may still be
+    starting. It leaves some of the time for the check of their data."""
+    listed, now = len(set(addresses(connection_options().connect, create=True))), time.monotonic()
+    until = now + (end - now) / 2
+    while listed > 1 and time.monotonic() < until:
+        with contextlib.suppress(DHTError):  # The check reports it.
+            topology = client.topology()
+            if len(topology["members"]) >= min(listed, topology["factor"]):
+                return
+        threading.Event().wait(POLL_S)
 
 
 class ChangeProgress:
