@@ -63,6 +63,7 @@ BENCHMARKS = {
         "bench.search --servers dist/servers/bin", "--items 5000", "--items 500", ("search", "search-large"), 180
     ),
     "queues": Benchmark("bench.queues", "--seconds 2", "--workers 1 --seconds 0.2", ("queues",), 150),
+    "jobs": Benchmark("bench.jobs", "--seconds 4", "--callers 1 --nodes 1 --seconds 1", ("jobs",), 200),
     "members": Benchmark("bench.members", "--sizes 10,100,1000", "--sizes 5,10", ("members",), 150),
     "growth": Benchmark(
         "bench.growth --quick --rounds 1 --dimensions keys,keys-in-use,memory,nodes,nodes-scaled"

@@ -4,7 +4,7 @@
 
 Each caller submits a job of 100 bytes, waits for its result, and repeats. The job returns its body. The CPU time is
 that of the callers, workers and servers together. Redis and the nodes sync each write. Each peer gets its cheapest
-worker: RQ's does not fork, and Celery's uses threads. Run it in the environment of `make test-redis`.
+worker: RQ's does not fork, and Celery's uses threads. `make bench-jobs` installs them.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
+from bench import pages
 from bench.machine import provenance
 from bench.queues import JOB, PROCESSES, WARM_S, redis_server
 
@@ -143,21 +144,26 @@ def main() -> None:
     parser.add_argument("--nodes", default="1,3")
     parser.add_argument("--json", type=Path)
     parser.add_argument("--as", dest="worker", nargs=3, help=argparse.SUPPRESS)
+    pages.add_option(parser)
     given = parser.parse_args()
     if given.worker:
         return work(given.worker[0], given.worker[1], int(given.worker[2]))
     found = {}
     for callers in map(int, given.callers.split(",")):
         for nodes in map(int, given.nodes.split(",")):
-            found[f"{callers} callers, {nodes} nodes"] = asyncio.run(of_nodes(nodes, callers, given.seconds))
-        for kind in ("rq", "celery"):
+            found[f"{pages.callers(callers)}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(of_nodes(nodes, callers, given.seconds))
+        for peer in ("RQ", "Celery"):
             with redis_server() as port:
-                found[f"{callers} callers, {kind}"] = measure(kind, f"redis://127.0.0.1:{port}", callers, given.seconds)
+                address = f"redis://127.0.0.1:{port}"
+                found[f"{pages.callers(callers)}, {peer}"] = measure(peer.lower(), address, callers, given.seconds)
     print(provenance())
     for name, figures in found.items():
         print(f"{name:24}", ", ".join(f"{value} {what}" for what, value in figures.items()))
     if given.json:
         given.json.write_text(json.dumps(found, indent=1), "utf-8")
+    if given.docs:
+        rows = [[name, *map(pages.rounded, figures.values())] for name, figures in found.items()]
+        pages.write(given.docs, "jobs", pages.table(["", *next(iter(found.values()))], rows))
     return None
 
 
