@@ -85,6 +85,17 @@ async def test_any_client_gets_the_result_without_polling(cluster: Cluster) -> N
         assert (await queue.join()).done == len(values)
 
 
+@in_virtual_time(3)
+async def test_a_result_waits_for_no_timer(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    async with workers(cluster, echo):
+        await (await queue.submit(b"")).result()
+        began = now()
+        for _ in range(10):
+            await (await queue.submit(b"")).result()
+        assert now() - began < 0.25, "a tick of the client takes 0.05 s"
+
+
 @in_virtual_time()
 async def test_a_job_reports_its_state_progress_and_errors(cluster: Cluster) -> None:
     queue, go = (await cluster.client()).queue("jobs"), asyncio.Event()

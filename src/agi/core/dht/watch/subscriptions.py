@@ -697,6 +697,10 @@ class WatchManager:
             raise Overloaded(f"this client has {WATCHES_MAX} watches already: close some, or watch a common prefix")
         self._add(subscription, [listener])
 
+    def follow_now(self, listener: RangeListener) -> None:
+        """Sends a new watch's first requests without waiting for the next tick."""
+        self._tick(self._of[listener], self.clock.monotonic())
+
     def _add(self, subscription: Subscription, listeners: list[RangeListener]) -> None:
         self._ranges[subscription.id] = subscription
         self._alike.setdefault(subscription.alike, {})[subscription] = None
@@ -784,14 +788,17 @@ class WatchManager:
         if now < self._next_at:
             return
         for subscription in [each for each in self._ranges.values() if each.next_at <= now]:
-            try:
-                subscription.tick(now)
-            except DHTError as error:
-                self._fail(subscription, error)
+            self._tick(subscription, now)
             if subscription.begun and subscription.next_at > now and subscription.id in self._ranges:
                 self._join(subscription)
         self._time_out_reads(now)
         self._next_at = min((each.next_at for each in self._ranges.values()), default=inf)
+
+    def _tick(self, subscription: Subscription, now: float) -> None:
+        try:
+            subscription.tick(now)
+        except DHTError as error:
+            self._fail(subscription, error)
 
     def wake(self, subscription: Subscription) -> None:
         subscription.next_at = self._next_at = -inf
