@@ -3,8 +3,8 @@ and their tests that use only the public interface.
 
     PYTHONPATH=. python tests/releases/run.py [--release 0.8.0] [--frameworks PYTHON] [--redis PYTHON] [PYTEST OPTIONS]
 
-The programs come from git. A test that today's suite still has, unchanged, is left to that suite. `corrected.toml`
-lists the tests that must fail.
+The programs come from git. A test that today's suite or an earlier release has, unchanged, runs only there.
+`corrected.toml` lists the tests that must fail.
 """
 
 from __future__ import annotations
@@ -49,15 +49,17 @@ def copy_harness(folder: Path) -> None:
             shutil.copy(path, copy)
 
 
-def select(folder: Path, public: set[str], current: set[str]) -> list[Path]:
-    """Removes the tests that need not run from a release's files, and returns the files that have any left."""
+def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
+    """Removes the tests that need not run from a release's files, and returns the files that have any left.
+    `covered` has the fingerprints of the tests that run elsewhere, and gains those of the selected ones."""
     files = []
     for path, module in Suite(folder, public).modules.items():
         wanted = []
         if ABOUT_THE_REPOSITORY.isdisjoint(path.relative_to(folder).parts):
             wanted = [test for test in module.tests if test not in module.internal[0]]
         if path.name not in DOCUMENTED:
-            wanted = [test for test in wanted if module.fingerprint(test) not in current]
+            wanted = [test for test in wanted if module.fingerprint(test) not in covered]
+            covered.update(map(module.fingerprint, wanted))
         path.write_text(module.source_with_only(wanted), "utf-8")
         if wanted:
             files.append(path.relative_to(folder))
@@ -81,13 +83,13 @@ def main() -> int:
     interpreters = {"core": sys.executable, "frameworks": given.frameworks, "redis_programs": given.redis}
     gc.disable()  # It would spend most of the time on the syntax trees.
     public = public_modules(ROOT)
-    current = {module.fingerprint(test) for module in Suite(ROOT, public).modules.values() for test in module.tests}
+    covered = {module.fingerprint(test) for module in Suite(ROOT, public).modules.values() for test in module.tests}
     failed = []
     for release in given.release or RELEASES:
         with tempfile.TemporaryDirectory() as name:
             export(release, folder := Path(name))
             copy_harness(folder)
-            files = [*select(folder, public, current), COMMAND_LINES]
+            files = [*select(folder, public, covered), COMMAND_LINES]
             shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
             with ThreadPoolExecutor() as pool:
                 runs = {
