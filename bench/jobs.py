@@ -151,7 +151,9 @@ def main() -> None:
     found = {}
     for callers in map(int, given.callers.split(",")):
         for nodes in map(int, given.nodes.split(",")):
-            found[f"{pages.callers(callers)}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(of_nodes(nodes, callers, given.seconds))
+            found[f"{pages.callers(callers)}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(
+                of_nodes(nodes, callers, given.seconds)
+            )
         for peer in ("RQ", "Celery"):
             with redis_server() as port:
                 address = f"redis://127.0.0.1:{port}"

@@ -194,6 +194,11 @@ def launch(program: tuple[str, ...], **options: Any) -> None:
     given = replace(given, path=_absolute(given.path), logs=_absolute(given.logs), certs=_absolute(given.certs))
     if given.path:
         check_directory(given.path, Purpose.LAUNCH)
+    _start_or_reuse(given, program)
+
+
+def _start_or_reuse(given: _Options, program: tuple[str, ...]) -> None:
+    """Runs the program on the named cluster if that is running, and otherwise on a new one."""
     config, chosen = _node_settings(given)
     given = replace(given, is_open=given.is_open and not chosen.get("security.certs"))
     order, described = _launch_command(given, config, chosen), _described(given, chosen)
