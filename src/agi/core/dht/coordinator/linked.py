@@ -2,7 +2,7 @@
 
 Usually the coordinator knows that a transaction has committed, and the next write of each key removes its link at no
 cost. Keys that stay idle get rounds of their own after LINGER_S. If the coordinator is gone, the replicas find the
-links like any other leftovers of a transaction, and a key in doubt probes the others.
+links like any other leftovers of a transaction, and the outcome is determined by probing its other keys.
 
 Rules such as (X22) are in docs/protocol.md.
 """
@@ -66,8 +66,12 @@ class LinkResolver:
         self.doubts = 0
 
     def simplify(self, key: bytes, state: State, *, is_vouched: bool) -> tuple[State, bytes]:
-        """Returns the state on which a round builds, and the transaction whose link that has dropped, if any.
-        `is_vouched` means that a quorum has vouched for the key's record (X23)."""
+        """Drops the link and commit records that a key no longer needs. Returns the state for a round to build on, and
+        the id of the transaction whose link was dropped, or b"".
+
+        `is_vouched` means that a quorum accepted the key's record together with the rest of its transaction, which has
+        therefore committed (X23).
+        """
         link = state.link
         if link is None:
             return self.known.simplified(state), b""
@@ -134,7 +138,8 @@ class LinkResolver:
         return self._lingering.sleep(until, wake)
 
     def _clean_up(self, name: bytes, keys: list[bytes]) -> None:
-        """Removes a transaction's links, and then its commit records. Any round does that, so probes suffice."""
+        """Removes a transaction's links, and then its commit records. Every round removes them as a side effect, so it
+        is enough to probe the keys."""
         if name in self._cleaning:
             return
         if linked := self.known.next_to_unlink(name):
@@ -143,7 +148,7 @@ class LinkResolver:
             return
         for key in keys:
             record = self._chosen.get(key)
-            # A key with a later link is cleaned up for that one. The replicas find those that are not cached.
+            # Skip a key with a newer link, whose own cleanup covers it. Uncached keys are left to the replicas.
             if record is not None and not record[FLAGS] & LINKED and name in record:
                 self._run_step(key, PROBE, name, lambda result: None)
 

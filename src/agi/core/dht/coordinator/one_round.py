@@ -5,14 +5,14 @@ usually cached. It then checks the read set, and sends all records in one Accept
 all. At several replicas the records are linked (protocol/registers/linked.py). A sole replica needs no links, and no
 promises either, because it reads and accepts in one step.
 
-Whatever does not fit is declined, and the client then commits in two phases.
+A transaction that cannot commit this way is declined, and the client then commits in two phases.
 
     run          queues a transaction for the end of this event loop iteration
     _start       borrows the keys, and sends Prepare for those without a cached ballot
     _propose     checks the read set, and makes the records
     _ask         sends one Accept for all transactions that have the same replicas
     chose        reports the commit, once a majority has accepted
-    give_up      declines it, or asks the anchor's history if its records were sent
+    give_up      declines the commit or, if its records were sent, looks up the outcome in the anchor's history
 
 Rules such as (X12) are in docs/protocol.md.
 """
@@ -70,11 +70,12 @@ class _Base(NamedTuple):
 
 
 class _Commit:
-    """One transaction on its way. It is the `Borrower` of its keys.
+    """A one-round commit in progress. It is the `Borrower` of its keys.
 
     Attributes:
-        name: the id in its links. It is not the client's, which a two-phase commit may use after this one has failed.
-        bases: the keys that are ready for their new record.
+        name: the transaction id in its links. It differs from the client's id, which a two-phase commit may reuse if
+            this commit fails.
+        bases: the `_Base` of each key, once it is known.
         states, records: the new states, and their records. These count as sent as soon as they exist.
     """
 
@@ -276,7 +277,8 @@ class OneRoundCommits:
         return 2 * reachable > len(commit.replicas) and self._proposer.space.is_ample(commit.replicas, size)
 
     def _read_own_store(self, commit: _Commit) -> None:
-        """Finds the bases at a sole replica. The new ballots are above its promises, which ends their rounds."""
+        """Reads the bases from this node's store, when it is the sole replica. The new ballots exceed its promises, so
+        they preempt any round in progress."""
         replica, clock, (versions, writes) = self._node.replica, self._node.clock, commit.transaction
         wall_ms, now = clock.wall_ms(), clock.monotonic()
         for key in versions:
@@ -296,12 +298,13 @@ class OneRoundCommits:
             return None
         base = self._base(key, _ballot_after(chosen), chosen)
         state = base.state
-        # An outdated cache only gets the Accept refused. But it may justify a conflict only by a later version (R11).
+        # A stale cache is safe for a commit, because the replicas refuse the Accept. A conflict is reported without
+        # asking them, so it needs a cached version that is newer than the one read (R11).
         is_as_read = state.intent is None and version == (0 if state.value is None else state.version)
         return base if is_as_read or 0 < version < state.version else None
 
     def promised(self, commit: _Commit, key: bytes, round_: Round) -> None:
-        """Takes a quorum's promise for one of a commit's keys."""
+        """Records a quorum's promise for one of a commit's keys, and queues the commit once all keys are ready."""
         if key in commit.bases:  # A further replica has answered.
             return
         try:

@@ -46,7 +46,8 @@ class Updates:
     """Runs the Update requests that one node coordinates.
 
     Attributes:
-        delay_s: returns by how long to delay the reply to these operations, while garbage collection is behind.
+        delay_s: given a batch's operations and the longest allowed delay, returns how long to hold back the reply. This
+            throttles writers while garbage collection is behind.
     """
 
     def __init__(self, proposer: RegisterProposer, node: NodeBase) -> None:
@@ -79,7 +80,7 @@ class Updates:
         batch = _InFlightBatch(request, reply, client, started, cost)
         self._dedup.add(client, request.id, batch, len(request.ops))
         stale_after = math.inf
-        if request.asked_us:  # The client may fail over. It cannot have sent the request in the future.
+        if request.asked_us:  # The client may fail over, so limit how late the operations may start.
             stale_after = min(request.asked_us / 1e6, self._clock.boottime()) + LOOK_WITHIN_S
         for index, op in enumerate(request.ops):
             self._proposer.run(op, batch.deadline, partial(self._take_result, batch, index), stale_after)

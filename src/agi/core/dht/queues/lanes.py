@@ -47,7 +47,7 @@ class Lanes:
         return self._lanes[priority]
 
     async def read(self) -> QueueState:
-        """Reads the head records and the settings in one request. Raises InvalidRequest for foreign data."""
+        """Reads the head records and the settings in one request. Raises InvalidRequest if one cannot be decoded."""
         keys = self.plain.keys
         lanes = {priority: keys.head_of_lane(priority) for priority in PRIORITIES}
         found = await self.plain.store.get([keys.head, keys.settings, *lanes.values()])
@@ -115,12 +115,13 @@ class Lanes:
         return sum([await admin.drop_dead(steps) for steps in await self.existing()])
 
     async def repair(self) -> tuple[int, int]:
+        """Runs `admin.repair` on every lane. Returns the largest of their worker counts, and the total of chunks."""
         repaired = [await admin.repair(steps) for steps in await self.existing()]
         return max(workers for workers, _ in repaired), sum(chunks for _, chunks in repaired)
 
     async def delete(self) -> None:
-        """Deletes the schedules first, so that they add no jobs, and the records before their jobs, so that an
-        interrupted call leaves no record that waits forever."""
+        """Deletes the whole queue. The schedules go first, so that they add no more jobs. Records go before their jobs,
+        so that an interrupted call leaves no record that waits forever."""
         keys, store = self.plain.keys, self.plain.store
         lanes = await self.existing()
         if has_more := await store.first_key(keys.extras, keys.extras + "~") is not None:

@@ -24,8 +24,8 @@ JobState: TypeAlias = Literal["waiting", "running", "done", "failed", "cancelled
 STATES: tuple[str, ...] = get_args(JobState)
 
 JOB_ID_BYTES = 12
-"""The length of a submitted job's id. Its entry in the queue appends random bytes, because an idempotency key that has
-expired gives the same id to a new job."""
+"""The length of a submitted job's id. The id of its entry in the queue adds random bytes to it, because a new job gets
+the same job id if it reuses an expired idempotency key."""
 ENTRY_ID_BYTES = 16
 ERROR_BYTES = 1000
 """A job's error is truncated to this size."""
@@ -43,7 +43,7 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         is_bytes: whether the value is the returned bytes themselves, rather than MessagePack.
-        suffix: if the value is too large for the record, the end of the key that stores it instead.
+        suffix: the suffix of the separate key that stores a value too large for the record. Otherwise empty.
     """
 
     is_bytes: bool
@@ -55,8 +55,8 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
     """The state of a submitted job.
 
     Attributes:
-        entry: the id of the entry in the queue that may run as this job.
-        keep_s: how long the record is kept after the job is over.
+        entry: the id of the job's entry in the queue. An older entry with the same job id must not run.
+        keep_s: how long the record is kept after the job is done or cancelled, or its dead letter is dropped.
         key: the idempotency key, or an empty string.
         attempts: how often the job has started.
         run: the attempt that started last.
@@ -94,7 +94,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         return replace(self, progress=progress) if self.state == "running" and self.run == run else self
 
     def finished(self, result: Result) -> JobRecord:
-        """Any attempt may deliver the result, even one whose worker is presumed dead. The first one counts."""
+        """Marks the job as done. The first result wins, even from an attempt whose worker is presumed dead."""
         return replace(self, state="done", result=result) if self.is_pending else self
 
     def cancelled(self) -> JobRecord:

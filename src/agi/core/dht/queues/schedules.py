@@ -1,4 +1,4 @@
-"""The definition of a periodic job, and the times of its ticks."""
+"""The definition of a periodic job, and the calculation of its ticks: the times at which it is due."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         every: the interval in seconds.
-        cron: the cron expression, whose times are those of `timezone`.
-        overlap: whether a tick makes a job although that of the previous tick is still waiting or running.
+        cron: the cron expression, evaluated in `timezone`.
+        overlap: whether a tick submits a job even if the previous job is still waiting or running.
         result_ttl: how many seconds the result of each job is kept.
         next_tick: when it is due, in milliseconds since the Unix epoch.
-        last_job: the id of the latest job that it has made, or an empty string.
+        last_job: the id of the latest job that it has submitted, or an empty string.
     """
 
     name: str
@@ -79,7 +79,7 @@ def _cron_tick_after(expression: str, zone: tzinfo, now_ms: int) -> int:
         ticks = (
             round(1000 * tick.timestamp()) for tick in CronSim(expression, datetime.fromtimestamp(now_ms // 1000, zone))
         )
-        # In an hour that repeats, the library may start with a time of its first occurrence.
+        # When daylight saving time ends and an hour repeats, the library may first yield times that have passed.
         if (tick_ms := next((each for each in ticks if each > now_ms), None)) is not None:
             return tick_ms
         reason = "it never matches"

@@ -27,14 +27,14 @@ class QueueSettings(msgspec.Struct, array_like=True, frozen=True):
     """The record of a queue's settings.
 
     Attributes:
-        ticks: the time of each schedule's next tick, by name.
+        ticks: when each schedule is next due, in milliseconds since the Unix epoch, by name.
     """
 
     limits: QueueLimits = QueueLimits()
     ticks: dict[str, int] = {}
 
     def encode(self) -> bytes | None:
-        """Returns None if nothing is set, so that the key is deleted."""
+        """Encodes the settings. Returns None if nothing is set, so that the key is deleted."""
         return msgspec.msgpack.encode(self) if self.limits or self.ticks else None
 
 

@@ -1,4 +1,5 @@
-"""The operations on submitted jobs: those on their records, and those of a lane, which keep the records up to date."""
+"""The operations on submitted jobs. `JobRecords` reads and changes their records, and `LaneSteps` keeps the records up
+to date as the jobs move through a lane (queues/lanes.py)."""
 
 from __future__ import annotations
 
@@ -23,7 +24,7 @@ INLINE_RESULT_BYTES = 64 * 1024
 """A larger result gets a key of its own, so that reading a job's status stays cheap."""
 DEAD_LETTER_S = 1.0
 RESULT_MARGIN_S = 3600.0
-"""How much longer than the record such a key lives, because it is written first."""
+"""The extra TTL of a large result's key. It is written before the job's record, and must not expire first."""
 
 
 class JobRecords:
@@ -51,7 +52,8 @@ class JobRecords:
         return NotFound(f"queue {self._keys.name!r} has no job {job_id}: the id is unknown, or its result has expired")
 
     async def current(self, job_id: str) -> JobRecord:
-        """Like `get`, but a job counts as waiting if its worker has died or handed it back. Nobody records that."""
+        """Like `get`, but reports a job as waiting if its worker has died or handed it back, although the stored record
+        still says that it is running."""
         record = await self.get(job_id)
         if record.state != "running":
             return record
@@ -78,7 +80,8 @@ class JobRecords:
                 yield job_id, records[job_id]
 
     async def await_dead_letter(self, record: JobRecord) -> None:
-        """Waits briefly until a job that has failed is in the dead-letter queue, which its worker writes second."""
+        """Waits briefly until a failed job is in the dead-letter queue. Its worker marks the record as failed first,
+        and only then moves the job."""
         until, backoff = self._store.boottime() + DEAD_LETTER_S, Backoff(DEAD_LETTER_S / 256, DEAD_LETTER_S / 8)
         while self._store.boottime() < until:
             if record.run not in await self._runs(record.priority):
@@ -96,7 +99,7 @@ class JobRecords:
     ) -> JobRecord | None:
         """Applies a transition atomically (J1), and returns the record as `of_entry` does. `known` saves a read."""
         key, record = self._keys.record(job_id_of(entry)), known or await self.of_entry(entry)
-        # A later version may have stored more fields. The first attempt then fails, and reads the exact value.
+        # If a later release has stored more fields, the first compare-and-swap fails and returns the exact bytes.
         value = None if record is None else record.encode()
         while record is not None and (new := transition(record)) != record:
             value = await self._store.replace(key, value, new.encode(), new.keep_s if new.is_over else None)

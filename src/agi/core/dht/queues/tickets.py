@@ -1,4 +1,4 @@
-"""The line in which the workers of a queue with limits wait for their turn to take a job (J4).
+"""The FIFO line in which workers wait to take a job, when a queue has a concurrency or rate limit (J4).
 
 A task joins the line with a ticket before it takes a job, so jobs wait in the queue, where priorities and cancellation
 apply to them, and not in the workers. A ticket is valid for as long as its worker's lease is.
@@ -17,7 +17,7 @@ from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
 LEAD_MS = 100
-"""How long before the next permitted start a job may be taken, so that the time this takes does not lower the rate."""
+"""How long before its permitted start a job may be taken, so that the time to fetch it does not lower the rate."""
 
 
 class Ticket(NamedTuple):
@@ -44,7 +44,8 @@ class TicketLine(msgspec.Struct, array_like=True):
         return {each.number: each.started for each in self.tickets if each.worker == worker}
 
     def update(self, worker: str, own: Mapping[int, bool], dead: Collection[str] = ()) -> None:
-        """Makes `own` the tickets of a worker, and removes those of dead workers. New tickets join at the back."""
+        """Replaces a worker's tickets with `own`, which maps each ticket's number to `started`, and removes the tickets
+        of dead workers. Existing tickets keep their places, and new ones join at the back."""
         new, kept = dict(own), []
         for ticket in self.tickets:
             if ticket.worker == worker and ticket.number in new:
@@ -74,7 +75,8 @@ class TicketLine(msgspec.Struct, array_like=True):
         return self.last_start_ms
 
     def encode(self, now_ms: int) -> bytes:
-        """Encodes the line with its next serial. That derives from the time, so it survives a deletion of the key."""
+        """Advances `serial` and encodes the line. The serial is based on the time, so it keeps increasing even if the
+        key is deleted."""
         self.serial = max(self.serial + 1, 1000 * now_ms)
         return msgspec.msgpack.encode(self)
 

@@ -67,7 +67,8 @@ class _Separate:
 
 @contextlib.contextmanager
 def separate_handlers() -> Iterator[None]:
-    """Keeps the signal handlers that are installed now out of the transaction or job that they interrupt."""
+    """Wraps the installed signal handlers for the duration of the block, so that a handler's client calls do not
+    become part of the transaction or job that it interrupts. Does nothing outside the main thread."""
     global _blocks
     if threading.current_thread() is not threading.main_thread():
         yield

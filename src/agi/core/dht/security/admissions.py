@@ -24,8 +24,10 @@ class Admission:
     Attributes:
         end: ends it, for the given reason.
         who: the authenticated peer, once it is known.
-        distrusts: `Identity.distrusts` from before the TLS handshake. None without TLS.
-        permit: applies the peer's permissions after the roles have changed. It may raise the reason to end.
+        distrusts: how many times a CA had been removed from the trusted ones before the TLS handshake, so that a later
+            removal can be detected. None without TLS.
+        permit: applies the peer's permissions after the roles have changed. If it raises a DHTError, the connection
+            or call ends with that error.
     """
 
     end: Callable[[DHTError], None]

@@ -23,8 +23,9 @@ def _queue_of(item: LoadItem) -> QueueKeys | None:
 
 
 def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator[LoadItem]:
-    """Adds a queue's own limits and schedules to the imported ones. Leaves out the records of jobs that the queue
-    already has, because a job's outcome never changes."""
+    """Yields the items to import, with each queue's dumped settings merged into its existing ones. The dump wins where
+    both have limits or the same schedule. Omits the records of jobs that the queue already has, because a job's outcome
+    never changes."""
     records: list[LoadItem] = []
     for item in items:
         keys = _queue_of(item)

@@ -34,11 +34,12 @@ class Delivery:
     """A job, the worker whose lease covers it, and the lane that it is from.
 
     Attributes:
-        attempt: keeps the record of a submitted job. None for a job from `add`.
+        attempt: updates the stored record of a submitted job. None for a job from `add`.
         finishing: the task that acknowledges or fails the job for the application, while a caller may wait for it.
         done: whether the job has been acknowledged.
         abandoned: whether `work` has stopped waiting for the job's function, which may still run in its thread.
-        stopped_worker: whether the job's function has called `stop`, so that the shutdown does not excuse its failure.
+        stopped_worker: whether the job's function has called `stop` itself. Its failure then counts as an ordinary one,
+            not as one caused by the shutdown.
     """
 
     worker: QueueWorker

@@ -64,8 +64,8 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         dropping: the collection is being dropped, so it cannot be opened or used.
         drop_id: distinguishes that drop from those of earlier and later collections under the prefix.
         emptied: the drop has deleted all items.
-        exclusive: no other collection may overlap this one. Integrations, which tell their own items from each other's,
-            do not set it, and neither did earlier versions.
+        exclusive: no other collection's prefix may overlap this one's. Integrations leave it unset, because each
+            recognizes its own items. It is also unset in definitions that earlier versions stored.
     """
 
     dims: int

@@ -1,5 +1,7 @@
 """Decodes a COMMIT_ALL, and applies the whole transaction to the states of its keys (X12).
 
+A COMMIT_ALL is a single operation that carries all of a transaction's read versions and writes.
+
 Rule numbers such as X12 refer to docs/protocol.md.
 """
 
@@ -18,9 +20,10 @@ from agi.core.dht.protocol.registers.transactions import NOT_STARTED, committed_
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 LINKED_KEYS_MAX = 32
-"""The most keys of a one-round commit at several replicas. Each of its records lists all the others."""
+"""The maximum number of keys in a one-round commit at several replicas, where each record lists all other keys."""
 LINKED_BYTES_MAX = 256 * 1024
-"""The most bytes in its records. Each has the old and the new value, and is written again without the old one."""
+"""The maximum total size of such a commit's records. Each holds both the old and the new value, and is later rewritten
+without the old one."""
 
 COMMITTED = OpResult(number=1)
 DECLINED = OpResult(number=NOT_STARTED)
@@ -100,7 +103,8 @@ def decide(
 
 
 def _check_read(version: int, state: State, now_ms: int) -> OpResult | None:
-    """Returns None if a key that was only read still has this version, or is absent if `version` is 0."""
+    """Returns None if a key that was only read still has this version, or is absent if `version` is 0. Otherwise
+    returns the transaction's result, CONFLICT or DECLINED."""
     if state.intent is not None and not state.intent.admits_reads:
         return CONFLICT
     if state.value is not None and 0 < state.expires_ms <= now_ms:

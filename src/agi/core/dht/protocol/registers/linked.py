@@ -5,10 +5,11 @@ has the key's new value and a *link*: the transaction's other keys, and the cont
 else records the outcome at first. **The transaction has committed once every key has chosen its linked record.**
 
     a round on a key finds                               the key's next state
-    a link of a transaction that is known to be done     the new value, and a commit record unless another key has one
+    a link of a transaction known to have committed      the new value, and a commit record unless another key has one
     any other link                                       the same link. The key is *in doubt*, and its operations wait
 
-A key in doubt probes the other keys. A probe is a round, so a linked record that it does not find is never chosen.
+For a key in doubt, the coordinator probes the other keys for a *trace* of the transaction: its link or commit record.
+A probe is a consensus round, so a linked record that it does not find can never be chosen later.
 
 These rules concern only chosen states, so they hold however a record reaches a replica, and across membership changes.
 
@@ -37,7 +38,8 @@ NO_TRACE, HAS_LINK, HAS_COMMIT_RECORD = 0, 1, 2
 PASSING_KINDS = frozenset((PROBE, RESOLVE, FORGET))
 """The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""
 FINISHED_MAX = 16_384
-"""How many transactions without links a coordinator remembers, to drop their commit records with other writes."""
+"""How many committed transactions a coordinator remembers after their last link is gone, so that later writes can drop
+their commit records."""
 
 
 class InDoubt:
@@ -50,7 +52,8 @@ class InDoubt:
 
 
 def with_link(before: State, after: State, name: bytes, other_keys: list[bytes]) -> State:
-    """Returns the state that the transaction `name` proposes for a key. `after` is `before` if it only reads it."""
+    """Returns the state that the transaction `name` proposes for a key: `after`, with a link. For a key that it only
+    reads, pass `before` as `after`."""
     if before.link is not None or before.intent is not None:
         violated("X19", "a linked record must not replace another transaction's link or intent")
     undo = None
@@ -89,10 +92,10 @@ def trace_of(name: bytes, state: State) -> int:
 
 
 def keys_to_probe_again(traces: Mapping[bytes, int]) -> list[bytes]:
-    """Returns the keys that a second pass must probe before `has_committed` may be asked.
+    """Returns the keys to probe a second time before calling `has_committed`, given the results of the first pass.
 
-    A key without a trace may have dropped its link during the first pass, because another key chose a commit record
-    after it was probed. That record stays for as long as the key in doubt has its link (X22).
+    One pass can miss a commit: key B is probed and has the link, B then gets the commit record, and so key C drops its
+    link before it is probed. A second probe of B finds the record, which stays while any key has the link (X22).
     """
     if has_committed(traces.values()):
         return []
@@ -139,7 +142,8 @@ class KnownCommits:
                 self._finished = dict.fromkeys([*self._finished][FINISHED_MAX // 2 + 1 :])
 
     def next_to_unlink(self, name: bytes) -> list[bytes]:
-        """Returns the keys whose links should go next. One goes first, so that the others need no commit record."""
+        """Returns the keys whose links to remove next. At first that is a single key, which gets the commit record, so
+        that the other keys need none."""
         count, linked = self._linked.get(name, (0, []))
         return linked[: 1 if len(linked) == count else None]
 
