@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import gc
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -28,11 +29,14 @@ ROOT = HERE.parents[1]
 COMMAND_LINES = Path("tests/core/dht/cli/test_documented_command_lines.py")
 """Today's test of the commands in the documentation, which the releases lack."""
 
-DOCUMENTED = {
-    *("test_documented_blocks.py", "test_examples.py", "test_laptop.py"),
-    *("test_documented_integrations.py", "test_framework_examples.py"),
+DOCUMENTED = {"test_documented_blocks.py", "test_laptop.py"}
+"""These run the release's documentation, so they run even if their own code is unchanged."""
+PROGRAMS = {
+    "test_documented_integrations.py": "docs/integrations.md",
+    "test_examples.py": "examples/*.py",
+    "test_framework_examples.py": "examples/*.py",
 }
-"""These run the release's documentation and examples, so they run even if their own code is unchanged."""
+"""These do so if the release has a program in these files that today's lack."""
 
 ABOUT_THE_REPOSITORY = {
     *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "released", "simulation", "site"),
@@ -49,6 +53,21 @@ def copy_harness(folder: Path) -> None:
             shutil.copy(path, copy)
 
 
+def programs(folder: Path, pattern: str) -> set[str]:
+    """Returns the Python files that match a pattern, or the Python blocks of the pages that do."""
+    found = set()
+    for path in folder.glob(pattern):
+        text = path.read_text("utf-8")
+        found.update(re.findall(r"^```python\n(.*?)^```", text, re.M | re.S) if path.suffix == ".md" else [text])
+    return found
+
+
+def runs_old_programs(folder: Path, name: str) -> bool:
+    if name in PROGRAMS:
+        return not programs(folder, PROGRAMS[name]) <= programs(ROOT, PROGRAMS[name])
+    return name in DOCUMENTED
+
+
 def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
     """Removes the tests that need not run from a release's files, and returns the files that have any left.
     `covered` has the fingerprints of the tests that run elsewhere, and gains those of the selected ones."""
@@ -57,7 +76,7 @@ def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
         wanted = []
         if ABOUT_THE_REPOSITORY.isdisjoint(path.relative_to(folder).parts):
             wanted = [test for test in module.tests if test not in module.internal[0]]
-        if path.name not in DOCUMENTED:
+        if not runs_old_programs(folder, path.name):
             wanted = [test for test in wanted if module.fingerprint(test) not in covered]
             covered.update(map(module.fingerprint, wanted))
         path.write_text(module.source_with_only(wanted), "utf-8")

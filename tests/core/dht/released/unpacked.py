@@ -6,8 +6,6 @@ from __future__ import annotations
 import tarfile
 from pathlib import Path
 
-from lab.releases import export
-
 HERE = Path(__file__).parent
 VERSIONS = ("0.1.0", "0.4.0", "0.6.1", "0.7.1")
 """Applications and data from these versions must keep working. The versions in between were never deployed."""
@@ -20,6 +18,8 @@ IN_GIT = ("0.9.1",)
 def package(version: str, folder: Path) -> Path:
     """Unpacks a version's sources into this directory, and returns the path to import them from."""
     if version in IN_GIT:
+        from lab.releases import export  # The checkout of 0.8.0, whose tests use this file, does not have it.
+
         export(version, folder / version, "src")
         return folder / version / "src"
     _unpack(HERE / "packages.tar.xz", folder, f"{version}/")
