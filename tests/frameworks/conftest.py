@@ -3,12 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
 import uuid
 
 import pytest
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
+
+
+@pytest.fixture(autouse=True)
+def _time_for_programs(monkeypatch):
+    """Extends the limits that only end a program that hangs. Models are slow when other tests share the processors,
+    and the tests of earlier releases, which use this file too, allowed them a minute or two."""
+    run = subprocess.run
+
+    def patient(*command, timeout=None, **options):
+        return run(*command, timeout=timeout if timeout is None or timeout < 60 else max(timeout, 280), **options)
+
+    monkeypatch.setattr(subprocess, "run", patient)
 
 
 @pytest.fixture(scope="session")

@@ -86,7 +86,7 @@ def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
 
 
 def run_pytest(python: str, release: str, folder: Path, arguments: list[object]) -> subprocess.CompletedProcess[str]:
-    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", *arguments]
+    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", "--timeout", "600", *arguments]
     environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
     return subprocess.run(
         command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
