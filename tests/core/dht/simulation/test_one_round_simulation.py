@@ -50,7 +50,9 @@ def test_the_model_catches_a_mutant(mutant: Any, name: str) -> None:
         explore(name)
 
 
-@pytest.mark.parametrize("seed", [3, *(pytest.param(seed, marks=pytest.mark.long) for seed in (5, 10, 16))])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(seed, marks=pytest.mark.smoke if seed == 3 else pytest.mark.long) for seed in (3, 5, 10, 16)]
+)
 def test_one_round_commits_are_serializable_under_faults(seed: int) -> None:
     report = run_commits(seed)
     assert not report.findings, str(report)

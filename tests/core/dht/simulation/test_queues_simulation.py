@@ -25,6 +25,7 @@ def test_no_job_is_lost_under_faults(seed: int) -> None:
 
 
 @pytest.mark.heavy
+@pytest.mark.smoke
 @pytest.mark.timeout(600)
 def test_submitted_jobs_and_semaphores_keep_their_guarantees_under_faults() -> None:
     report = run_submitted(1)
