@@ -29,7 +29,7 @@ from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION
 
-WAIT_S = 60.0
+WAIT_S = 20.0
 """The longest wait for any condition, far above the usual time."""
 ONE_CLOCK = {"versions.max_clock_skew_ms": "200", "repair.interval_ms": "2000"}
 """Settings for nodes that share one machine's clock, and so can confirm sooner that replicas are in sync."""
