@@ -82,6 +82,20 @@ async def test_idle_workers_do_not_poll_and_outlast_an_outage(cluster: Cluster) 
 
 
 @in_virtual_time()
+async def test_idle_tasks_and_priorities_add_no_requests(cluster: Cluster) -> None:
+    queues = [(await cluster.client()).queue("jobs") for _ in range(2)]
+    working = [asyncio.create_task(queue.work(lambda _: asyncio.sleep(0), concurrency=8)) for queue in queues]
+    for priority in ("high", "normal", "low"):
+        await queues[0].submit(b"job", priority=priority)
+    await asyncio.sleep(1)
+    with mock.patch.object(queues[0]._patient, "_retry", wraps=queues[0]._patient._retry) as requests:
+        await asyncio.sleep(60)
+    assert requests.call_count <= 7 * 4, "every 8 to 10 s: the renewal, the head records, the leases and the outbox"
+    for task in working:
+        await stop(task)
+
+
+@in_virtual_time()
 async def test_job_of_a_dead_worker_is_redelivered_after_one_lease(cluster: Cluster) -> None:
     old = (await cluster.client()).queue("jobs")
     assert await old.take(timeout=0) is None

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from typing import TypeVar
 
 import msgspec
 
@@ -13,6 +14,8 @@ from agi.core.dht.queues.commands import CommandSteps
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.runtime.decoders import msgpack_decoder
+
+Lane = TypeVar("Lane", bound="LeaseSteps")
 
 SPARED_CRASHES = 3
 """Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
@@ -94,10 +97,16 @@ class LeaseSteps(CommandSteps):
 
     async def free_dead(self, head: QueueHead) -> list[str]:
         """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
-        dead = await self._observer.dead_among([*(taken.worker for taken in head.taken), *head.waiting])
-        if dead:
-            await self._spare([taken for taken in head.taken if taken.worker in dead])
-            await self.change(WorkersLeft(dead))
+        return await self.free_dead_in({self: head})
+
+    async def free_dead_in(self, heads: Mapping[Lane, QueueHead], alive: str = "") -> list[str]:
+        """Does `free_dead` for several lanes, with one read of the leases. That of the worker `alive` is not read."""
+        workers = {lane: [*(taken.worker for taken in head.taken), *head.waiting] for lane, head in heads.items()}
+        dead = await self._observer.dead_among(each for names in workers.values() for each in names if each != alive)
+        for lane, head in heads.items():
+            if gone := [worker for worker in dead if worker in workers[lane]]:
+                await lane._spare([taken for taken in head.taken if taken.worker in gone])
+                await lane.change(WorkersLeft(gone))
         return dead
 
     async def _spare(self, jobs: list[InFlightJob]) -> None:

@@ -274,12 +274,12 @@ class Consumer:
         loop, rng, changes = asyncio.get_running_loop(), self.manager.core.rng, self.view.changes
         began, sweep_ms = loop.time() - answer.now_ms / 1000, answer.sweep_ms
         while not halted():
-            poll_at = loop.time() + POLL_S * (0.8 + 0.4 * rng.random())
+            poll_at = loop.time() + POLL_S * (1.1 + 0.1 * rng.random())
             if sweep_ms:
                 poll_at = min(poll_at, began + sweep_ms / 1000 + JITTER_S * rng.random())
-            if await worker.wait(min(poll_at, until) - loop.time()) or worker.ended:
+            if (found := await worker.wait(min(poll_at, until) - loop.time())) is None or worker.ended:
                 return not halted()
-            heads = (await self.view.read()).values()  # Reading the heads is cheaper than a failed take.
+            heads = found.values()
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
             sweep_ms = earliest(*(head.sweep_ms(now_ms) for head in heads))

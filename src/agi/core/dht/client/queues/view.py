@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import TypeAlias
 
 from agi.core.dht.protocol.registers.queues import QueueCommand, QueueHead
 from agi.core.dht.queues.lanes import Lanes
@@ -11,6 +12,8 @@ from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.settings import QueueSettings
 from agi.core.dht.runtime.tasks import all_of
 
+Heads: TypeAlias = dict[QueueSteps, QueueHead]
+"""The head record of the plain queue and of each lane."""
 _RANKS = {"high": 0, "normal": 1, "": 1, "low": 2}
 """Jobs from `add` have the normal priority."""
 
@@ -43,7 +46,7 @@ class QueueView:
     def age_s(self) -> float:
         return self.lanes.plain.store.boottime() - self._read_at
 
-    async def read(self) -> dict[QueueSteps, QueueHead]:
+    async def read(self) -> Heads:
         """Reads the queue's state, and returns its head records."""
         self._reads = number = self._reads + 1
         heads, settings = await self.lanes.read()
@@ -58,7 +61,7 @@ class QueueView:
             self._changed()
         return heads
 
-    def with_work(self, heads: dict[QueueSteps, QueueHead], now_ms: int) -> list[QueueSteps]:
+    def with_work(self, heads: Heads, now_ms: int) -> list[QueueSteps]:
         """Returns the lanes with a waiting or due job, by priority. Those of equal priority take turns."""
         busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_swept(now_ms)}
         ready = [steps for steps in self.known if steps in busy]

@@ -21,7 +21,7 @@ from agi.core.dht.client.api.queue_store import QueueTraffic
 from agi.core.dht.client.queues.isolation import PROCESS, Isolation
 from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.client.queues.outcomes import OutcomeWatcher
-from agi.core.dht.client.queues.view import QueueView
+from agi.core.dht.client.queues.view import Heads, QueueView
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
@@ -35,7 +35,8 @@ _log = logging.getLogger("agi.core.dht.client")
 SLICE_S = 0.5
 """Timers stop while the machine is suspended, so a worker checks its clock at least this often."""
 POLL_S = 10.0
-"""An idle worker polls the queue this often, in case the client that should have woken it has crashed."""
+"""An idle worker looks at the queue about this often, in case the client that should have woken it has crashed. With
+the default lease, the read that follows each renewal suffices."""
 LISTEN_S = 1.0
 """How long a worker waits for the watch on its wake-up key to be established."""
 WATCH_RETRY_S = 1.0
@@ -239,7 +240,7 @@ class QueueWorker:
         self._lease = _Lease(manager, view.lanes.plain, self.name, lease_s)
         self._numbers = itertools.count(1)
         self._used_at = 0.0
-        self._waiting: deque[asyncio.Future[None]] = deque()
+        self._waiting: deque[asyncio.Future[Heads | None]] = deque()
         self._listening = asyncio.Event()
         self._at_release: dict[int, list[Callable[[], object]]] = {}
         self._tasks: list[asyncio.Task[None]] = []
@@ -364,15 +365,18 @@ class QueueWorker:
 
     async def requeue_dead(self) -> bool:
         """Requeues the jobs of workers whose leases have expired. Returns whether there were such workers."""
-        has_found = False
-        for steps, head in (await self._view.read()).items():
-            if any(taken.worker != self.name for taken in head.taken) and await steps.free_dead(head):
-                has_found = True
-        return has_found
+        heads = await self._view.read()
+        has_others = any(taken.worker != self.name for head in heads.values() for taken in head.taken)
+        return has_others and bool(await self._view.lanes.plain.free_dead_in(heads, alive=self.name))
 
     async def _requeue_abandoned(self) -> None:
-        for steps, head in (await self._view.read()).items():
-            await steps.free_dead(head)
+        idle = [*self._waiting]  # A task that begins to wait later has newer news than this read.
+        heads = await self._view.read()
+        for waiting in idle:
+            if not waiting.done():
+                waiting.set_result(heads)
+        await self._view.lanes.plain.free_dead_in(heads, alive=self.name)
+        for steps, head in heads.items():
             # A delayed duplicate of a retried command may have given this worker a job that it does not know of (Q2).
             mine = [taken.number for taken in head.taken if taken.worker == self.name]
             if unknown := [number for number in mine if number not in self.held]:
@@ -453,16 +457,16 @@ class QueueWorker:
                 return True
         return False
 
-    async def wait(self, seconds: float) -> bool:
-        """Waits for a wake-up. Returns False on timeout."""
-        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    async def wait(self, seconds: float) -> Heads | None:
+        """Waits for a wake-up, and returns None. Without one, returns the head records that the next renewal of the
+        lease reads, or reads them after `seconds`."""
+        woken: asyncio.Future[Heads | None] = asyncio.get_running_loop().create_future()
         self._waiting.append(woken)
         try:
-            async with asyncio.timeout(max(0.001, seconds)):
-                await woken
-            return True
-        except TimeoutError:
-            return False
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(0.001, seconds)):
+                    return await woken
         finally:
             if woken in self._waiting:
                 self._waiting.remove(woken)
+        return None if self.ended else await self._view.read()  # Reading the heads is cheaper than a failed take.
