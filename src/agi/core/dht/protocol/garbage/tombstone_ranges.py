@@ -3,7 +3,7 @@ r"""A cache of key ranges without live records, which lets scans skip over tombs
 A queue keeps deleting its first key, and each tombstone stays for minutes, so every scan would otherwise read all of
 them again. The cache is kept in memory, and a clean stop saves it (repair/saved_trees.py).
 
-A gap asserts that every record with low <= key < high is dead: deleted, expired, or the register of a deleted key. A
+A gap asserts that every record with low <= key < high is dead: deleted, expired, or the register of such a key. A
 write that may make a key live splits the gap around it (`touch`).
 
 >>> gaps = Gaps()
@@ -22,7 +22,8 @@ from typing import NamedTuple
 from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE
 
 KEYS_LEAST = 32
-"""A key range with fewer deleted or expired records than this is not worth caching for scans to skip."""
+"""A key range with fewer deleted or expired records than this is not worth caching for scans to skip, unless it
+connects two cached ranges."""
 KEYS_MAX = 1024
 """Adjacent ranges of dead keys are merged up to this many records. The limit bounds how much the next scan must reread
 after a write into one range."""
@@ -37,6 +38,7 @@ class Gap(NamedTuple):
         registers: the sum of the checksums of its deleted keys that are under consensus, or 0 if it has none. Scans
             compare it between replicas (R9).
         expires_ms: the time by which all of its expiring records had expired. Needed because a clock may be set back.
+        registers_expire_ms: the same for its keys under consensus that are expired rather than deleted, or 0.
     """
 
     low: bytes
@@ -44,6 +46,7 @@ class Gap(NamedTuple):
     keys: int
     registers: int = 0
     expires_ms: int = 0
+    registers_expire_ms: int = 0
 
 
 class Gaps:
@@ -119,7 +122,8 @@ class Gaps:
         if first < len(gaps) and len(merged := joined(gap, gaps[first])) == 1:
             (gap,) = merged
             del gaps[first], lows[first]
-        if gap.keys < KEYS_LEAST:
+        is_bridge = 0 < first < len(gaps) and (gaps[first - 1].high, lows[first]) == (gap.low, gap.high)
+        if gap.keys < KEYS_LEAST and not is_bridge:
             return
         if len(gaps) >= GAPS_MAX:  # Scans rebuild the ranges that still matter, so no eviction order is kept.
             gaps.clear()
@@ -163,4 +167,6 @@ def joined(left: Gap, right: Gap) -> list[Gap]:
     if left.high != right.low or keys > KEYS_MAX:
         return [left, right]
     registers, expires_ms = left.registers + right.registers, max(left.expires_ms, right.expires_ms)
-    return [Gap(left.low, right.high, keys, registers, expires_ms)]
+    return [
+        Gap(left.low, right.high, keys, registers, expires_ms, max(left.registers_expire_ms, right.registers_expire_ms))
+    ]
