@@ -14,8 +14,8 @@ from lab.chaos.plan import ChaosFault, PlannedFault
 from lab.chaos.report import RunJournal
 from lab.chaos.skew import OFFSETS_S
 
-JOIN_TIMEOUT_S = 25.0
-LEAVE_TIMEOUT_S = 20.0
+JOIN_TIMEOUT_S = LEAVE_TIMEOUT_S = 90.0
+"""How long the plan waits for a membership change. On two cores that the load keeps busy, a join can take over 25 s."""
 POLL_S = 0.3
 HOLDER_TIMEOUT_S = 30.0
 """How long a fault waits until some process holds a lock. Such processes may still be starting on a busy machine."""

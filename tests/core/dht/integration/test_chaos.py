@@ -89,7 +89,7 @@ async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> 
     reports = tmp_path / "reports"
     words = ["--nodes", 5, "--seconds", SECONDS, "--seed", SEED, "--report", reports, "--without", ",".join(MEMBERS)]
     async with running(tmp_path, *words, *form) as process:
-        async with asyncio.timeout(RUN_TIMEOUT_S):
+        async with asyncio.timeout(2 * RUN_TIMEOUT_S):
             said, _ = await process.communicate()
     assert process.returncode == 0, said.decode()
     assert "nothing was violated" in said.decode()
@@ -117,12 +117,12 @@ async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> 
 
 
 @pytest.mark.long
-@pytest.mark.timeout(2 * RUN_TIMEOUT_S)
+@pytest.mark.timeout(5 * RUN_TIMEOUT_S)
 async def test_each_fault_happens_and_is_survived(tmp_path: Path, form: list[str]) -> None:
     reports = tmp_path / "reports"
     words = ["--nodes", 3, "--each", "--seconds", 1, "--seed", SEED, "--report", reports, "--without", ",".join(HAD)]
     async with running(tmp_path, *words, *form) as process:
-        async with asyncio.timeout(2 * RUN_TIMEOUT_S):
+        async with asyncio.timeout(4 * RUN_TIMEOUT_S):
             said, _ = await process.communicate()
     assert process.returncode == 0, said.decode()
     lines: list[dict[str, Any]] = [json.loads(line) for line in (reports / "3-nodes.jsonl").read_text().splitlines()]
