@@ -16,7 +16,8 @@ WORKERS ?= 4
 # bytecode cache, which would cost every test process 15 s or more of compilation.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/bytecode \
   $(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1
-SELECTION = -p tests.selection $(if $(ALL),$(if $(filter few 0,$(MUTANTS)),--few-mutants) $(if $(RECORD),--record-durations),--fast)
+ONE_PART = -p tests.selection $(addprefix --part ,$(PART))
+SELECTION = $(ONE_PART) $(if $(ALL),$(if $(filter few 0,$(MUTANTS)),--few-mutants) $(if $(RECORD),--record-durations),--fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
 NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
@@ -65,7 +66,7 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
+test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
 	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
@@ -98,9 +99,9 @@ dist/frameworks/.installed: pyproject.toml
 dist/redis/.installed: pyproject.toml
 	@scripts/test_redis "$(PYTHON)" dist/redis --version
 
-test-frameworks: dist/frameworks/.installed  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph
+test-frameworks: dist/frameworks/.installed  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph, PART=1/3
 	@scripts/system_packages frameworks
-	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(if $(ONLY),-k $(ONLY))
+	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(ONE_PART) $(if $(ONLY),-k $(ONLY))
 
 test-releases: $(STAMP) system-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code
 	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py \
@@ -116,7 +117,7 @@ test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is kille
 	@NODE_PATH=$(abspath dist/nodejs/node_modules) $(BIN)/python -m pytest -n 0 tests/nodejs
 
 test-redis: dist/redis/.installed  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
-	@scripts/test_redis "$(PYTHON)" dist/redis $(if $(ONLY),-k $(ONLY))
+	@scripts/test_redis "$(PYTHON)" dist/redis $(ONE_PART) $(if $(ONLY),-k $(ONLY))
 
 test-redis-backlog:  ## task queues with large backlogs, beside a real Redis; takes hours and needs npm: SCALE=0.1, ONLY=celery
 	@scripts/test_redis "$(PYTHON)" dist/redis --backlog $(or $(SCALE),1) -k "test_backlog$(if $(ONLY), and $(ONLY))"

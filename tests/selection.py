@@ -3,10 +3,13 @@
 `make test` runs every test that is not slow, and those marked `smoke`. A test is slow if it is marked `heavy` or listed
 in `durations.json`, so a new test runs until it is recorded. In a file with uncommitted changes, only tests marked
 `long` are left out.
+
+`--part K/N` keeps every Nth test, starting with the Kth, and those marked `smoke`.
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import os
 import subprocess
@@ -24,9 +27,17 @@ FAST_ELAPSED_S_MAX = 0.4
 LEFT_OUT = pytest.StashKey[int]()
 
 
+def part_of(text):
+    part, _, parts = text.partition("/")
+    if not (part.isdecimal() and parts.isdecimal() and 1 <= int(part) <= int(parts)):
+        raise argparse.ArgumentTypeError(f"a part must be K/N, with K from 1 to N; got {text!r}")
+    return int(part), int(parts)
+
+
 def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="leave out the slow tests")
     parser.addoption("--few-mutants", action="store_true", help="leave out the long mutation tests")
+    parser.addoption("--part", type=part_of, default=(1, 1), metavar="K/N", help="run the Kth of N parts of the tests")
     parser.addoption("--record-durations", action="store_true", help=f"rewrite {DURATIONS.name}")
 
 
@@ -43,6 +54,9 @@ def pytest_collection_modifyitems(config, items):
         left_out.update(slow_tests(items, json.loads(DURATIONS.read_text("utf-8")), changed_files(config.rootpath)))
     if config.getoption("--few-mutants"):
         left_out.update(item for item in items if all(map(item.get_closest_marker, ("long", "mutation"))))
+    part, parts = config.getoption("--part")
+    optional = [item for item in items if item not in left_out and not item.get_closest_marker("smoke")]
+    left_out.update(item for index, item in enumerate(optional) if index % parts != part - 1)
     items[:] = [item for item in items if item not in left_out]
     config.stash[LEFT_OUT] = getattr(config, "workeroutput", {})["left out"] = len(left_out)
 
@@ -80,7 +94,7 @@ def pytest_testnodedown(node):
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config):
     if config.stash[LEFT_OUT] and not hasattr(config, "workerinput"):
-        print(f"{config.stash[LEFT_OUT]} slow tests were left to `make test ALL=1`")
+        print(f"{config.stash[LEFT_OUT]} tests were left out, because they are slow or in another part")
 
 
 def clocks():

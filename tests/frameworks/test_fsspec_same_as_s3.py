@@ -26,7 +26,10 @@ import pytest
 from bench import minio
 from fsspec.caching import caches
 
-pytestmark = pytest.mark.skipif(not shutil.which("minio"), reason="needs MinIO, which scripts/test_frameworks installs")
+pytestmark = [
+    pytest.mark.smoke,
+    pytest.mark.skipif(not shutil.which("minio"), reason="needs MinIO, which scripts/test_frameworks installs"),
+]
 
 MIB = 1 << 20
 DATA = random.Random(1).randbytes(3 * MIB).hex().encode()
