@@ -84,6 +84,13 @@ async def test_second_scan_skips_the_gaps_that_the_first_found(bench: Bench, kin
         assert b"k00100x" in dict(page.items) and store.met <= most
 
 
+async def test_reverse_scan_ends_at_a_gap_that_begins_the_store(bench: Bench) -> None:
+    bench.write(*map(dead, range(100)), record(b"z", b"1", 1000))
+    for reverse in (False, True):
+        page = await scan(bench, reverse=reverse)
+        assert [key for key, _ in page.items] == [b"z"] and page.complete
+
+
 async def test_gap_cache_does_not_hide_records_after_the_clock_is_set_back(bench: Bench) -> None:
     bench.write(*(record(b"k%05d" % at, b"1", 1000, expires_ms=NOW_MS) for at in range(100)))
     assert (await scan(bench)).items == [] and len(bench.replica.gaps) == 1
@@ -174,7 +181,8 @@ async def test_scans_during_writes_find_all_live_keys(bench: Bench, seed: int) -
 
     for _ in range(100):
         write()
-        low, high = sorted(b"k%05d" % rng.randrange(401) for _ in range(2))
+        bounds = sorted(b"k%05d" % rng.randrange(401) for _ in range(2))
+        low, high = (rng.choice((bound, bound, b"")) for bound in bounds)
         now_ms, limit, reverse = (
             rng.choice((NOW_MS - 5, NOW_MS + 5, NOW_MS + 10)),
             rng.choice((1, 3, 500)),
@@ -185,7 +193,7 @@ async def test_scans_during_writes_find_all_live_keys(bench: Bench, seed: int) -
         await scan(bench, low, high, limit, now_ms=now_ms, brief=brief, reverse=reverse)
         store.meanwhile = lambda: None
         page = await scan(bench, low, high, limit, now_ms=now_ms, brief=brief, reverse=reverse)
-        held = sorted(((k, r) for k, r in store._records.items() if low <= k < high), reverse=reverse)
+        held = sorted(((k, r) for k, r in store._records.items() if low <= k < (high or b"~")), reverse=reverse)
         if not page.complete:
             held = [(k, r) for k, r in held if (k >= page.next) is reverse]
         gone = [r for _, r in held if is_register(r) and r[FLAGS] & TOMBSTONE]
