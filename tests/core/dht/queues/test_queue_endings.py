@@ -131,6 +131,67 @@ def test_a_job_that_stops_its_workers_from_elsewhere_is_dead_lettered_in_the_end
     run()
 
 
+def test_a_job_that_stops_its_worker_excuses_no_earlier_failure() -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        await queue.add_many([b"bad", b"last"])
+
+        async def function(body: bytes) -> None:
+            if body == b"bad":
+                raise LookupError
+            queue.stop()
+
+        assert await queue.work(function) == 1
+        assert [job.body async for job in queue.dead()] == [b"bad"]
+
+    run()
+
+
+def test_a_signal_handler_can_ask_for_the_job_that_it_interrupts() -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, seen = (await cluster.client()).queue("jobs", tries=1), []
+        await queue.add(b"job")
+
+        async def function(_: bytes) -> None:
+            signal.raise_signal(signal.SIGINT)
+
+        before = signal.signal(signal.SIGINT, lambda *_: seen.append(queue.current_job().body))
+        try:
+            assert await queue.work(function, idle=0) == 1 and seen == [b"job"]
+        finally:
+            signal.signal(signal.SIGINT, before)
+
+    run()
+
+
+@pytest.mark.parametrize("turns", range(4))
+def test_idle_tasks_register_again_after_a_command_that_meets_the_read_of_a_renewal(turns: int) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, ran = (await cluster.client()).queue("jobs"), asyncio.Queue[bytes]()
+        working = asyncio.create_task(queue.work(ran.put, concurrency=4))
+        await asyncio.sleep(1)
+        consumer = queue._consumer
+        heads = await consumer.view.read()
+        with mock.patch.object(consumer.steps, "not_idle"):
+            await consumer.worker.pass_on()  # Any command removes the worker from the idle ones.
+        with mock.patch.object(consumer.view, "read", return_value=heads):
+            renewing = asyncio.create_task(consumer.worker._requeue_abandoned())
+            for _ in range(turns):
+                await asyncio.sleep(0)
+            consumer.manager.register_again(consumer.worker.name)
+            await renewing
+        await asyncio.sleep(0.5)
+        await queue.add(b"job")
+        assert await asyncio.wait_for(ran.get(), 1) == b"job"
+        queue.stop()
+        await working
+
+    run()
+
+
 def test_failing_jobs_do_not_pause_their_worker() -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:

@@ -283,7 +283,7 @@ class Consumer:
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
             sweep_ms = earliest(*(head.sweep_ms(now_ms) for head in heads))
-            if changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
+            if worker.must_register or changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
                 return not halted()
             if loop.time() >= until:
                 break

@@ -54,6 +54,11 @@ class Failures:
         self._waits: deque[asyncio.Future[None]] = deque()
         """The futures that end the waits of the latest failures."""
 
+    def end_waits(self) -> None:
+        """Charges the failures that are waiting for a signal."""
+        while self._waits:
+            resolve(self._waits.popleft(), None)
+
     def shut_down(self) -> None:
         resolve(self._shutdown, None)
 
@@ -80,7 +85,12 @@ class Failures:
 
     async def _judge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
         await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_S, return_when=asyncio.FIRST_COMPLETED)
-        if self._shutdown.done() and not delivery.stopped_worker and await self._may_excuse(delivery):
+        if (
+            not is_due.done()
+            and self._shutdown.done()
+            and not delivery.stopped_worker
+            and await self._may_excuse(delivery)
+        ):
             self._excused(delivery)
         elif delivery.worker.check_lease():
             self._recording.add(task := self.charge(delivery, error))

@@ -68,7 +68,9 @@ OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 """How long after its timeout a call ends if the cluster is unreachable, and if it is merely silent."""
 
 _current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
-hide_from_handlers(_current_job)
+_calling_job: ContextVar[Delivery | None] = ContextVar("the job that makes a call", default=None)
+"""The same job, except in a signal handler that interrupts it."""
+hide_from_handlers(_calling_job)
 
 
 class Queue(Unsendable):
@@ -484,6 +486,7 @@ class Queue(Unsendable):
 
         def run(delivery: Delivery) -> Awaitable[object]:
             _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
+            _calling_job.set(delivery)
             return function(delivery.job.stored.body) if delivery.attempt is None else run_submitted(delivery, function)
 
         loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, seconds_of("grace", grace))
@@ -519,10 +522,10 @@ class Queue(Unsendable):
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
         """
         self._stopped = True
-        if (running := _current_job.get()) is not None:
-            running[1].stopped_worker = True
+        if (caller := _calling_job.get()) is not None:
+            caller.stopped_worker = True
         for loop in self._loops.copy():
-            loop.stop()
+            loop.stop(by_job=caller is not None)
 
     async def take(self, *, timeout: float | None = None) -> Job | None:
         """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.

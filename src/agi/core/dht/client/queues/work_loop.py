@@ -80,11 +80,13 @@ class WorkLoop:
         self._interrupted = asyncio.Event()
         self._changed = asyncio.Event()
 
-    def stop(self, grace_s: float | None = None) -> None:
+    def stop(self, grace_s: float | None = None, *, by_job: bool = False) -> None:
         """Stops taking jobs, and ends the call after the grace period at the latest. Safe in any thread, and in a
-        signal handler."""
+        signal handler. A stop `by_job` excuses no earlier failure."""
         self.stopping = True
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
+            if by_job:
+                self._loop.call_soon_threadsafe(self._failures.end_waits)
             self._loop.call_soon_threadsafe(self._stop, self._grace_s if grace_s is None else grace_s)
 
     def _stop(self, grace_s: float) -> None:
