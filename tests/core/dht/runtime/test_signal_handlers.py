@@ -38,3 +38,24 @@ def test_asyncio_run_restores_ctrl_c_although_a_worker_outlives_its_main_task() 
 
     assert asyncio.run(main()).cancelled()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+def test_a_handler_is_never_formatted() -> None:
+    """The `repr` of a method includes that of its object, which may be a whole training run."""
+    formatted = []
+
+    class Trainer:
+        def __repr__(self) -> str:
+            formatted.append(self)
+            return "trainer"
+
+        def interrupt(self, *_: object) -> None:
+            pass
+
+    before = signal.signal(signal.SIGINT, Trainer().interrupt)
+    try:
+        with separate_handlers():
+            pass
+        assert not formatted
+    finally:
+        signal.signal(signal.SIGINT, before)

@@ -5,6 +5,7 @@ Python runs a handler only in the main thread, between two bytecodes, and in the
 
 from __future__ import annotations
 
+import _signal  # type: ignore[import-not-found]  # Unlike `signal` in Python 3.11, it calls no `repr` of a handler.
 import asyncio
 import contextlib
 import signal
@@ -74,7 +75,7 @@ def separate_handlers() -> Iterator[None]:
         yield
         return
     for number in _SIGNALS:
-        handler = signal.getsignal(number)
+        handler = _signal.getsignal(number)
         if (
             callable(handler)
             and not isinstance(handler, BuiltinFunctionType | _Separate)
@@ -87,7 +88,7 @@ def separate_handlers() -> Iterator[None]:
     finally:
         _blocks -= 1
         for number in () if _blocks else _SIGNALS:
-            if isinstance(handler := signal.getsignal(number), _Separate):
+            if isinstance(handler := _signal.getsignal(number), _Separate):
                 _install(number, handler.handler)
 
 
@@ -99,4 +100,4 @@ def _is_asyncio_run_handler(handler: object) -> bool:
 
 def _install(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
     with contextlib.suppress(ValueError):  # A subinterpreter, or a greenlet that poses as the main thread.
-        signal.signal(number, handler)
+        _signal.signal(number, handler)
