@@ -764,3 +764,52 @@ async def test_the_snapshot_does_not_send_dead_keys(nodes: int) -> None:
             await client.delete("k:150")
             await copy.catch_up()
             assert dict(copy) == {"k:200a": b"back"}
+
+
+async def test_a_consumer_that_passes_its_count_sees_every_change_from_any_task(cluster: Cluster) -> None:
+    client, applied = await cluster.client(), {}
+    async with client.copy("k") as copy:
+
+        async def next_value(seen: int) -> tuple[int, bytes]:
+            await copy.changed(since=seen)
+            return copy.changes, copy["k"]
+
+        async def follow(work_s: float, seen: int) -> None:
+            while True:
+                seen, applied[work_s] = await asyncio.create_task(next_value(seen))
+                await asyncio.sleep(work_s)
+
+        tasks = [asyncio.create_task(follow(work_s, copy.changes)) for work_s in (0, 1)]
+        for value in (b"1", b"2"):
+            await asyncio.sleep(0.3)
+            await client.put("k", value)
+        await until(lambda: applied == {0: b"2", 1: b"2"})
+        await cancel_all(tasks)
+        with pytest.raises(TimedOut):
+            await copy.changed(0.1, since=copy.changes)
+        with pytest.raises(InvalidRequest, match="since must be a value of `changes`; got 'now'"):
+            await copy.changed(since="now")
+
+
+async def test_nested_helper_tasks_get_a_change_once(cluster: Cluster) -> None:
+    client = await cluster.client()
+    async with client.copy("k") as copy:
+
+        async def wait(depth: int) -> None:
+            copy.get("k")
+            await (asyncio.create_task(wait(depth - 1)) if depth else copy.changed(1))
+
+        await client.put("k", b"1")
+        await wait(2)
+        with pytest.raises(TimedOut):
+            await wait(2)
+
+
+def test_regular_stalls_delay_the_timeout_of_an_unreadable_key_but_do_not_restart_it() -> None:
+    timeout, error = following.StartTimeout(2, now=0), Unavailable("no quorum").to_wire()
+    with pytest.raises(Unavailable, match="could not read its initial state"):
+        for tick in range(100):
+            now = tick / 10 + tick // 10 * 5  # After each second of work, the process stalls for five.
+            timeout.check_reads(now)
+            timeout.read_failed([b"k"], error, now)
+    assert tick > 10

@@ -254,7 +254,7 @@ class StartTimeout:
         if (stalled_s := now - self._checked_at - STALL_S) > 0:
             self.progress_at = min(now, self.progress_at + stalled_s)
             self.linked_at = min(now, self.linked_at + stalled_s)
-            self.failing.clear()
+            self.failing = {key: min(now, since + stalled_s) for key, since in self.failing.items()}
             self._unreadable = None
         self._checked_at = now
         if self._unreadable is not None:

@@ -617,11 +617,15 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         super().__init__(inner, call)
         self._thread = threading.local()
 
-    def changed(self, timeout: float | None = None) -> None:
+    def changed(self, timeout: float | None = None, *, since: int | None = None) -> None:
         """Waits until something has changed since the caller's last call, or since the copy was opened. Any number of
         callers can wait. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`.
+
+        `since` is an earlier value of `changes` to compare with instead. Pass it if your calls come from different
+        tasks or threads, which cannot be told from other callers.
         """
-        self._thread.seen = self._call(changed_since(self._inner, getattr(self._thread, "seen", None), timeout))
+        seen = getattr(self._thread, "seen", None) if since is None else since
+        self._thread.seen = self._call(changed_since(self._inner, seen, timeout))
 
     def catch_up(self, timeout: float | None = None) -> None:
         """Waits until the copy includes every write that was acknowledged before this call. This costs one request per
