@@ -5,7 +5,7 @@ import warnings
 from typing import Any
 
 import pytest
-from pydantic import AliasChoices, BaseModel, Field, computed_field
+from pydantic import AliasChoices, BaseModel, Field, computed_field, field_validator
 
 from agi.core.dht import InvalidValue, Json, MessagePack
 
@@ -118,3 +118,41 @@ def test_a_model_that_ignores_a_field_of_its_dump_is_not_stored(kind) -> None:
     for value, back in ((OwnInit(), OwnInit()), (ByName(retryCount=5),) * 2, (Secret(Token="t"), Secret())):
         codec = kind(type(value))
         assert codec.decode(codec.encode(value)).model_dump() == back.model_dump()
+
+
+class Normalized(BaseModel):
+    tags: list[str] | None = None
+    token: str | None = Field(None, exclude=True)
+
+    @field_validator("tags")
+    @classmethod
+    def _listed(cls, tags):
+        return tags or []
+
+    @computed_field
+    def has_token(self) -> bool:
+        return self.token is not None
+
+
+class Square(BaseModel, extra="allow"):
+    side: int
+
+    @computed_field
+    def area(self) -> int:
+        return self.side**2
+
+
+def test_defaults_computed_fields_and_the_order_of_a_set_are_no_reason_to_refuse_a_model(kind) -> None:
+    assert kind(Normalized).decode(kind(Normalized).encode(Normalized(token="t"))).tags == []
+    assert kind(Square).decode(kind(Square).encode(Square(side=2))).area == 4
+    for number in range(300):
+        note = Note(tags={f"{number}-{each}" for each in range(4)}, extra={"pair": (1, 2)})
+        assert kind(Note).decode(kind(Note).encode(Note(replies=[note]))).replies[0].tags == note.tags
+
+
+def test_a_subclass_is_not_stored_as_its_base_class(kind) -> None:
+    class Signed(Note):
+        author: str = "nobody"
+
+    with pytest.raises(InvalidValue, match="must be read back"):
+        kind(Note).encode(Note(replies=[Signed()]))
