@@ -96,6 +96,13 @@ def test_a_cache_version_counts_for_a_function_and_its_callers(marked: str, hash
     assert with_version(1) == with_version("1") != with_version(2)
 
 
+def test_stacked_cache_versions_all_count() -> None:
+    def with_versions(outer: int, inner: int) -> str:
+        return fingerprint(cache_version(outer)(cache_version(inner)(lambda: None)))
+
+    assert with_versions(1, 2) == with_versions(1, 2) not in (with_versions(1, 3), with_versions(3, 2))
+
+
 def test_a_cache_version_that_would_have_no_effect_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="requires a str or an int; got function"):
         cache_version(name_of)  # A decorator without its argument.

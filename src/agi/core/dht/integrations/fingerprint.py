@@ -62,7 +62,8 @@ _AS_VALUE = ""
 
 def cache_version(version: str | int) -> Callable[[F], F]:
     """Returns a decorator that adds a version to a function's fingerprint. Change the version when something changes
-    that the fingerprint cannot see, such as a file or an installed package. It and its callers then run again.
+    that the fingerprint cannot see, such as a file or an installed package. Put it on the cached function, which
+    then runs again.
 
         @memory.cache
         @cache_version(f"weights-3, torch {torch.__version__}")
@@ -108,7 +109,7 @@ def cache_version(version: str | int) -> Callable[[F], F]:
     def mark(function: F) -> F:
         if not isinstance(inner := _layers(function)[-1], types.FunctionType):
             raise InvalidRequest(f"cache_version must decorate a Python function; got {type(inner).__name__}")
-        vars(inner)[_VERSION] = str(version)
+        vars(inner)[_VERSION] = (*vars(inner).get(_VERSION, ()), str(version))
         return function
 
     return mark
