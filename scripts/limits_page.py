@@ -251,7 +251,7 @@ fill its memory, with `Overloaded`.
 | The filter that tells the RocksDB store which keys are new | {size(key_filter.BYTES)} | More new keys need a disk lookup: 1 in 16 at 1,000,000 keys, and half at 10,000,000 |
 | Write-ahead log of RocksDB | {size(engine.WAL_BYTES_MAX)} | a flush to disk |
 | Audit log | `audit.keep_mb` ({DEFAULTS.audit.keep_mb:,} MiB) | the oldest file is deleted |
-| Log file that stderr is redirected to | {setting("observability.log_file_mb")} | the older half is dropped |
+| Log file that stderr is redirected to | {setting("observability.log_file_mb")} | the older half is dropped, or a warning if others write to it |
 | Other logs | {size(log_rotation.LOG_BYTES_MAX)} for `dht.log` in local mode, 16 MiB for RocksDB's, {member.LOG_FILE_MB} MiB per node for `launch --logs` | the oldest lines are dropped |
 | Size of a key and its value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
 | Memory that the shared-memory cache must leave its node | {size(memory_limit.BASE_BYTES + memory_limit.SPARE_BYTES)} | the node runs without the cache |
