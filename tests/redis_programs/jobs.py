@@ -16,6 +16,18 @@ def note(number: int) -> None:
     redis.Redis.from_url(URL).sadd("done", number)
 
 
+def note_in_celery(number: int) -> None:
+    """Celery loses a task if its worker dies between popping it and recording it as unacknowledged. The test kills the
+    worker once three tasks are done, so the third shows as done only when the fourth is running."""
+    client = redis.Redis.from_url(URL)
+    if number == 2:
+        client.sadd("withheld", number)
+        return
+    if number == 3 and client.smove("withheld", "done", 2):
+        time.sleep(30)  # noqa: TID251  # Until it is killed.
+    note(number)
+
+
 def total(numbers: list[int]) -> int:
     return sum(numbers)
 
@@ -34,7 +46,7 @@ def celery_app():  # type: ignore[no-untyped-def]
         broker_transport_options={"visibility_timeout": 2, "unacked_restore_interval": 1, "unacked_mutex_expire": 5},
         broker_connection_retry_on_startup=True,
     )
-    app.task(name="note")(note)
+    app.task(name="note")(note_in_celery)
     app.task(name="total")(total)
     app.task(name="double")(double)
     return app
