@@ -28,6 +28,7 @@ from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.client.queues.periodic import Settings, new_schedule
 from agi.core.dht.client.queues.results import encode_result
 from agi.core.dht.client.queues.submissions import JobOptions
+from agi.core.dht.client.queues.upkeep import CANCEL_POLL_S
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.queues.backup import QueueDump
 from agi.core.dht.queues.records import JobRecord, job_id_of, record_of
@@ -255,6 +256,27 @@ async def test_a_cancelled_job_stops_or_never_starts(cluster: Cluster) -> None:
     for handle in (running, waiting):
         with pytest.raises(JobCancelled):
             await handle.result()
+
+
+@in_virtual_time(3)
+async def test_a_cancelled_job_stops_soon_although_its_notice_is_lost(cluster: Cluster) -> None:
+    queue, stopped = (await cluster.client()).queue("jobs"), asyncio.Queue()
+
+    async def function(_, body):
+        try:
+            await asyncio.sleep(1000)
+        finally:
+            stopped.put_nowait(now())
+
+    async with workers(cluster, function):
+        for idle_s in (1, 3, 5, 7):
+            await asyncio.sleep(idle_s)
+            handle = await queue.submit(b"job")
+            await asyncio.sleep(0.1)
+            with mock.patch("agi.core.dht.queues.submitted.NOTICE", b""):
+                assert await handle.cancel()
+            cancelled_at = now()
+            assert await stopped.get() - cancelled_at <= CANCEL_POLL_S
 
 
 @in_virtual_time(3)

@@ -36,6 +36,7 @@ class Upkeep:
         self._view = view
         self._tick = tick
         self._attempts: dict[Attempt, None] = {}
+        self._pauses: dict[QueueWorker, asyncio.Timeout] = {}
         self._ticks_from = -math.inf
         """No tick is handled before this monotonic time, because the last one has failed."""
 
@@ -43,6 +44,10 @@ class Upkeep:
         """Watches for the cancellation of a job for as long as the worker has it."""
         self._attempts[attempt] = None
         worker.at_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
+        if (pause := self._pauses.get(worker)) is not None and not pause.expired():
+            poll_at = asyncio.get_running_loop().time() + CANCEL_POLL_S
+            if poll_at < (pause.when() or math.inf):
+                pause.reschedule(poll_at)
 
     async def run(self, worker: QueueWorker) -> None:
         try:
@@ -54,9 +59,7 @@ class Upkeep:
     async def _run(self, worker: QueueWorker) -> None:
         view, plain = self._view, self._view.lanes.plain
         while True:
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(min(CANCEL_POLL_S if view.has_lanes else POLL_S, self._tick_in_s(worker))):
-                    await worker.noticed.wait()
+            await self._pause(worker)
             is_noticed, is_due = worker.noticed.is_set(), self._tick_in_s(worker) <= TICK_JITTER_S
             worker.noticed.clear()
             try:
@@ -68,6 +71,16 @@ class Upkeep:
                 await asyncio.sleep(POLL_S)
             if worker.is_used:
                 await self.fire_ticks()
+
+    async def _pause(self, worker: QueueWorker) -> None:
+        """Waits for a notice, the next tick or the next poll, which `follow` may bring forward."""
+        seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, self._tick_in_s(worker))
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds) as self._pauses[worker]:
+                try:
+                    await worker.noticed.wait()
+                finally:
+                    del self._pauses[worker]
 
     async def fire_ticks(self) -> None:
         """Submits the jobs of the schedules that are due."""
