@@ -407,3 +407,31 @@ async def test_validating_an_absent_key_writes_nothing() -> None:
 
         await client.transact(copy)
         assert cluster.held("absent") == [None] * 3
+
+
+@pytest.mark.parametrize("is_raced", [False, True])
+async def test_one_absent_key_is_validated_once_before_the_others(is_raced: bool) -> None:
+    async with Cluster(5) as cluster:
+        client = await cluster.client()
+        await client.put("live", b"old")
+        attempt = client._steps.new_attempt(0, client._steps.monotonic() + 10)
+        await attempt.load([b"live"])
+        await attempt.load([b"absent"])
+        rounds = []
+
+        def recorded(read):
+            async def run(keys, seconds):
+                rounds.append(keys)
+                result = await read(keys, seconds)
+                if is_raced and len(rounds) == 1:  # The key is absent again only after the other has changed.
+                    await client.put("live", b"new")
+                    await client.delete("absent")
+                return result
+
+            return run
+
+        if is_raced:
+            await client.put("absent", b"")
+        client._steps.read, client._steps.last_version = map(recorded, (client._steps.read, client._steps.last_version))
+        assert await attempt.validate() is not is_raced
+        assert rounds == [b"absent", [b"live"]]
