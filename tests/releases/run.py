@@ -4,7 +4,7 @@ and their tests that use only the public interface.
     PYTHONPATH=. python tests/releases/run.py [--release 0.8.0] [--frameworks PYTHON] [--redis PYTHON] [PYTEST OPTIONS]
 
 The programs come from git. A test that today's suite or an earlier release has, unchanged, runs only there.
-`corrected.toml` lists the tests that must fail.
+`corrected.toml` lists the tests that must fail, and `racy.toml` those that are skipped for a race of their own.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -68,10 +69,10 @@ def runs_old_programs(folder: Path, name: str) -> bool:
     return name in DOCUMENTED
 
 
-def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
-    """Removes the tests that need not run from a release's files, and returns the files that have any left.
+def select(folder: Path, public: set[str], covered: set[str]) -> dict[Path, list[str]]:
+    """Removes the tests that need not run from a release's files, and returns the names of the others by file.
     `covered` has the fingerprints of the tests that run elsewhere, and gains those of the selected ones."""
-    files = []
+    files = {}
     for path, module in Suite(folder, public).modules.items():
         wanted = []
         if ABOUT_THE_REPOSITORY.isdisjoint(path.relative_to(folder).parts):
@@ -81,12 +82,28 @@ def select(folder: Path, public: set[str], covered: set[str]) -> list[Path]:
             covered.update(map(module.fingerprint, wanted))
         path.write_text(module.source_with_only(wanted), "utf-8")
         if wanted:
-            files.append(path.relative_to(folder))
+            files[path.relative_to(folder)] = [test.name for test in wanted]
     return files
 
 
+def check_racy(release: str, selected: dict[Path, list[str]], today: Suite) -> None:
+    """Exits unless each of a release's entries in `racy.toml` names a selected test and a successor that exists."""
+    listed = tomllib.loads((HERE / "racy.toml").read_text("utf-8"))
+    if unknown := sorted(listed.keys() - RELEASES.keys()):
+        raise SystemExit(f"racy.toml: a release must be one of {', '.join(RELEASES)}; got {', '.join(unknown)}")
+    for entry in listed.get(release, []):
+        file, _, name = entry["test"].partition("::")
+        if name not in selected.get(Path(file), []):
+            raise SystemExit(f"racy.toml: a test must be one that runs for {release}; got {entry['test']}")
+        file, _, name = entry["successor"].partition("::")
+        module = today.modules.get(ROOT / file)
+        if module is None or name not in [test.name for test in module.tests]:
+            raise SystemExit(f"racy.toml: a successor must be one of today's tests; got {entry['successor']}")
+
+
 def run_pytest(python: str, release: str, folder: Path, arguments: list[object]) -> subprocess.CompletedProcess[str]:
-    command = [Path(python).absolute(), "-m", "pytest", "-p", "corrected", "--timeout", "600", *arguments]
+    plugins = ["-p", "corrected", "-p", "racy"]
+    command = [Path(python).absolute(), "-m", "pytest", *plugins, "--timeout", "600", *arguments]
     environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
     return subprocess.run(
         command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
@@ -102,13 +119,18 @@ def main() -> int:
     interpreters = {"core": sys.executable, "frameworks": given.frameworks, "redis_programs": given.redis}
     gc.disable()  # It would spend most of the time on the syntax trees.
     public = public_modules(ROOT)
-    covered = {module.fingerprint(test) for module in Suite(ROOT, public).modules.values() for test in module.tests}
+    today = Suite(ROOT, public)
+    covered = {module.fingerprint(test) for module in today.modules.values() for test in module.tests}
     failed = []
-    for release in given.release or RELEASES:
+    for release in RELEASES:
         with tempfile.TemporaryDirectory() as name:
             export(release, folder := Path(name))
             copy_harness(folder)
-            files = [*select(folder, public, covered), COMMAND_LINES]
+            tests = select(folder, public, covered)
+            check_racy(release, tests, today)
+            if given.release and release not in given.release:
+                continue  # Only now, so that a release has the same tests whether or not the others run.
+            files = [*tests, COMMAND_LINES]
             shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
             with ThreadPoolExecutor() as pool:
                 runs = {
