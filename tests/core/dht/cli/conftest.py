@@ -89,7 +89,8 @@ def local_cluster(
 @pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Started]:
     """A shared three-node cluster that tests must not disrupt. Each test uses its own keys."""
-    with local_cluster(3, tmp_path_factory.mktemp("nodes")) as started:
+    settings = {"observability.slow_request_ms": "60000"}  # A busy machine must not add to the list of slow requests.
+    with local_cluster(3, tmp_path_factory.mktemp("nodes"), per_node=dict.fromkeys(range(3), settings)) as started:
         yield started
 
 

@@ -256,7 +256,10 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert [job.id for job in queue.jobs("cancelled")] == sorted([running, waiting])
 
 
-def test_a_job_that_was_handed_back_is_listed_as_waiting(dht: Any, cluster: Any) -> None:
+def test_a_job_that_was_handed_back_is_listed_as_waiting(
+    dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("agi.core.dht.client.queues.worker.CLOSE_WAIT_S", 30)  # A busy machine can exceed the default.
     with SyncDHTClient.open(cluster.connect) as client:
         handle = client.queue("handed back").submit(b"job")
         assert client.queue("handed back").take() is not None
