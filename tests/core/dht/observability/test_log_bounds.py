@@ -44,8 +44,21 @@ def test_trimming_never_drops_another_programs_line(
     kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
     assert kept == sorted(kept, key=lambda line: int(line[5:])) and kept[-50:] == lines[-50:]
     assert {line for line in lines if line.startswith(b"other")} <= set(kept)
-    assert [event["event"] for event in events] == ["log_file_not_trimmed"] * bool(share)
+    assert {event["event"] for event in events} == ({"log_file_not_trimmed"} if share else set())
     assert share or largest <= LIMIT
+
+
+def test_a_log_that_stays_too_large_always_has_the_warning(tmp_path: Path) -> None:
+    (log := tmp_path / "log").write_bytes(b"earlier\n" * LIMIT)
+    with log.open("ab", buffering=0) as file, capture_logs() as events:
+        trimmed = MovedFile(file.fileno(), LIMIT)
+        trimmed.spares_others = True
+        for _ in range(300):
+            trimmed.trim(file.write(b"own %95d\n" % 0))
+            while events:
+                trimmed.trim(file.write(events.pop()["event"].encode() + b"\n"))
+            assert log.read_bytes().count(b"log_file_not_trimmed") == 1
+    assert log.stat().st_size <= 9 * LIMIT
 
 
 def test_a_log_stays_bounded_after_much_earlier_output(tmp_path: Path) -> None:

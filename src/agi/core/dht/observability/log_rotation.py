@@ -69,13 +69,14 @@ class MovedFile:
                 self._own_from = written.st_size
             self._size = written.st_size
             start = self._own_from if self.spares_others else 0
-            if 0 < self.bytes_max < start:
-                self._warn("log_file_not_trimmed", "it has the output of other programs or earlier runs; rotate it")
             if 0 < self.bytes_max < self._size - start:
                 with self._path.open("r+b") as file:
                     opened = None if _is_being_trimmed(file) else os.fstat(file.fileno())
                     if opened and os.path.samestat(opened, written) and opened.st_size == self._size:
                         self._size -= _drop_lines(file, start, self._size - self.bytes_max // 2)
+                        self._warned.discard("log_file_not_trimmed")  # It may have been among those lines.
+            if 0 < self.bytes_max < start:
+                self._warn("log_file_not_trimmed", "it has the output of other programs or earlier runs; rotate it")
         except OSError as error:  # The next write retries.
             self._warn("log_file_not_trimmed", error.strerror)
 
