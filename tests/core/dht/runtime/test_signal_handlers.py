@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import signal
 import threading
 from concurrent.futures import Future
+from pathlib import Path
 
 import pytest
 
@@ -38,6 +40,22 @@ def test_asyncio_run_restores_ctrl_c_although_a_worker_outlives_its_main_task() 
 
     assert asyncio.run(main()).cancelled()
     assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+
+
+@pytest.mark.posix
+def test_a_native_handler_stays_in_front_of_a_wrapped_one(tmp_path: Path) -> None:
+    handled = []
+    before = signal.signal(signal.SIGUSR1, lambda number, _: handled.append(number))
+    with (tmp_path / "stacks").open("w") as file:
+        faulthandler.register(signal.SIGUSR1, file, all_threads=False, chain=True)
+        try:
+            with separate_handlers():
+                signal.raise_signal(signal.SIGUSR1)
+            signal.raise_signal(signal.SIGUSR1)
+        finally:
+            faulthandler.unregister(signal.SIGUSR1)
+            signal.signal(signal.SIGUSR1, before)
+    assert len(handled) == (tmp_path / "stacks").read_text().count("most recent call first") == 2
 
 
 def test_a_handler_is_never_formatted() -> None:

@@ -16,6 +16,8 @@ from contextvars import ContextVar
 from types import BuiltinFunctionType, FrameType
 from typing import Any, TypeVar
 
+from agi.core.dht import system
+
 T = TypeVar("T")
 
 WAKE_S = 0.1
@@ -75,12 +77,7 @@ def separate_handlers() -> Iterator[None]:
         yield
         return
     for number in _SIGNALS:
-        handler = _signal.getsignal(number)
-        if (
-            callable(handler)
-            and not isinstance(handler, BuiltinFunctionType | _Separate)
-            and not _is_asyncio_run_handler(handler)
-        ):
+        if _needs_wrapper(handler := _signal.getsignal(number)):
             _install(number, _Separate(handler))
     _blocks += 1
     try:
@@ -92,6 +89,21 @@ def separate_handlers() -> Iterator[None]:
                 _install(number, handler.handler)
 
 
+def may_be_in_unwrapped_handler() -> bool:
+    """Returns whether the caller may be a signal handler that `separate_handlers` has not wrapped, such as one that was
+    installed inside the block. Nothing tells such a handler from the code that it interrupts."""
+    is_main = threading.current_thread() is threading.main_thread()
+    return is_main and any(map(_needs_wrapper, map(_signal.getsignal, _SIGNALS)))
+
+
+def _needs_wrapper(handler: object) -> bool:
+    return (
+        callable(handler)
+        and not isinstance(handler, BuiltinFunctionType | _Separate)
+        and not _is_asyncio_run_handler(handler)
+    )
+
+
 def _is_asyncio_run_handler(handler: object) -> bool:
     """Whether this is the Ctrl-C handler of `asyncio.run`, which must not be wrapped: `asyncio.run` removes it only if
     it finds that very object. It needs no wrapper either, because it calls no application code."""
@@ -99,5 +111,6 @@ def _is_asyncio_run_handler(handler: object) -> bool:
 
 
 def _install(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
-    with contextlib.suppress(ValueError):  # A subinterpreter, or a greenlet that poses as the main thread.
+    # ValueError means a subinterpreter, or a greenlet that poses as the main thread.
+    with contextlib.suppress(ValueError), system.keep_signal_action(number):
         _signal.signal(number, handler)

@@ -17,8 +17,8 @@ import selectors
 import signal
 import socket
 import time
-from collections.abc import Callable, Coroutine, Mapping
-from functools import partial
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from functools import cache, partial
 from pathlib import Path
 from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
@@ -36,6 +36,31 @@ HANG_UP: tuple[signal.Signals, ...] = (signal.SIGHUP,)
 """The signal of a closed terminal, if the system has one. Daemons take it as a request to reload."""
 WARNINGS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 """The signals with which batch systems warn all processes of a job that it is about to reach a limit."""
+
+
+@contextlib.contextmanager
+def keep_signal_action(number: int) -> Iterator[None]:
+    """Restores a signal's sigaction(2) after a block that replaces one Python handler with another. `signal.signal`
+    clears SA_RESTART, and removes a native handler that calls Python's, such as that of `faulthandler`."""
+    try:
+        sigaction, action_type = _sigaction()
+    except ImportError:  # Python was built without ctypes.
+        is_saved = False
+    else:
+        is_saved = sigaction(number, None, action := action_type()) == 0
+    try:
+        yield
+    finally:
+        if is_saved:
+            sigaction(number, action, None)
+
+
+@cache
+def _sigaction() -> tuple[Callable[..., int], Callable[[], object]]:
+    """Returns the C function, which keeps the GIL, and a buffer type that holds any system's `struct sigaction`."""
+    import ctypes
+
+    return ctypes.PyDLL(None).sigaction, ctypes.c_uint64 * 64
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:

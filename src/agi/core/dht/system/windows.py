@@ -100,6 +100,11 @@ def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[]
     signal.signal(signal.SIGBREAK if number == signal.SIGTERM else number, lambda *_: _call_in(loop, handler))
 
 
+def keep_signal_action(number: int) -> contextlib.AbstractContextManager[None]:
+    """Does nothing, because a signal has no flags here."""
+    return contextlib.nullcontext()
+
+
 def _call_in(loop: asyncio.AbstractEventLoop, handler: Callable[[], object]) -> None:
     with contextlib.suppress(RuntimeError):  # The loop has closed.
         loop.call_soon_threadsafe(handler)
