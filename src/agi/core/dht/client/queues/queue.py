@@ -18,7 +18,13 @@ from functools import cached_property, partial
 
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.api.transactions import Transaction, belongs_to, client_of, enclosing_transaction
+from agi.core.dht.client.api.transactions import (
+    Transaction,
+    belongs_to,
+    client_of,
+    enclosing_transaction,
+    note_implicit_add,
+)
 from agi.core.dht.client.queues import handles
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.handles import JobAccess, JobHandle, JobStatus
@@ -54,7 +60,7 @@ from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
-from agi.core.dht.runtime.signal_handlers import hide_from_handlers, separate_handlers
+from agi.core.dht.runtime.signal_handlers import hide_from_handlers, may_be_in_unwrapped_handler, separate_handlers
 from agi.core.dht.types import check_timeout, whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -140,7 +146,7 @@ class Queue(Unsendable):
         Pass `tx` if the queue belongs to another client of the same cluster, or if the call is made in a thread that
         the function started. Without it, another client's queue accepts only a job with a `key`, and adds it
         immediately. In a task that outlives the function, the call waits for the outcome, and raises InvalidRequest
-        unless that run has committed.
+        unless that run has committed. If a job without `tx` is discarded with its transaction, a warning is logged.
 
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
@@ -197,7 +203,10 @@ class Queue(Unsendable):
         """Returns the transaction that new jobs belong to: `tx`, or else the one that this client is running."""
         if tx is None:
             current = await enclosing_transaction()
-            if current is None or belongs_to(current, self._manager.core):
+            if current is None:
+                return None
+            if belongs_to(current, self._manager.core):
+                note_implicit_add(current, self.name)
                 return current
             if idempotent:  # The other client may use another cluster.
                 return None
@@ -520,9 +529,13 @@ class Queue(Unsendable):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
 
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
+        A call in the main thread is not attributed to a job if a signal handler was installed after `work` began.
         """
         self._stopped = True
-        if (caller := _calling_job.get()) is not None:
+        caller = _calling_job.get()
+        if caller is not None and may_be_in_unwrapped_handler():
+            caller = None  # Excuses are limited, whereas a wrong charge may dead-letter a healthy job.
+        if caller is not None:
             caller.stopped_worker = True
         for loop in self._loops.copy():
             loop.stop(by_job=caller is not None)

@@ -268,7 +268,7 @@ class SyncQueue(QueueForwarders):
         Pass `tx` if the queue belongs to another client of the same cluster, or if the call is made in a thread that
         the function started. Without it, another client's queue accepts only a job with a `key`, and adds it
         immediately. In a task that outlives the function, the call waits for the outcome, and raises InvalidRequest
-        unless that run has committed.
+        unless that run has committed. If a job without `tx` is discarded with its transaction, a warning is logged.
 
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
@@ -455,6 +455,7 @@ class SyncQueue(QueueForwarders):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
 
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
+        A call in the main thread is not attributed to a job if a signal handler was installed after `work` began.
         """
         if (running := _thread_job.get(None)) is not None:
             note_stop(unwrap(running[1]))
