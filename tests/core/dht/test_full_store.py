@@ -400,6 +400,23 @@ async def test_a_redis_consumer_neither_lets_producers_into_a_full_store_nor_fai
             assert popped == member and all(isinstance(each, StorageFull) for each in refused)
 
 
+@pytest.mark.parametrize("kind", RedisShop.ADD)
+@in_virtual_time
+async def test_refused_writes_of_a_large_redis_collection_leave_nothing(kind: str) -> None:
+    async with tiny_cluster() as cluster:
+        shop = RedisShop(client := await cluster.client(), 100)
+        await shop.add(kind, 1000)
+        await quiet(shop.ask)
+        await fill(client)
+        before = await footprint(cluster)
+        for command in (f"RENAME {kind} other", f"COPY {kind} other", shop.ADD[kind].format("x" * 300_000, 9999)):
+            with pytest.raises(StorageFull):
+                await shop.ask(command)
+            await quiet(shop.ask)
+            assert await footprint(cluster) == before, command[:20]
+        await shop.check()
+
+
 @in_virtual_time
 async def test_a_stream_in_a_full_store_can_be_delivered_without_acknowledgements(
     monkeypatch: pytest.MonkeyPatch,

@@ -256,10 +256,10 @@ async def test_rename_counts_a_list_exactly_and_gets_the_time_to_copy_it(monkeyp
     monkeypatch.setattr(multi_key, "CHUNKS_BYTES_MAX", 5 << 20)
     put_parts = chunks.put_parts
 
-    async def slow(client: Any, parts: dict[str, bytes], may_move: bool) -> bool:
+    async def slow(client: Any, parts: dict[str, bytes], may_move: bool, stored: set[str]) -> bool:
         assert len(parts) == 1, "heartbeats would queue behind a larger request"
         await asyncio.sleep(STEP_S)
-        return await put_parts(client, parts, may_move)
+        return await put_parts(client, parts, may_move, stored)
 
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())

@@ -95,20 +95,26 @@ def new_chunks(value: Any) -> list[NewChunks]:
     return new
 
 
-async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool) -> bool:
+async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool, stored: set[str]) -> bool:
     """Stores chunks or tree nodes at QUORUM or above, like the manifest that will reference them. They are immutable
     and not yet referenced, so a write with an unknown outcome can be repeated, and a failure means that the command has
     changed nothing.
 
     With `may_move` the parts add no members, so those that a full store refuses are marked as moved and sent again
     (S1). Returns whether any were. They are not marked at once, because `load` could then overfill a store with a dump.
+
+    Adds the keys that may have been stored to `stored`, also if it raises. The caller must clean up only those, because
+    deleting a part that a full store has refused would leave a tombstone there.
     """
     level, is_moved = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)), False
     for _ in range(STORE_ATTEMPTS):
+        new = parts.keys() - stored
+        stored |= new
         try:
             await client.put_many(parts, consistency=level)
             return is_moved
         except BatchError as error:
+            stored -= {key for key in new if isinstance(error.failed.get(key), StorageFull)}
             parts, reason = {key: parts[key] for key in error.failed}, next(iter(error.failed.values()))
             # If only some replicas are full, the outcome is unknown.
             if may_move and not is_moved and isinstance(reason, StorageFull | OutcomeUnknown):
@@ -273,14 +279,13 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any, may_move: bool) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
-        sent: set[bytes] = set()
+        prefix, stored = chunks_under(name), set[str]()
         try:
             for window in _batches(packed):
-                sent.update(window)
-                parts = {chunks_under(name) + key.hex(): window[key] for key in window}
-                await put_parts(await self._own(), parts, may_move)
+                parts = {prefix + key.hex(): window[key] for key in window}
+                await put_parts(await self._own(), parts, may_move, stored)
         except DHTError:
-            self.discard(name, frozenset(sent))
+            self.discard(name, frozenset(key for key in packed if prefix + key.hex() in stored))
             raise
         CHUNK_CACHE.add(packed)
         return new
