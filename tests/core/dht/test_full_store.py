@@ -181,9 +181,6 @@ async def fill_and_empty(
     shop = Shop(await cluster.client(timeout=30), size)
     for kind in (Shop.add_job, Shop.add_job_in_transaction):
         assert await shop.try_some(kind) == AT_ONCE
-    if write is Shop.incr:  # A counter's tombstone is as large as the counter, so a tiny disk needs values to free too.
-        for _ in range(10):
-            await shop.try_some(Shop.put)
     while await shop.try_some(write):
         pass
     # Smaller writes take what room is left.

@@ -461,6 +461,36 @@ def test_a_resize_that_the_full_disk_has_overtaken_leaves_the_reserve_in_use(dat
     assert held.in_use
 
 
+@pytest.mark.parametrize(("disk_mb", "removal_mb", "reserve_mb"), [(24, 0, 8), (24, 5, 13), (24, 99, 23), (999, 99, 0)])
+def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records(
+    disk_mb: int, removal_mb: int, reserve_mb: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def taken_mb() -> int:
+        return sum(file.stat().st_size for file in tmp_path.iterdir()) >> 20
+
+    held = reserve.Reserve(tmp_path)
+    monkeypatch.setattr(held, "free_bytes", lambda: (disk_mb - taken_mb()) << 20)
+    for _ in range(8):  # Each call takes at most half of the free space.
+        held.fit(1 << 20, removal_mb << 20)
+    assert taken_mb() == reserve_mb
+    held.release()
+    assert held.restore(1 << 20, removal_mb << 20) == (16 + removal_mb <= disk_mb)
+
+
+async def test_finished_rounds_leave_no_tables_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reserve.Reserve, "restore", lambda *_, compacts: False)
+    async with opened(tmp_path):
+        pass
+    (tmp_path / "reserve").touch()  # As a full disk leaves it.
+    keys = [random.Random(number).randbytes(900) for number in range(1500)]
+    async with opened(tmp_path) as store:
+        store.write(RecordBatch(promises=dict.fromkeys(keys, promise(1))))
+        store.write(RecordBatch(promises=dict.fromkeys(keys[1:], b"")))
+        await store._keeper.check()
+        assert await store.disk_bytes() < 100_000
+        assert (await store.load_promises(b"", 10)).items == [(keys[0], promise(1))]
+
+
 def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(handle: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -21,9 +21,14 @@ SHARE, BYTES_MAX = 3, 256 * MIB
 """The disk space reserved for deletions on a full disk is the data size divided by SHARE, up to BYTES_MAX. RocksDB
 needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
-"""The file that reserves disk space is sized in multiples of this, rounded down, so a small store reserves nothing."""
+"""That share is rounded down to a multiple of this, so a small store reserves nothing."""
 LOW_BYTES = 128 * MIB
-"""A disk with less free space than this may soon be full, so even a small store reserves STEP_BYTES on it."""
+"""A disk with less free space than this may soon be full, so even a small store reserves STEP_BYTES on it, plus
+what it takes to remove all records, up to this size. A small store is compacted as a whole, for which there is
+no room while most of its bytes are live, and a small record stays live as its tombstone."""
+TOMBSTONE_BYTES, KEY_COPIES = 128, 5
+"""What removing a record takes: a tombstone of about this size, and this many copies of the key. A burst of conditional
+deletes logs each key three times and flushes it twice. Once the log is gone, purging needs two more copies."""
 SPARE_BYTES = 8 * MIB
 """After the disk was full, the store accepts new values again once it can recreate its space-reserving file and still
 have this many bytes free."""
@@ -80,9 +85,9 @@ class Reserve:
             log.unlink()
         return bool(logs)
 
-    def fit(self, data_bytes: int) -> bool:
-        """Resizes the placeholder file that reserves disk space, in proportion to the data size but using at most half
-        of the free space. A file that has been emptied for a full disk is left to `restore`.
+    def fit(self, data_bytes: int, removal_bytes: int = 0) -> bool:
+        """Resizes the placeholder file that reserves disk space to `wanted_bytes`, but using at most half of the free
+        space. A file that has been emptied for a full disk is left to `restore`.
 
         Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
         """
@@ -90,16 +95,19 @@ class Reserve:
             if self.in_use:
                 return False
             try:
-                return self._resize(data_bytes)
+                return self._resize(data_bytes, removal_bytes)
             finally:
                 if self.in_use:  # The first allocation has failed, which must not look like a release.
                     self._path.unlink()
 
-    def _resize(self, data_bytes: int) -> bool:
+    def _resize(self, data_bytes: int, removal_bytes: int) -> bool:
         size = self._path.stat().st_size if self._path.exists() else 0
         free = self.free_bytes()
-        target = wanted_bytes(data_bytes, is_low=size + free < LOW_BYTES)
-        wanted = min(target, size + free // 2) // STEP_BYTES * STEP_BYTES
+        is_low, available = size + free < LOW_BYTES, size + free // 2
+        target = wanted_bytes(data_bytes, removal_bytes, is_low=is_low)
+        wanted = min(target, available) // STEP_BYTES * STEP_BYTES
+        if is_low and wanted:  # A small disk has no room for a whole further step.
+            wanted = max(wanted, min(wanted_bytes(0, removal_bytes, is_low=True), available // MIB * MIB))
         if wanted > size:
             self._grow(size, wanted)
         elif wanted == 0:
@@ -108,13 +116,13 @@ class Reserve:
             os.truncate(self._path, wanted)
         return wanted == target
 
-    def restore(self, data_bytes: int, *, compacts: bool = False) -> bool:
+    def restore(self, data_bytes: int, removal_bytes: int = 0, *, compacts: bool = False) -> bool:
         """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
         there is not enough free space yet. With `compacts`, as much again must stay free for a pending compaction.
 
         May run in any thread. Raises OSError, leaving the file empty.
         """
-        wanted = wanted_bytes(data_bytes, is_low=True)
+        wanted = wanted_bytes(data_bytes, removal_bytes, is_low=True)
         if self.free_bytes() < wanted * (2 if compacts else 1) + SPARE_BYTES:
             return False
         with self._lock:
@@ -139,9 +147,16 @@ class Reserve:
             os.close(handle)
 
 
-def wanted_bytes(data_bytes: int, *, is_low: bool = False) -> int:
-    """Returns the size of the reserve for this much data. `is_low` says whether the disk has less than LOW_BYTES."""
-    return max(min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES, is_low) * STEP_BYTES
+def removal_bytes_of(records: int, key_bytes: float) -> int:
+    """Returns the disk space that it takes to delete and purge this many records, whose keys have this average size."""
+    return int(records * (TOMBSTONE_BYTES + KEY_COPIES * key_bytes))
+
+
+def wanted_bytes(data_bytes: int, removal_bytes: int = 0, *, is_low: bool = False) -> int:
+    """Returns the size of the reserve for this much data, whose removal takes `removal_bytes`. `is_low` says whether
+    the disk has less than LOW_BYTES."""
+    share = min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
+    return max(share, STEP_BYTES + min(removal_bytes // MIB * MIB, LOW_BYTES)) if is_low else share
 
 
 def has_room(directory: Path, log_bytes: int) -> bool:

@@ -16,7 +16,7 @@ from agi.core.dht.storage import reserve as sizes
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.reserve import Reserve, has_room
 from agi.core.dht.storage.rocksdb import wal_check
-from agi.core.dht.storage.rocksdb.compaction import Compactor
+from agi.core.dht.storage.rocksdb.compaction import Compactor, key_bytes_of
 from agi.core.dht.storage.rocksdb.engine import WRITE_BUFFERS_BYTES, Engine
 from agi.core.dht.storage.rocksdb.value_gc import ValueFileCollector
 
@@ -141,15 +141,21 @@ class ReserveKeeper:
         self._is_low = await in_thread(self._reserve.is_low)
         if (self._is_low or short is not None) and wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES:
             await self._compactor.flush()
+            if short is not None:
+                with contextlib.suppress(StorageError):  # The reserve may be restored all the same.
+                    await self._compactor.merge_promises()
+        records = (await store.count()).records
         if self._writable() is not engine or store.short is not short:
             return  # The disk has filled up meanwhile.
-        size = self._data_bytes(engine)
+        size, removal = self._data_bytes(engine), 0
+        if self._is_low or short is not None:
+            removal = sizes.removal_bytes_of(records, key_bytes_of(engine))
         if short is None:
-            if size != self._fitted or (self._is_low and not self._reserve.exists):
-                self._fitted = size if await in_thread(partial(self._reserve.fit, size)) else -1
+            if size != self._fitted or self._is_low:
+                self._fitted = size if await in_thread(partial(self._reserve.fit, size, removal)) else -1
             return
         compacts = not self._compactor.settled(engine) or engine.compacting
-        if await in_thread(partial(self._reserve.restore, size, compacts=compacts)) and store.short is short:
+        if await in_thread(partial(self._reserve.restore, size, removal, compacts=compacts)) and store.short is short:
             store.short = self._used_when_full = None
             # Automatic compactions were off while the store was full.
             engine.pause_compactions(engine.compactions_paused)
