@@ -43,35 +43,35 @@ BENCHMARKS = {
         "--rounds 3 --seconds 0.6",
         "--rounds 1 --seconds 0.05 --keys 1000",
         ("headline", "throughput", "peers"),
-        420,
+        900,
     ),
-    "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis-headline", "redis"), 150),
+    "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis-headline", "redis"), 400),
     "consensus": Benchmark(
         "bench.consensus --isolations 0",
         "--rounds 3 --seconds 0.8",
         "--rounds 1 --seconds 0.05",
         ("consensus", "transactions"),
-        150,
+        400,
     ),
-    "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 200),
-    "local": Benchmark("bench.local", "--calls 2000", "--calls 20", ("local",), 60),
+    "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 500),
+    "local": Benchmark("bench.local", "--calls 2000", "--calls 20", ("local",), 150),
     "large": Benchmark(
-        "bench.large", "--sizes 64,1024,131072 --stream 512", "--sizes 9000 --rounds 1 --stream 2", ("large",), 120
+        "bench.large", "--sizes 64,1024,131072 --stream 512", "--sizes 9000 --rounds 1 --stream 2", ("large",), 300
     ),
     "files": Benchmark("bench.files --minio dist/servers/bin/minio", "", "--rounds 1 --scale 0.01", ("files",), 900),
     "search": Benchmark(
-        "bench.search --servers dist/servers/bin", "--items 5000", "--items 500", ("search", "search-large"), 180
+        "bench.search --servers dist/servers/bin", "--items 5000", "--items 500", ("search", "search-large"), 450
     ),
-    "queues": Benchmark("bench.queues", "--seconds 2", "--workers 1 --seconds 0.2", ("queues",), 150),
-    "jobs": Benchmark("bench.jobs", "--seconds 4", "--callers 1 --nodes 1 --seconds 1", ("jobs",), 200),
-    "members": Benchmark("bench.members", "--sizes 10,100,1000", "--sizes 5,10", ("members",), 150),
+    "queues": Benchmark("bench.queues", "--seconds 2", "--workers 1 --seconds 0.2", ("queues",), 300),
+    "jobs": Benchmark("bench.jobs", "--seconds 4", "--callers 1 --nodes 1 --seconds 1", ("jobs",), 400),
+    "members": Benchmark("bench.members", "--sizes 10,100,1000", "--sizes 5,10", ("members",), 400),
     "growth": Benchmark(
         "bench.growth --quick --rounds 1 --dimensions keys,keys-in-use,memory,nodes,nodes-scaled"
         " --json dist/figures/growth.json",
         "--keys-max 1000000 --seconds 1.5",
         "--seconds 0.05",
         ("capacity", "growth"),
-        360,
+        900,
     ),
 }
 
