@@ -26,6 +26,7 @@ from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, NotYet, StoreTopo
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Member, Topology, unpack
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transport.base import Transport
 from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.transport.peers import STARTUP_GRACE_S
@@ -134,7 +135,7 @@ class Bootstrapper:
     async def run(self) -> Topology:
         """Polls the peers until this node has formed or joined a cluster, then stores and returns the cluster's
         topology. There is no deadline: cancel the call to give up."""
-        interval_s = ASK_INTERVAL_S
+        backoff = Backoff(ASK_INTERVAL_S, ASK_INTERVAL_MAX_S, self._node.rng, factor=1.2)
         while True:
             try:
                 topology = self._admitted or await self._unless_admitted(self._round()) or self._admitted
@@ -145,8 +146,7 @@ class Bootstrapper:
                     return topology
             except StorageError as error:  # Peers only ever see stored results, so the next round can retry.
                 self._say(named(error))
-            await self._unless_admitted(asyncio.sleep(interval_s * (0.5 + self._node.rng.random())))
-            interval_s = min(ASK_INTERVAL_MAX_S, interval_s * 1.2)
+            await self._unless_admitted(asyncio.sleep(backoff.next_s()))
 
     async def _inherit_restore(self) -> None:
         """Stores whether the cluster is in the middle of a restore, so that this node does not serve half-restored data

@@ -469,8 +469,13 @@ async def accept(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> tuple[
             return taken, address
 
 
-async def peek(loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int) -> bytes:
-    """Returns a connection's first bytes without consuming them. There are fewer than `least` if it has closed."""
+async def peek(
+    loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int, pause_s: Callable[[], float]
+) -> bytes:
+    """Returns a connection's first bytes without consuming them. There are fewer than `least` if it has closed.
+
+    A system that has to poll for them calls `pause_s` for the length of each pause.
+    """
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, least)  # The bytes may arrive in several packets.
     try:
         await _readable(loop, sock)

@@ -73,20 +73,20 @@ async def accept(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> tuple[
     return await loop.sock_accept(sock)
 
 
-async def peek(loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int) -> bytes:
+async def peek(
+    loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int, pause_s: Callable[[], float]
+) -> bytes:
     """It polls, because the proactor loop cannot wait for a socket without reading it."""
     import asyncio
 
     sock.setblocking(False)
-    pause_s = _POLL_S
     while True:
         ended = has_ended(sock)
         with contextlib.suppress(BlockingIOError):
             start = sock.recv(most, socket.MSG_PEEK)
             if ended or not start or len(start) >= least:
                 return start
-        await asyncio.sleep(pause_s)
-        pause_s = min(2 * pause_s, 0.1)
+        await asyncio.sleep(pause_s())
 
 
 def has_ended(sock: socket.socket) -> bool:

@@ -22,6 +22,7 @@ from agi.core.dht.redis.model.item import INT_MAX, floating
 from agi.core.dht.redis.model.keyset import MULTI_KEY, LoadedKeys, multi_key_command, perform_with
 from agi.core.dht.redis.model.values import Stream, kind_stored
 from agi.core.dht.redis.resp.replies import NO_LIST, WRONG_TYPE, RedisError, Replies, error_of
+from agi.core.dht.runtime.backoff import Backoff
 
 FIRST_POLL_S, POLL_S, WATCHED_POLL_S = 0.005, 0.25, 60.0
 Take: TypeAlias = Callable[[list[bytes]], Awaitable[Any]]
@@ -74,7 +75,8 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
     seconds = _seconds(wait)
     names = session.names_of(keys)
     until = time.monotonic() + seconds if seconds else float("inf")
-    pause_s = FIRST_POLL_S
+    backoff = Backoff(FIRST_POLL_S, POLL_S, factor=1.5)
+    pause_s = backoff.next_s()
     waiters, session.unblocked = session.port.waiters, b""
     try:
         with waiters.enqueue(names, () if shared else set(names) - {names[0]}) as session.waits:
@@ -99,7 +101,7 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
                 most_s = WATCHED_POLL_S if waiters.watch(names) or not turns else pause_s
                 called = await waiter.wait(min(left_s, most_s))
                 if called is None:
-                    pause_s = min(POLL_S, 1.5 * pause_s)
+                    pause_s = backoff.next_s()
                 ready = turns if called is None else called
     finally:
         session.waits = None
