@@ -1,19 +1,18 @@
-"""Keeps an application's signal handlers working while its main thread is inside the client.
+"""Keeps an application's signal handlers running during the client's waits, and out of its transactions and jobs.
 
 Python runs a handler only in the main thread, between two bytecodes, and in the context of whatever code it interrupts.
 """
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]  # Unlike `signal` in Python 3.11, it calls no `repr` of a handler.
-import asyncio
+import _signal  # type: ignore[import-not-found]  # The C module behind `signal`.
 import contextlib
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
-from types import BuiltinFunctionType, FrameType
+from types import FrameType
 from typing import Any, TypeVar
 
 from agi.core.dht import system
@@ -22,10 +21,11 @@ T = TypeVar("T")
 
 WAKE_S = 0.1
 """How often a waiting main thread wakes up to run the handlers of pending signals."""
+_set_raw_handler, _get_raw_handler = _signal.signal, _signal.getsignal
 _SIGNALS = sorted(signal.valid_signals())
+_this_thread = threading.local()
+system.at_fork(after_in_child=lambda: vars(_this_thread).clear())  # The thread that forks becomes the main one.
 _hidden: list[ContextVar[Any]] = []
-_blocks = 0
-"""The number of `separate_handlers` blocks that the main thread is in."""
 
 
 def result_of(future: Future[T]) -> T:
@@ -42,75 +42,53 @@ def result_of(future: Future[T]) -> T:
 
 
 def hide_from_handlers(variable: ContextVar[T | None]) -> None:
-    """Makes a context variable read as None in the signal handlers of a `separate_handlers` block."""
+    """Makes a context variable read as None in signal handlers. Call `wrap_handlers` before giving it a value."""
     _hidden.append(variable)
 
 
-class _Separate:
-    """Wraps a signal handler, so that the variables given to `hide_from_handlers` read as None in it.
+def wrap_handlers() -> None:
+    """Wraps the process's present and future signal handlers, so that they run without the hidden variables.
 
-    The wrapper compares equal to the handler.
+    Python has no hook for the installation of a handler, and nothing else tells a handler from the code that it
+    interrupts. So this replaces the two C functions behind `signal.signal` and `signal.getsignal`, which go on taking
+    and returning the application's own handlers. Only the main thread can wrap the present ones, and only a thread's
+    first call does anything.
     """
+    if hasattr(_this_thread, "has_wrapped"):
+        return
+    _signal.signal, _signal.getsignal = _set_handler, _get_handler
+    with contextlib.suppress(ValueError):  # This is not the main thread of the main interpreter.
+        for number in _SIGNALS:
+            if _needs_wrapper(handler := _get_raw_handler(number)):
+                with system.keep_signal_action(number):
+                    _set_handler(number, handler)
+    _this_thread.has_wrapped = True
 
+
+class _WrappedHandler:
     def __init__(self, handler: Callable[[int, FrameType | None], object]) -> None:
         self.handler = handler
 
-    def __eq__(self, other: object) -> bool:
-        return other is self or other == self.handler
-
-    def __hash__(self) -> int:
-        return hash(self.handler)
-
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        with contextlib.ExitStack() as stack:
-            for variable in _hidden:
-                stack.callback(variable.reset, variable.set(None))
+        tokens = [variable.set(None) for variable in _hidden]
+        try:
             self.handler(number, frame)
+        finally:
+            for token in tokens:
+                token.var.reset(token)
 
 
-@contextlib.contextmanager
-def separate_handlers() -> Iterator[None]:
-    """Wraps the installed signal handlers for the duration of the block, so that a handler's client calls do not
-    become part of the transaction or job that it interrupts. Does nothing outside the main thread."""
-    global _blocks
-    if threading.current_thread() is not threading.main_thread():
-        yield
-        return
-    for number in _SIGNALS:
-        if _needs_wrapper(handler := _signal.getsignal(number)):
-            _install(number, _Separate(handler))
-    _blocks += 1
-    try:
-        yield
-    finally:
-        _blocks -= 1
-        for number in () if _blocks else _SIGNALS:
-            if isinstance(handler := _signal.getsignal(number), _Separate):
-                _install(number, handler.handler)
+def _set_handler(number: int, handler: Any) -> object:
+    return _unwrap(_set_raw_handler(number, _WrappedHandler(handler) if _needs_wrapper(handler) else handler))
 
 
-def may_be_in_unwrapped_handler() -> bool:
-    """Returns whether the caller may be a signal handler that `separate_handlers` has not wrapped, such as one that was
-    installed inside the block. Nothing tells such a handler from the code that it interrupts."""
-    is_main = threading.current_thread() is threading.main_thread()
-    return is_main and any(map(_needs_wrapper, map(_signal.getsignal, _SIGNALS)))
+def _get_handler(number: int) -> object:
+    return _unwrap(_get_raw_handler(number))
 
 
 def _needs_wrapper(handler: object) -> bool:
-    return (
-        callable(handler)
-        and not isinstance(handler, BuiltinFunctionType | _Separate)
-        and not _is_asyncio_run_handler(handler)
-    )
+    return callable(handler) and handler is not signal.default_int_handler and not isinstance(handler, _WrappedHandler)
 
 
-def _is_asyncio_run_handler(handler: object) -> bool:
-    """Whether this is the Ctrl-C handler of `asyncio.run`, which must not be wrapped: `asyncio.run` removes it only if
-    it finds that very object. It needs no wrapper either, because it calls no application code."""
-    return isinstance(getattr(getattr(handler, "func", None), "__self__", None), asyncio.Runner)
-
-
-def _install(number: int, handler: Callable[[int, FrameType | None], object]) -> None:
-    # ValueError means a subinterpreter, or a greenlet that poses as the main thread.
-    with contextlib.suppress(ValueError), system.keep_signal_action(number):
-        _signal.signal(number, handler)
+def _unwrap(handler: object) -> object:
+    return handler.handler if isinstance(handler, _WrappedHandler) else handler

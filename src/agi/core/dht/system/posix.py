@@ -48,11 +48,9 @@ def keep_signal_action(number: int) -> Iterator[None]:
         is_saved = False
     else:
         is_saved = sigaction(number, None, action := action_type()) == 0
-    try:
-        yield
-    finally:
-        if is_saved:
-            sigaction(number, action, None)
+    yield  # A block that raises has changed nothing.
+    if is_saved:
+        sigaction(number, action, None)
 
 
 @cache

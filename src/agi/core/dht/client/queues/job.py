@@ -171,9 +171,8 @@ class Job(Unsendable):
         delivery.finishing = None
 
 
-def note_stop(job: Job) -> None:
-    """Records that a job has called `stop`. If it then fails, the shutdown is not the cause (Q15)."""
-    job._delivery.stopped_worker = True
+def delivery_of(job: Job) -> Delivery:
+    return job._delivery
 
 
 async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitable[object]]) -> None:

@@ -23,7 +23,6 @@ from agi.core.dht.client.api.transactions import (
     belongs_to,
     client_of,
     enclosing_transaction,
-    note_implicit_add,
 )
 from agi.core.dht.client.queues import handles
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
@@ -60,7 +59,7 @@ from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import TIMEOUT_S
-from agi.core.dht.runtime.signal_handlers import hide_from_handlers, may_be_in_unwrapped_handler, separate_handlers
+from agi.core.dht.runtime.signal_handlers import hide_from_handlers, wrap_handlers
 from agi.core.dht.types import check_timeout, whole_number
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -75,7 +74,7 @@ OVERTIME_S, SILENT_OVERTIME_S = 0.25, 2.0
 
 _current_job: ContextVar[tuple[Queue, Delivery] | None] = ContextVar("the running job", default=None)
 _calling_job: ContextVar[Delivery | None] = ContextVar("the job that makes a call", default=None)
-"""The same job, except in a signal handler that interrupts it."""
+"""The same job, except in a signal handler that interrupts it. A blocking job's thread has only this variable."""
 hide_from_handlers(_calling_job)
 
 
@@ -206,7 +205,6 @@ class Queue(Unsendable):
             if current is None:
                 return None
             if belongs_to(current, self._manager.core):
-                note_implicit_add(current, self.name)
                 return current
             if idempotent:  # The other client may use another cluster.
                 return None
@@ -495,7 +493,7 @@ class Queue(Unsendable):
 
         def run(delivery: Delivery) -> Awaitable[object]:
             _current_job.set((self, delivery))  # Each job has a task, and so a context, of its own.
-            _calling_job.set(delivery)
+            attribute_calls_to(delivery)
             return function(delivery.job.stored.body) if delivery.attempt is None else run_submitted(delivery, function)
 
         loop = WorkLoop(self._consumer, run, count, idle_s, limit_s, seconds_of("grace", grace))
@@ -504,8 +502,7 @@ class Queue(Unsendable):
             if self._stopped:
                 return 0
             async with contextlib.nullcontext() if self._manager.simulated else stopped_by_sigterm(loop.stop):
-                with separate_handlers():
-                    succeeded = await loop.run()
+                succeeded = await loop.run()
                 if is_terminating():
                     await self._manager.end_relays()
                 return succeeded
@@ -529,12 +526,9 @@ class Queue(Unsendable):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
 
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
-        A call in the main thread is not attributed to a job if a signal handler was installed after `work` began.
         """
         self._stopped = True
         caller = _calling_job.get()
-        if caller is not None and may_be_in_unwrapped_handler():
-            caller = None  # Excuses are limited, whereas a wrong charge may dead-letter a healthy job.
         if caller is not None:
             caller.stopped_worker = True
         for loop in self._loops.copy():
@@ -578,6 +572,12 @@ class Queue(Unsendable):
 def _options(priority: object, result_ttl: object, delay: object, key: object) -> JobOptions:
     delay_s = seconds_of("delay", delay)
     return JobOptions(priority_of(priority), result_ttl_of(result_ttl), delay_s, idempotency_key_of(key))
+
+
+def attribute_calls_to(delivery: Delivery) -> None:
+    """Marks the current context as running a job's function, so that `stop` knows its caller (Q15)."""
+    wrap_handlers()
+    _calling_job.set(delivery)
 
 
 def records_of(queue: Queue) -> JobRecords:

@@ -25,8 +25,8 @@ from agi.core.dht.client.api.semaphores import OpenBlocks, Permit, Semaphore
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS
-from agi.core.dht.client.queues.job import Job, note_stop
-from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue
+from agi.core.dht.client.queues.job import Job, delivery_of
+from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, attribute_calls_to
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
@@ -455,10 +455,7 @@ class SyncQueue(QueueForwarders):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
 
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
-        A call in the main thread is not attributed to a job if a signal handler was installed after `work` began.
         """
-        if (running := _thread_job.get(None)) is not None:
-            note_stop(unwrap(running[1]))
         self._inner.stop()
 
     def take(self, *, timeout: float | None = None) -> SyncJob | None:
@@ -526,6 +523,7 @@ class _JobThreads:
 
     def _run_job(self, job: SyncJob, done: Future[object]) -> None:
         _thread_job.set((self._queue.name, job))
+        attribute_calls_to(delivery_of(unwrap(job)))
         if done.set_running_or_notify_cancel():
             try:
                 result = self._do(job.body)
