@@ -7,6 +7,7 @@ import itertools
 import msgspec
 import pytest
 from cluster import LOST, Cluster
+from msgspec.structs import replace
 
 from agi.core.dht import (
     Consistency,
@@ -78,7 +79,7 @@ def test_unfenced_write_passes_and_keeps_the_stored_token() -> None:
 def test_fenced_read_does_not_change_the_version() -> None:
     state, _ = step(State(), op(PUT, 5))
     seen, _ = step(state, op(LOOK, 6))
-    assert seen == state._replace(fence=(LOCK, 6))
+    assert seen == replace(state, fence=(LOCK, 6))
     after, error = step(seen, op(PUT, 6, condition=IF_VERSION, version=state.version))
     assert error is None and after.version > state.version
 

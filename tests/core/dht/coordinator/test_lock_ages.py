@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from cluster import Cluster
+from msgspec.structs import replace
 from test_locks import NodeClock, age, aging, die
 
 from agi.core.dht.coordinator import chosen_cache
@@ -88,5 +89,5 @@ async def test_register_keeps_a_bounded_number_of_age_observations_per_version()
         clock.slept_s += 10
     ages = [node.age_ms(state) for node in nodes]
     assert ages[0] is None and [round(each / 1000) for each in ages[1:]] == [40, 30, 20, 10]
-    assert nodes[1].age_ms(state._replace(version=8)) is None
+    assert nodes[1].age_ms(replace(state, version=8)) is None
     assert not nodes[1].sighted(State(8, pack_lock(LockRecord("", 0, 7)))).sightings

@@ -8,6 +8,7 @@ from collections import Counter
 from types import SimpleNamespace
 
 import pytest
+from msgspec.structs import replace
 
 from agi.core.dht.coordinator.transactions import (
     BULK_SILENCE_S,
@@ -98,7 +99,7 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     assert [(op.kind, op.tx.committed) for op, _ in ops] == [(RESOLVE, True)] * 2
 
     commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
-    record = register_of(b"anchor", b"\x80" * 16, State(1, b"", 0, 0)._replace(commit_records=(commit,)))
+    record = register_of(b"anchor", b"\x80" * 16, replace(State(1, b"", 0, 0), commit_records=(commit,)))
     for now, is_taken_over in ((BULK_SILENCE_S + 9, False), (BULK_SILENCE_S + 11, True)):
         resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
         resolver.on_chosen(b"anchor", record)

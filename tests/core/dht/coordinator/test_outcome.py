@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
 from agi.core.dht.protocol.hlc import HLC
@@ -41,7 +42,7 @@ def name(number: int) -> bytes:
 
 FULL = State(115, b"1", done=tuple(Done(name(number), number, 0) for number in range(100, 100 + WINDOW)))
 NEWEST, FORGOTTEN = FULL.done[-1], Done(name(99), 99, 0)
-REPEATED = NEWEST._replace(version=114)
+REPEATED = replace(NEWEST, version=114)
 """The same operation in a state that was never chosen."""
 
 
@@ -56,13 +57,13 @@ def op(*, since: int = 99, retry: bool = False, version: int = 0, kind: int = AD
         (op(retry=True), State(), None, 0, 0, True),
         (op(retry=True), State(), None, 0, 99, True),
         (op(), State(), NOTHING, 0, 200, False),
-        (op(retry=True), FULL._replace(done=FULL.done[1:]), FORGOTTEN, 90, 0, True),
+        (op(retry=True), replace(FULL, done=FULL.done[1:]), FORGOTTEN, 90, 0, True),
         (op(since=100, retry=True), FULL, None, 0, 200, True),
         (op(retry=True, version=115), FULL, None, 0, 0, True),
         (op(retry=True, kind=LOOK), FULL, None, 0, 200, True),
         (op(), FULL, None, 0, 0, False),
         (op(), FULL, FORGOTTEN, 101, 0, False),
-        (op(), FULL._replace(done=FULL.done[-3:]), None, 114, 200, False),
+        (op(), replace(FULL, done=FULL.done[-3:]), None, 114, 200, False),
         (op(), FULL, NEWEST, 90, 0, True),
         (op(retry=True), FULL, NEWEST, 0, 0, False),
     ],
@@ -104,28 +105,28 @@ def test_operation_is_refused_if_its_register_may_have_been_reclaimed(
 
 
 def test_refusals_are_logged_and_evicted_like_successes() -> None:
-    refused = FULL._replace(done=(*FULL.done[1:], Done(OURS, -116, VersionConflict.code)))
+    refused = replace(FULL, done=(*FULL.done[1:], Done(OURS, -116, VersionConflict.code)))
     result = outcome(op(), refused, refused, None, 0, 0, late=False)
     assert result is not None and result.error is not None
     assert (result.error[0], result.version) == (VersionConflict.code, 115)
-    oldest = FULL._replace(done=(Done(name(100), -100, VersionConflict.code), *FULL.done[1:]))
+    oldest = replace(FULL, done=(Done(name(100), -100, VersionConflict.code), *FULL.done[1:]))
     assert outcome(op(since=99, retry=True), oldest, oldest, None, 0, 0, late=True) is not None
     assert outcome(op(since=100, retry=True), oldest, oldest, None, 0, 0, late=True) is None
-    absent = refused._replace(value=None)
+    absent = replace(refused, value=None)
     assert is_reclaimable(register_of(b"k", ballot(0, 1), absent), 116)
     assert not is_reclaimable(register_of(b"k", ballot(0, 1), absent), 115)
 
 
 def test_earlier_operations_in_the_same_round_displace_nothing() -> None:
     later = tuple(Done(name(number), number, 0) for number in range(200, 200 + WINDOW))
-    assert outcome(op(), FULL._replace(done=later), FULL, NEWEST, 0, 0, late=True) is None
-    shifted = FULL._replace(done=(Done(OURS, 100, 7), *FULL.done[1:]))
-    found = outcome(op(), shifted._replace(done=later), shifted, NEWEST, 0, 0, late=True)
+    assert outcome(op(), replace(FULL, done=later), FULL, NEWEST, 0, 0, late=True) is None
+    shifted = replace(FULL, done=(Done(OURS, 100, 7), *FULL.done[1:]))
+    found = outcome(op(), replace(shifted, done=later), shifted, NEWEST, 0, 0, late=True)
     assert found is not None and found.number == 7
 
 
 def test_logged_operation_is_found_by_its_id() -> None:
-    state = FULL._replace(done=(*FULL.done[:-1], Done(OURS, 115, 7)))
+    state = replace(FULL, done=(*FULL.done[:-1], Done(OURS, 115, 7)))
     for late in (False, True):
         result = outcome(op(retry=True), state, state, None, 0, 0, late=late)
         assert result is not None and (result.version, result.number, result.error) == (115, 7, None)
@@ -240,7 +241,7 @@ def test_operation_takes_effect_once_with_any_two_coordinators_and_clocks(
             floor = max(floor, chain[-1].version, *(abs(done.version) for done in chain[-1].done), 0) + 1
             for clock in (first, second, others):
                 clock.observe(floor)
-            chain += [chain[-1]._replace(version=floor, value=None), State()]
+            chain += [replace(chain[-1], version=floor, value=None), State()]
         elif what == "first" or moved:
             coordinator = one if what == "first" else two
             coordinator.judged = max(coordinator.judged, len(chain) - 1 - (count if stale else 0))

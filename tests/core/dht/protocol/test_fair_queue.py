@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, pack
@@ -93,7 +94,7 @@ def test_only_an_outdated_update_is_refused_early_with_the_current_value() -> No
     assert ended(499) == (500, b"present")
     assert ended(500) == ended(501) == ended(499, found=None) == (0, b"")
     assert ended(499, retry=True) == (0, b""), "it may have taken effect already"
-    expiring = register_of(b"k", bytes([0x80]) + bytes(15), state._replace(expires_ms=1000))
+    expiring = register_of(b"k", bytes([0x80]) + bytes(15), replace(state, expires_ms=1000))
     assert ended(499, found=expiring, now_ms=1000) == (0, b"")
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from agi.core.dht import VersionConflict, WrongFence
 from agi.core.dht.protocol.registers.consensus import (
@@ -88,7 +89,7 @@ def test_a_key_belongs_to_a_lock_only_if_the_intent_commits(before: KeyFence | N
         state, result = apply(op, b"key", state, 1000, lambda least: least + 1)
         return state_of(register_of(b"key", ballot(1, 1), state)), result
 
-    names, own, state = itertools.count(), TransactionStep(FIRST, b"key", 10), START._replace(fence=before)
+    names, own, state = itertools.count(), TransactionStep(FIRST, b"key", 10), replace(START, fence=before)
     for _ in range(2):
         state, _ = run(state, WRITE_INTENT, own, b"lock")
     _, refusal = run(state, WRITE_INTENT, TransactionStep(SECOND), b"other")

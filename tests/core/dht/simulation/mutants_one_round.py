@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
+from msgspec.structs import replace
 from mutants_transactions import together
 
 from agi.core.dht.backup.merge import SnapshotMerge
@@ -33,7 +34,7 @@ def reads_unlinked() -> AbstractContextManager[Any]:
 
     def only_written(self: OneRoundCommits, commit: Any, written: dict[bytes, State]) -> dict[bytes, State]:
         return {
-            key: state._replace(link=state.link._replace(keys=[other for other in written if other != key]))
+            key: replace(state, link=state.link._replace(keys=[other for other in written if other != key]))
             for key, state in linked_states(self, commit, written).items()
             if key in written and state.link is not None
         }
@@ -50,14 +51,14 @@ def never_in_doubt() -> AbstractContextManager[Any]:
 
 def no_commit_record() -> AbstractContextManager[Any]:
     """X21: the first link to go leaves a commit record. Here none does."""
-    return mock.patch.object(linked, "confirmed", lambda state, needs_record: state._replace(link=None))
+    return mock.patch.object(linked, "confirmed", lambda state, needs_record: replace(state, link=None))
 
 
 def commit_record_dropped_early() -> AbstractContextManager[Any]:
     """X21: a commit record stays until no key has the link. Here the key's next round drops it."""
     simplified = linked.KnownCommits.simplified
     return mock.patch.object(
-        linked.KnownCommits, "simplified", lambda self, state: simplified(self, state._replace(commit_records=()))
+        linked.KnownCommits, "simplified", lambda self, state: simplified(self, replace(state, commit_records=()))
     )
 
 

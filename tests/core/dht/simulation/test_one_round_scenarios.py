@@ -12,6 +12,7 @@ from unittest import mock
 import mutants_one_round as mutants
 import pytest
 from cluster import LOST, Cluster
+from msgspec.structs import replace
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.consensus import decided
@@ -57,7 +58,7 @@ async def abandon_commit(cluster: Cluster, replicas: Iterable[int]) -> None:
     for key, other in (keys, keys[::-1]):
         old = state_of(cluster.held(key.decode())[0])
         version = old.version + 1
-        new = old._replace(version=version, value=b"1", done=(*old.done, Done(NAME, version, 1)))
+        new = replace(old, version=version, value=b"1", done=(*old.done, Done(NAME, version, 1)))
         promised = next_ballot(ballot(cluster.clocks[0].wall_ms(), 7))
         records.append(register_of(key, promised, with_link(old, new, NAME, [other])))
     for index in replicas:

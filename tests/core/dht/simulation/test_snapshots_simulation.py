@@ -11,6 +11,7 @@ from unittest import mock
 import msgspec
 import pytest
 from cluster import Cluster, until
+from msgspec.structs import replace
 
 from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client.api.snapshots import SnapshotRound
@@ -75,7 +76,7 @@ def intents_discarded():
     """B6: an intent is applied if its anchor has the commit record. Here none is."""
 
     def discard(self, key, record):
-        return register_of(key, record[:16], state_of(record)._replace(intent=None, commit_records=()))
+        return register_of(key, record[:16], replace(state_of(record), intent=None, commit_records=()))
 
     return mock.patch.object(SnapshotMerge, "_resolved", discard)
 

@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 from certificates import Certificates
 from cluster import Cluster, until
+from msgspec.structs import replace
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CROWDED
@@ -199,7 +200,7 @@ async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_k
 
 def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:
     state = linked.rolled_back(state_of(register_of(b"k", ballot(1, 1), IN_DOUBT)))
-    assert state._replace(done=OLD.done) == OLD
+    assert replace(state, done=OLD.done) == OLD
     after, _ = apply(Op(b"p" * 16, b"k", PUT), b"k", state, 1, lambda above: above + 1)
     assert after.version > IN_DOUBT.version
 
@@ -209,6 +210,6 @@ def test_a_key_in_doubt_is_neither_written_nor_reported_nor_reclaimed() -> None:
         apply(Op(b"p" * 16, b"k", PUT), b"k", IN_DOUBT, 1, lambda above: above + 1)
     with pytest.raises(InvariantViolation, match="X19"):
         linked.with_link(IN_DOUBT, IN_DOUBT, b"m" * 16, [])
-    record = register_of(b"k", ballot(1, 1), IN_DOUBT._replace(expires_ms=5))
+    record = register_of(b"k", ballot(1, 1), replace(IN_DOUBT, expires_ms=5))
     assert overtaken(Op(b"p" * 16, b"k", PUT, IF_VERSION, version=OLD.version), record, 1) is None
     assert reclaimable_from(record) is None

@@ -8,6 +8,7 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
+from msgspec.structs import replace
 
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import transactions
@@ -19,7 +20,7 @@ from agi.core.dht.transactions.attempt import Attempt, NewValue
 pytestmark = pytest.mark.usefixtures("two_phases")
 FIRST, SECOND = b"1" * 16, b"2" * 16
 START = State(10, b"old", 0, 1)
-WITH_INTENT = START._replace(intent=Intent(FIRST, b"anchor", 5, 5, b"new"))
+WITH_INTENT = replace(START, intent=Intent(FIRST, b"anchor", 5, 5, b"new"))
 WRITES = {b"a": NewValue(b"1"), b"b": NewValue(b"1")}
 
 

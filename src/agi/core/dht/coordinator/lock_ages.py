@@ -11,6 +11,7 @@ from __future__ import annotations
 import math
 
 import xxhash
+from msgspec.structs import replace
 
 from agi.core.dht.protocol.registers.consensus import State
 from agi.core.dht.protocol.registers.locks import Sighting, holder_of
@@ -49,4 +50,4 @@ class LockAges:
             return state
         others = [each for each in state.sightings if each.clock != self._name and each.version == state.version]
         own = Sighting(self._name, state.version, math.ceil(self._clock.boottime() * 1000))
-        return state._replace(sightings=(*others, own)[-SIGHTINGS_MAX:])
+        return replace(state, sightings=(*others, own)[-SIGHTINGS_MAX:])

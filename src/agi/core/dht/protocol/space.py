@@ -19,6 +19,8 @@ import re
 from collections.abc import Iterable
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 from agi.core.dht.protocol.formats.chunked_list import is_moved
 from agi.core.dht.protocol.formats.record import FLAGS, HELD, SHRUNK, TOMBSTONE
@@ -216,7 +218,7 @@ def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> Demand:
     if op.kind == QUEUE:
         size = _footprint(op.key, op.value)
         return Demand(size, size) if adds_inline(op.value) else FREES
-    before = state_of(stored)._replace(intent=None, link=None)
+    before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
         return demand_of_change(op.key, before.value, after.value)

@@ -22,11 +22,13 @@ Rule numbers such as R1 refer to docs/protocol.md.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from typing import Annotated, NamedTuple, TypeAlias, TypeGuard
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from agi.core.dht.errors import (
     UNREADABLE,
@@ -69,6 +71,7 @@ operations in one Paxos round."""
 BALLOT_BYTES = 16
 MS_MAX = (1 << 47) - 1
 _SEQUENCE_MAX = 0xFFFF
+_BALLOT = struct.Struct(">QQ")
 
 PUT, REMOVE, ADD, LOOK, TOUCH, EDIT = 0, 1, 2, 3, 4, 5
 """Operation kinds: store a value, delete, increment a counter, read, set the expiry, and replace the value but keep its
@@ -112,16 +115,14 @@ PAST_DEADLINE = "the operation arrived after its deadline"
 
 def ballot(ms: int, proposer: int) -> bytes:
     """Returns the first Paxos ballot of the round that `proposer` starts at the time `ms`."""
-    return (REGISTERED | ms << 16).to_bytes(8, "big") + proposer.to_bytes(8, "big")
+    return _BALLOT.pack(REGISTERED | ms << 16, proposer)
 
 
 def next_ballot(last: bytes) -> bytes | None:
     """Returns the Paxos ballot after `last`, with which its proposer can get another value accepted without a new
     Prepare. Returns None if the ballot's 16-bit sequence number is exhausted."""
-    first = int.from_bytes(last[:8], "big")
-    if first & _SEQUENCE_MAX == _SEQUENCE_MAX:
-        return None
-    return (first + 1).to_bytes(8, "big") + last[8:]
+    first, proposer = _BALLOT.unpack(last)
+    return None if first & _SEQUENCE_MAX == _SEQUENCE_MAX else _BALLOT.pack(first + 1, proposer)
 
 
 def has_next_ballot(last: bytes) -> bool:
@@ -163,10 +164,11 @@ def prepare_refusal(wanted: bytes, promise: bytes, record: bytes | None) -> byte
 def accept_refusal(record: bytes, promise: bytes, stored: bytes | None) -> bytes | None:
     """Decides whether an acceptor grants a Paxos Accept for `record`, given the key's `promise` and its `stored`
     record. Returns None if the record should be stored, and otherwise the ballot that a retry must exceed."""
-    if round_of(record) < promise:
+    if promise and round_of(record) < promise:
         return promise
     # Within one round, the sequence number keeps a delayed Accept from replacing its successor.
-    if is_register(stored) and stored[:BALLOT_BYTES] > record[:BALLOT_BYTES]:
+    # A plain record sorts below every ballot.
+    if stored is not None and stored[:BALLOT_BYTES] > record[:BALLOT_BYTES]:
         return max(promise, round_of(stored))
     return None
 
@@ -186,7 +188,7 @@ def whole_refusals(refusals: dict[int, bytes], groups: Sequence[int]) -> dict[in
 # --- values
 
 
-class Done(NamedTuple):
+class Done(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An entry in a register's history of recent operations: the operation's id, the version that it created, and its
     result. A retried operation that was refused has a negative version, and its error code as the result. Absolute
     versions increase from entry to entry."""
@@ -281,7 +283,7 @@ _NEWER = b"\xc0"
 a record, so they cannot silently drop that state. A linked record has this byte twice, for releases up to 0.9."""
 
 
-class State(NamedTuple):
+class State(msgspec.Struct, frozen=True, gc=False):
     """The decoded state of a key, on which operations run.
 
     For an absent key, `value` is None, `version` is that of its tombstone or 0, and `expires_ms` is 0, so a new value
@@ -372,14 +374,8 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
     prefix = _NEWER if flags & HELD or state.abort_marker else b""
     if state.link is not None:
         flags, prefix = flags | HELD | LINKED, 2 * _NEWER
-    return pack(
-        key,
-        prefix + _encode(body),
-        hlc=int.from_bytes(ballot[:8], "big"),
-        writer=int.from_bytes(ballot[8:], "big"),
-        created_ms=state.created_ms,
-        flags=flags,
-    )
+    hlc, writer = _BALLOT.unpack(ballot)
+    return pack(key, prefix + _encode(body), hlc, writer, state.created_ms, 0, flags)
 
 
 def as_plain(key: bytes, record: bytes) -> bytes | None:
@@ -451,7 +447,7 @@ def is_reclaimable(record: bytes, watermark: int) -> bool:
 
 def long_expired(key: bytes, record: bytes) -> bytes:
     """Returns the consensus record with an expiry time that has passed on every clock. Raises StorageCorrupt."""
-    return register_of(key, record[:BALLOT_BYTES], state_of(record)._replace(expires_ms=1))
+    return register_of(key, record[:BALLOT_BYTES], replace(state_of(record), expires_ms=1))
 
 
 def fenced_until_ms(record: bytes) -> int | None:
@@ -533,7 +529,7 @@ def history_with(state: State, entry: Done) -> tuple[Done, ...]:
 def with_refusal(state: State, op: Op, version: int, error: DHTError, now_ms: int) -> State:
     """Records that an operation was refused, so that no other coordinator applies it later (R4)."""
     created_ms = now_ms if state.value is None else state.created_ms  # A tombstone's age counts from the refusal.
-    return state._replace(done=history_with(state, Done(op.name, -version, error.code)), created_ms=created_ms)
+    return replace(state, done=history_with(state, Done(op.name, -version, error.code)), created_ms=created_ms)
 
 
 def expiry_after(op: Op, lives_from_ms: int) -> int:
@@ -605,7 +601,7 @@ def outcome(
     history = base.done
     name = op.name
     for entry in history if state is base else (*history, *state.done):
-        if entry[0] == name:
+        if entry.name == name:
             return _recorded_result(entry, state)
 
     # It is not recorded, so it has either never taken effect or been displaced.

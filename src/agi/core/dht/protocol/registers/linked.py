@@ -20,6 +20,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from msgspec.structs import replace
+
 from agi.core.dht.errors import VersionConflict
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import (
@@ -59,7 +61,7 @@ def with_link(before: State, after: State, name: bytes, other_keys: list[bytes])
     undo = None
     if after is not before:
         undo = Undo(before.version, before.value, before.expires_ms, before.created_ms, before.abort_marker)
-    return after._replace(link=CommitLink(name, other_keys, undo))
+    return replace(after, link=CommitLink(name, other_keys, undo))
 
 
 def confirmed(state: State, *, needs_record: bool) -> State:
@@ -67,21 +69,21 @@ def confirmed(state: State, *, needs_record: bool) -> State:
     link = state.link
     assert link is not None
     if not needs_record:
-        return state._replace(link=None)
-    return state._replace(link=None, commit_records=(*state.commit_records, CommitRecord(link.name, link.keys)))
+        return replace(state, link=None)
+    return replace(state, link=None, commit_records=(*state.commit_records, CommitRecord(link.name, link.keys)))
 
 
 def rolled_back(state: State) -> State:
     """Removes the link of a transaction that cannot commit, and restores the key's content."""
     assert state.link is not None
     if (undo := state.link.undo) is None:
-        return state._replace(link=None)
+        return replace(state, link=None)
     *earlier, write = state.done
     if write.version != state.version:
         violated("X20", f"a key in doubt must stay at version {write.version}; got {state.version}")
     # The write stays in the history as a refusal, so that its version never recurs (R3) and no entry is lost (R4).
     history = (*earlier, Done(write.name, -write.version, VersionConflict.code))
-    return state._replace(**undo._asdict(), done=history, link=None)
+    return replace(state, **undo._asdict(), done=history, link=None)
 
 
 def trace_of(name: bytes, state: State) -> int:
@@ -152,7 +154,7 @@ class KnownCommits:
         # No key can be in doubt about a finished transaction (X5).
         needed = tuple([record for record in state.commit_records if record.name not in self._finished])
         if len(needed) < len(state.commit_records):
-            state = state._replace(commit_records=needed)
+            state = replace(state, commit_records=needed)
         if state.link is None or (known := self._linked.get(state.link.name)) is None:
             return state
         count, linked = known

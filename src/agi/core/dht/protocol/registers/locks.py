@@ -11,7 +11,6 @@ Rule numbers such as L1 refer to docs/protocol.md.
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import NamedTuple
 
 import msgspec
 
@@ -41,7 +40,7 @@ class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     token: int = 0
 
 
-class Sighting(NamedTuple):
+class Sighting(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """When a coordinator first knew a version of a lock, by the clock with the id `clock` (L2)."""
 
     clock: int

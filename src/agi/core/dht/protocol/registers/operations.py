@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypeAlias
 
-import msgspec
+from msgspec.structs import replace
 
 from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import LARGE_MARK
@@ -76,7 +76,7 @@ def apply(
         _check(op, state)
         if op.kind == QUEUE:
             value, result_record = apply_encoded(state.value, op.value, now_ms)
-            op = msgspec.structs.replace(op, kind=EDIT, value=value)
+            op = replace(op, kind=EDIT, value=value)
         after, number = _changed(op, state, now_ms, lives_from_ms)
     except DHTError as error:
         return _refused(op, key, state, now_ms, tick, error)
@@ -132,10 +132,10 @@ def _unchanged(
     if fence != state.fence:
         # A tombstone's age counts from the last update of its fence.
         created_ms = now_ms if state.value is None else state.created_ms
-        state = state._replace(fence=fence, created_ms=created_ms)
+        state = replace(state, fence=fence, created_ms=created_ms)
     if _is_retried_write(op):
         applied = Done(op.name, tick(highest_version(op, state)), 0)
-        state = state._replace(done=history_with(state, applied), created_ms=now_ms)
+        state = replace(state, done=history_with(state, applied), created_ms=now_ms)
     return state, OpResult(state.version, 0, record)
 
 

@@ -24,6 +24,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from agi.core.dht.errors import DHTError, Overloaded, VersionConflict
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers import linked
@@ -172,7 +174,7 @@ def apply_step(
         violated("X4", f"a step must not replace another transaction's intent; got one of kind {op.kind}")
     if op.kind == WRITE_INTENT and step.beat and intent is not None:
         # Heartbeats are idempotent, and must not displace the operations that waiting writers look for (R4).
-        state = state._replace(intent=intent._replace(beat=max(step.beat, intent.beat)))
+        state = replace(state, intent=intent._replace(beat=max(step.beat, intent.beat)))
         if step.waits and intent.lock_only:  # The client is asking whether its request for the lock succeeded.
             return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
         return state, OpResult(current_version, 1)
@@ -188,7 +190,7 @@ def apply_step(
     beat = 0 if intent is None else intent.beat
     intent = Intent(step.name, step.anchor, step.version, step.since, value, expires_ms, step.keeps, beat)
     unclaimed = _unclaimed(_rolled_back(state).fence, fence)
-    state = state._replace(intent=intent, fence=fence, unclaimed=unclaimed, done=history_with(state, applied))
+    state = replace(state, intent=intent, fence=fence, unclaimed=unclaimed, done=history_with(state, applied))
     if step.waits:  # The transaction has not read the key yet.
         return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
     return state, OpResult(current_version, 1)
@@ -206,7 +208,7 @@ def _rolled_back(state: State) -> State:
     """Returns the state without its intent. The intent's token stays, but not its claim on the key (X16)."""
     if state.intent is None:
         return state
-    return state._replace(intent=None, fence=state.unclaimed or state.fence, unclaimed=None)
+    return replace(state, intent=None, fence=state.unclaimed or state.fence, unclaimed=None)
 
 
 def _check(op: Op, step: TransactionStep, state: State, floor: int) -> None:
@@ -244,7 +246,7 @@ def _commit(
     if step.keys:  # Without other keys there is no intent whose waiter could ask for the outcome.
         commit_records = (*commit_records, CommitRecord(step.name, step.keys))
     done = history_with(state, applied)
-    state = state._replace(intent=None, unclaimed=None, commit_records=commit_records, fence=fence, done=done)
+    state = replace(state, intent=None, unclaimed=None, commit_records=commit_records, fence=fence, done=done)
     if not step.keeps:  # Otherwise the anchor was only locked.
         state = _with_value(state, applied.version, value, expires_ms, now_ms)
     return state, OpResult(applied.version, 1)
@@ -253,7 +255,8 @@ def _commit(
 def _with_value(state: State, version: int, value: bytes | None, expires_ms: int, now_ms: int) -> State:
     """Returns the state after a committed write, which takes the place of the transaction's intent."""
     is_update = state.value is not None and value is not None
-    return state._replace(
+    return replace(
+        state,
         version=version,
         value=value,
         expires_ms=0 if value is None else expires_ms,
@@ -287,7 +290,7 @@ def _forget(step: TransactionStep, state: State) -> tuple[State, OpResult]:
     names = step.keys or (step.name,)
     remaining = tuple(record for record in state.commit_records if record.name not in names)
     has_removed = len(remaining) < len(state.commit_records)
-    return state._replace(commit_records=remaining), OpResult(state.version, int(has_removed))
+    return replace(state, commit_records=remaining), OpResult(state.version, int(has_removed))
 
 
 def committed_in_one_phase(name: bytes, anchor: State) -> bool:
@@ -330,5 +333,5 @@ def _try_abort(
         violated("X3", f"an abort marker must be above {step.since}; got {abort_marker}")
     # The version stays, because the value has not changed (X9). A tombstone's age counts from its marker.
     state = state if own_intent is None else _rolled_back(state)
-    state = state._replace(abort_marker=abort_marker, created_ms=now_ms if state.value is None else state.created_ms)
+    state = replace(state, abort_marker=abort_marker, created_ms=now_ms if state.value is None else state.created_ms)
     return state, OpResult(state.version, PAST if may_be_reclaimed else ABORTED)
