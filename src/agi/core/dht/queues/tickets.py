@@ -40,9 +40,6 @@ class TicketLine(msgspec.Struct, array_like=True):
     last_start_ms: float = 0
     serial: int = 0
 
-    def of_worker(self, worker: str) -> dict[int, bool]:
-        return {each.number: each.started for each in self.tickets if each.worker == worker}
-
     def update(self, worker: str, own: Mapping[int, bool], dead: Collection[str] = ()) -> None:
         """Replaces a worker's tickets with `own`, which maps each ticket's number to `started`, and removes the tickets
         of dead workers. Existing tickets keep their places, and new ones join at the back."""
