@@ -15,6 +15,7 @@ from agi.core.dht.protocol.registers.fences import KEPT_MS
 from agi.core.dht.protocol.registers.locks import LockRecord, holder_s, pack_lock, unpack_lock
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply
 from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.retry import is_transient
 
 _log = logging.getLogger("agi.core.dht.locks")
 
@@ -92,11 +93,6 @@ async def write_free(store: LockStore, key: str, token: int, version: int, timeo
 
 async def pause(lease_ms: int) -> None:
     await asyncio.sleep(min(PAUSE_S, lease_ms / 20_000))
-
-
-def is_transient(error: BaseException) -> bool:
-    """Returns whether the error is transient, so that a retry may succeed."""
-    return isinstance(error, TimeoutError | OutcomeUnknown) or (isinstance(error, DHTError) and error.retryable)
 
 
 class Acquisition:

@@ -40,6 +40,7 @@ from agi.core.dht.parts.large import WORK_PREFIX, ChunkNames, chunks_under, head
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
+from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
 
 ABANDONED_MS = 3_600_000
@@ -201,11 +202,11 @@ class ChunkStore:
 
     async def _back_off(self, error: BatchError, attempts: int, until: float = 0.0) -> None:
         """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
-        reason = next((each for each in error.failed.values() if not _is_transient(each)), _first_error(error))
+        reason = next((each for each in error.failed.values() if not is_transient(each)), _first_error(error))
         # Other clients' uploads can fill a node's links, which fails a write at once with one of these errors.
         may_be_busy = type(reason) in (Unavailable, OutcomeUnknown, Overloaded)
         has_time = may_be_busy and asyncio.get_running_loop().time() < until
-        if (attempts >= ATTEMPTS and not has_time) or not _is_transient(reason):
+        if (attempts >= ATTEMPTS and not has_time) or not is_transient(reason):
             raise reason from None
         await asyncio.sleep(PAUSE_S * min(attempts, ATTEMPTS) * (0.5 + self._core.rng.random()))
 
@@ -343,10 +344,6 @@ def chunks_of(key: str, stored: bytes | None) -> list[str]:
     """Returns the keys of a stored value's chunks, and last that of its owner record, if any."""
     head = head_of(stored)
     return [] if head is None else list(ChunkNames(key, head))
-
-
-def _is_transient(error: DHTError) -> bool:
-    return error.retryable or isinstance(error, OutcomeUnknown)
 
 
 def _first_error(error: BatchError) -> DHTError:

@@ -15,10 +15,11 @@ from typing import Generic, NamedTuple, TypeVar, cast
 from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.api.locks import Lock, LockManager, lock_timeout_of
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, LockHeld
-from agi.core.dht.locks.acquisition import is_transient, pause
+from agi.core.dht.locks.acquisition import pause
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of, lock_in
 from agi.core.dht.runtime.loop_affinity import Unsendable
+from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import Consistency, lock_key, whole_number
 
 P = TypeVar("P")

@@ -31,6 +31,7 @@ from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.protocol.registers.consensus import NAME_BYTES, REMOVE
 from agi.core.dht.protocol.registers.consensus import PUT as PUT_VALUE
 from agi.core.dht.protocol.wire.messages import Delete, Get, Op, OpResult, Put, Update
+from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.cache_entries import CacheEntries
 
@@ -60,7 +61,7 @@ class Sink(Protocol):
 
 def carried_out(error: DHTError) -> bool:
     """Returns whether this error is a definite result from the cluster, as opposed to a retryable or unknown one."""
-    return not (error.retryable or isinstance(error, OutcomeUnknown))
+    return not is_transient(error)
 
 
 class Futures:
