@@ -231,7 +231,8 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 
 
 def _note_requests(name: str, request: pytest.FixtureRequest) -> None:
-    """Notices if a fixture gets the cluster with `getfixturevalue`, which pytest reports only for its first test."""
+    """Records the fixture `name` as a user of the cluster if it asks for the cluster with `getfixturevalue`. pytest
+    lists such a dependency only for the first test that uses the fixture."""
     get, config = request.getfixturevalue, request.config
 
     def get_and_note(argname: str) -> Any:

@@ -238,7 +238,7 @@ async def test_a_read_never_mixes_versions() -> None:
 
 @pytest.mark.parametrize("collected", [False, True])
 async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(streams, "RENEW_S", 0.0)
+    monkeypatch.setattr(streams, "WORK_RENEWAL_S", 0.0)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client, (*start, size), call = await cluster.client(), parts(VALUE), served.stub.PutStream()
         for message in start:

@@ -254,8 +254,11 @@ class NodeSnapshots:
         self._used.pop(name, None)
 
     async def read(self, packed: bytes) -> object:
-        """Answers a `SnapshotRead`, or without one returns the labels of the permanent checkpoints. The name
-        stands in for a label that is damaged."""
+        """Returns the part or the checksum of a checkpoint's file that a packed `SnapshotRead` asks for.
+
+        An empty request lists the labels of the permanent checkpoints instead. A checkpoint whose label is damaged is
+        listed by its name.
+        """
         if not packed:
             labels = (await self._checkpoints.labels()).items()
             return [label if _rank_of(label) else name.encode() for name, label in labels if label is not None]

@@ -104,7 +104,7 @@ class ClusterState:
             nobody = {"node_id": "", "reachable": False}
             self.nodes += [{**nobody, "address": address, "error": error} for address, error in silent.items()]
         self.ready = bool(topology) and all(node.get("ready", False) for node in self.nodes)
-        self.tolerated = self._count_tolerated() if topology else None
+        self.tolerated = self._count_failures_tolerated() if topology else None
         self._placed = Topology.from_reply(topology) if topology else None
         most = max(0, self.tolerated or 0)
         self.hosts_tolerated = None if self._placed is None else min(most, spare_hosts(self._placed, self.serving()))
@@ -139,7 +139,7 @@ class ClusterState:
         reached = {name for node in serving.values() for name, peer in node["peers"].items() if peer.get("connected")}
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
-    def _count_tolerated(self) -> int:
+    def _count_failures_tolerated(self) -> int:
         """Returns how many more nodes may fail before some key has no quorum. Unlike in `_tolerated`, a replica counts
         only the replicas to which it is connected, and a key has a quorum if one of its replicas reaches a majority."""
         up = self.serving()
@@ -471,7 +471,8 @@ def summarize_topology(topology: Mapping[str, Any], answers: Answers) -> dict[st
 
 def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[str, Any]:
     """Combines the nodes' statistics into the cluster's health, request rates and latencies, and a table row per node,
-    for `agi-dht top` and the console. The figures lack the part of the nodes in `unanswered`."""
+    for `agi-dht top` and the console. Nodes that sent no statistics are left out of the totals, and are named under
+    "unanswered"."""
     nodes = [_row(member, answers.get(member["node_id"])) for member in members]
     heard = [answer for answer in answers.values() if "error" not in answer]
     telling = [answer for answer in heard if "missing" in answer]

@@ -22,7 +22,7 @@ from agi.core.dht.queues.additions import (
 )
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
-from agi.core.dht.queues.sweeps import RENEW_S, SWEEP_JOBS
+from agi.core.dht.queues.sweeps import LEASE_RENEWAL_S, SWEEP_JOBS
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.retry import essential
 from agi.core.dht.runtime.tasks import all_of, first_of, stopping_gracefully
@@ -115,7 +115,7 @@ class OutboxSteps(AdditionSteps):
         """Relays the entries of this client's transaction, whose function added the last one at `added_at`. Until
         RELAY_S after that, no other process takes them, so a prompt relay needs no lease."""
         values = {key: entry.encode() for key, entry in entries.items()}
-        lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + RENEW_S - self.store.boottime()
+        lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + LEASE_RENEWAL_S - self.store.boottime()
         await self._with_lease(lease, partial(self._relay_all, values, is_first=free_s > 0), free_s=free_s)
 
     async def _relay_all(self, entries: Mapping[str, bytes], stop: asyncio.Event, *, is_first: bool = False) -> None:
@@ -168,7 +168,7 @@ class OutboxSteps(AdditionSteps):
             return held is not None
 
         async def keep() -> None:
-            for pause_s in itertools.chain([free_s] if free_s > 0 else [], itertools.repeat(RENEW_S)):
+            for pause_s in itertools.chain([free_s] if free_s > 0 else [], itertools.repeat(LEASE_RENEWAL_S)):
                 await asyncio.sleep(pause_s)
                 if not await renew():
                     return

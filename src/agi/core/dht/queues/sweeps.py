@@ -13,7 +13,7 @@ from agi.core.dht.queues.keys import QueueKeys, time_of
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.runtime.tasks import first_of
 
-RENEW_S = 1.0
+LEASE_RENEWAL_S = 1.0
 """How often a relay or a sweep renews its lease. Most of them end before the first renewal."""
 SWEEP_JOBS = 500
 
@@ -58,7 +58,7 @@ class SweepSteps(AdditionSteps):
 
         async def keep() -> None:
             while True:
-                await asyncio.sleep(RENEW_S)
+                await asyncio.sleep(LEASE_RENEWAL_S)
                 await self.change(AddJobs(self.store.new_id(), sweep=name, fenced=True))
 
         await first_of(sweep(), keep())

@@ -296,7 +296,7 @@ class Column:
             for token in filters.scalar_tokens(tokens) if self._lists_with else ():
                 if token in self._lists_with:
                     verdicts[self._lists_with[token]] = True
-            if operator in (filters.OTHER, filters.NOT_AMONG):
+            if operator in (filters.NOT_EQUAL, filters.NOT_AMONG):
                 return ~verdicts
         return verdicts
 

@@ -31,11 +31,11 @@ ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-EQUAL, OTHER, AMONG, NOT_AMONG = "$eq", "$ne", "$in", "$nin"
+EQUAL, NOT_EQUAL, AMONG, NOT_AMONG = "$eq", "$ne", "$in", "$nin"
 CONTAINS, CONTAINS_ANY_CASE, EXISTS = "$contains", "$icontains", "$exists"
 AND, OR, NOT = LOGICAL = "$and", "$or", "$not"
-EQUALITY = EQUAL, OTHER, AMONG, NOT_AMONG
-BASIC = (*EQUALITY, *ORDER)
+EQUALITY_OPERATORS = EQUAL, NOT_EQUAL, AMONG, NOT_AMONG
+BASIC = (*EQUALITY_OPERATORS, *ORDER)
 """The operators of version 0.7."""
 OPERATORS = (*BASIC, CONTAINS, CONTAINS_ANY_CASE, EXISTS)
 
@@ -182,7 +182,7 @@ class Filter:
         _check_size(self._conditions, CONDITIONS_MAX, "conditions")
         self._count(from_numpy(given), 0)
         operand, takes = field_of(given, name), ""
-        if kind in EQUALITY:
+        if kind in EQUALITY_OPERATORS:
             self.compared[path] = None
         if kind in (AMONG, NOT_AMONG):
             if isinstance(operand, list):

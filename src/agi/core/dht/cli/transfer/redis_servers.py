@@ -139,7 +139,7 @@ class Server:
         return {} if is_error(hello) else fields_of(hello)
 
     def staleness(self) -> str:
-        """Returns why this server's keys may be out of date, or "" unless it is a replica that reports so."""
+        """Returns a warning if this server is a replica that is out of sync with its primary, or an empty string."""
         if self.info().get("master_link_status", "up") != "up":
             return "this replica is not in sync with its primary, so keys may be missing or out of date"
         return ""

@@ -57,10 +57,10 @@ _Ttl = float | timedelta | None
 
 _clients: dict[str, SharedClient] = {}
 """One client per cluster and identity. fsspec creates a file system for each combination of options."""
-_putting: ContextVar[tuple[asyncio.Semaphore | None, _Ttl]] = ContextVar("putting", default=(None, None))
+_current_put: ContextVar[tuple[asyncio.Semaphore | None, _Ttl]] = ContextVar("current put", default=(None, None))
 """A bound on the directories that the current `put` creates concurrently, and their TTL. fsspec starts them all at
 once, and without the call's options."""
-_getting: ContextVar[dict[str, str] | None] = ContextVar("getting", default=None)
+_current_get: ContextVar[dict[str, str] | None] = ContextVar("current get", default=None)
 """The source of each local file that the current `get` writes."""
 
 
@@ -298,7 +298,7 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         if not exist_ok and await self._isdir(path):
             raise failure(errno.EEXIST, path)
-        slots, ttl_seconds = _putting.get()
+        slots, ttl_seconds = _current_put.get()
         async with slots or contextlib.nullcontext():
             await self._make_directory(path, ttl_seconds)
 
@@ -449,11 +449,11 @@ class DHTFileSystem(AsyncFileSystem):
             await self._upload(target, self._blocks(source, entry), self._ttl(ttl_seconds), None)
 
     async def _put(self, *arguments: Any, **options: Any) -> Any:
-        token = _putting.set((asyncio.Semaphore(BATCH_FILES), options.get("ttl_seconds")))
+        token = _current_put.set((asyncio.Semaphore(BATCH_FILES), options.get("ttl_seconds")))
         try:
             return await super()._put(*arguments, **options)
         finally:
-            _putting.reset(token)
+            _current_put.reset(token)
 
     async def _put_file(
         self,
@@ -480,11 +480,11 @@ class DHTFileSystem(AsyncFileSystem):
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
     async def _get(self, *arguments: Any, **options: Any) -> Any:
-        token = _getting.set({})
+        token = _current_get.set({})
         try:
             return await AsyncFileSystem._get(_Rooted(self), *arguments, **options)
         finally:
-            _getting.reset(token)
+            _current_get.reset(token)
 
     async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK, **hints: Any) -> None:
         _check_hints("get", hints)
@@ -504,7 +504,8 @@ class DHTFileSystem(AsyncFileSystem):
         if hasattr(lpath, "write"):
             await write_to(lpath)
             return
-        if (sources := _getting.get()) is not None and (other := sources.setdefault(os.fspath(lpath), path)) != path:
+        sources = _current_get.get()
+        if sources is not None and (other := sources.setdefault(os.fspath(lpath), path)) != path:
             raise failure(errno.EINVAL, path, f"{other!r} and {path!r} cannot be downloaded to the same path {lpath!r}")
         with contextlib.closing(await in_thread(Download, lpath)) as download:
             await write_to(download.file)

@@ -18,7 +18,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, name_of
 from agi.core.dht.protocol.formats.vectors import Vector, pack_item, vectors_of
-from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, OR, ORDER, OTHER, Filter
+from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, NOT_EQUAL, OR, ORDER, Filter
 
 with needs("langchain"):
     from langchain_core.documents import Document
@@ -108,7 +108,7 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
     clauses = [{OR: [incomplete, rest]}] if rest else []
     for name, each in [*safe.items()] if lists else ():
         # These two operators already match a missing field.
-        if not isinstance(each, dict) or each.keys() - {OTHER, NOT_AMONG}:
+        if not isinstance(each, dict) or each.keys() - {NOT_EQUAL, NOT_AMONG}:
             clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
     return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
 

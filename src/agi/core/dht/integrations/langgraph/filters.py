@@ -63,7 +63,7 @@ def _part(name: str, wanted: Any, top: bool) -> Predicate:
 
 
 def _operator(name: str, operand: Any) -> Predicate:
-    if name in (filters.EQUAL, filters.OTHER):
+    if name in (filters.EQUAL, filters.NOT_EQUAL):
         return lambda value: bool(_or_none(value) == operand) is (name == filters.EQUAL)
     if name in ORDER:
         return lambda value: _is_ordered(from_numpy(value), ORDER[name], operand)
@@ -159,7 +159,7 @@ def _conditions(wanted: Any, path: tuple[str, ...]) -> Iterator[dict[str, Any]]:
                 yield {field: {filters.AMONG: values}}
             elif all(is_scalar(each) and not isinstance(each, str) for each in values):
                 yield {NUMBER + field: {filters.AMONG: [*map(float, values)]}}
-        elif name == filters.OTHER and _is_short(operand):
+        elif name == filters.NOT_EQUAL and _is_short(operand):
             yield {field: {name: operand}}
         elif not name.startswith(("$", NUMBER)) and "." not in name:
             yield where_of(operand, (*path, name))

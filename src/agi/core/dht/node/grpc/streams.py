@@ -48,7 +48,7 @@ IDLE_S = 60.0
 """How long a caller may take to send or accept a message."""
 STEP_S = 15.0
 """The maximum timeout of one read or write, however distant the call's deadline is."""
-RENEW_S = 900.0
+WORK_RENEWAL_S = 900.0
 """How often an upload renews its work record. Python clients consider the record abandoned after an hour."""
 LEASE_MS = 2_700_000
 """How long after its work record was last written an upload may still write its manifest, even if this node stalls."""
@@ -256,7 +256,7 @@ class Upload:
             if self._op.kind == EDIT and not large.is_collectable(self._key):
                 raise InvalidRequest("this key is too long for keep_ttl with a value over 1 MiB: set ttl_ms instead")
             head = self._head = LargeHead(0, CHUNK_BYTES, large.new_id(self._key, secrets.token_hex(8)))
-            self._renew_at = self._node.clock.boottime() + RENEW_S
+            self._renew_at = self._node.clock.boottime() + WORK_RENEWAL_S
             await self._store.put({self._work: self._key.encode()})
         self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
         chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
@@ -283,14 +283,14 @@ class Upload:
             return hlc_of(record)
         if record is not None:
             op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
-            op.version, self._renew_at = hlc_of(record), now + RENEW_S
+            op.version, self._renew_at = hlc_of(record), now + WORK_RENEWAL_S
             with contextlib.suppress(VersionConflict):
                 return decided(await self._node.ready_coordinator().proposer.operate(op, STEP_S)).version
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
 
     async def _remove_unused(self, old: LargeHead | None) -> None:
-        """Deletes the previous value's chunks, and also this attempt's if the key has the value of an earlier attempt
-        or a later write."""
+        """Deletes the chunks of the previous value (`old`) and of this upload, except those that the key refers to now.
+        This upload's are unused if an earlier attempt or a later write has set the key."""
         heads = [head for head in (old, self._head) if head is not None and head.id]
         if heads:
             record = await _record(self._node, self._call, self._key)

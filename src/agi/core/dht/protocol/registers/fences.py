@@ -19,8 +19,11 @@ READERS_MAX = 8
 
 
 class ReadFence(NamedTuple):
-    """The fence of a key that transactions have only read. The key does not belong to that lock, so holders of several
-    locks can read it. `others` are their fences, by descending token, and a fenced write replaces them all."""
+    """The fencing tokens with which transactions have read a key that has had no fenced write.
+
+    Unlike a write, a read does not tie the key to one lock, so the key keeps a token for each reader's lock. `lock` and
+    `token` are one such pair, and `others` are the rest, by descending token. A fenced write replaces them all.
+    """
 
     lock: bytes
     token: int

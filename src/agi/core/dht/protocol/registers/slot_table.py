@@ -22,7 +22,8 @@ _WRAP_S = 1 << 32
 
 
 class Slot(NamedTuple):
-    """A slot's random 64-bit id, and the sequence number of one addition in it."""
+    """Identifies one request that adds jobs: the random 64-bit id of the slot in which its producer sends it, and its
+    sequence number in that slot."""
 
     id: int
     sequence: int
