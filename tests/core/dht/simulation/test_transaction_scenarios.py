@@ -14,7 +14,7 @@ from cluster import Cluster
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator import reads
-from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut
+from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.protocol.formats.record import is_live
 from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
@@ -292,22 +292,57 @@ async def keys_change_between_two_reads() -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client()
         await other.transact(add)
-        read, write = asyncio.Event(), asyncio.Event()
-        seen = []
+        assert await read_around(client, lambda: other.transact(add)) == [(b"2", b"2")], "wrong result"
 
-        async def compare(tx: Transaction) -> None:
-            first = await tx.get("a")
-            read.set()
-            await write.wait()
-            seen.append((first, await tx.get("b")))
 
-        comparing = asyncio.ensure_future(client.transact(compare))
-        await read.wait()
+async def read_around(client: DHTClient, between: Callable[[], Awaitable[object]]) -> list[tuple[bytes | None, ...]]:
+    """Reads "a" and then "b" in a transaction, whose first run waits for `between` after "a". Returns what the runs of
+    its function have seen."""
+    read, go_on, seen = asyncio.Event(), asyncio.Event(), []
+
+    async def compare(tx: Transaction) -> None:
+        first = await tx.get("a")
+        read.set()
+        await go_on.wait()
+        seen.append((first, await tx.get("b")))
+
+    comparing = asyncio.ensure_future(client.transact(compare))
+    await read.wait()
+    await between()
+    go_on.set()
+    await comparing
+    return seen
+
+
+async def the_client_learns_a_version_between_two_reads() -> None:
+    async with Cluster(5) as cluster:
+        client, other = await cluster.client(), await cluster.client()
         await other.transact(add)
-        write.set()
-        with suppress(TimedOut):
-            await comparing
-        assert seen == [(b"2", b"2")], "wrong result"
+
+        async def change_both_and_read_one() -> None:
+            await other.transact(add)
+            await client.transact(lambda tx: tx.get("b"))
+
+        assert await read_around(client, change_both_and_read_one) == [(b"2", b"2")], "wrong result"
+
+
+async def a_key_is_absent_again() -> None:
+    """The key "b" exists whenever "a" is "both"."""
+    async with Cluster(5) as cluster:
+        client, other = await cluster.client(), await cluster.client()
+
+        async def create(tx: Transaction) -> None:
+            tx.put("a", b"both")
+            tx.put("b", b"both")
+
+        async def delete(tx: Transaction) -> None:
+            tx.put("a", b"alone")
+            tx.delete("b")
+
+        await client.transact(lambda tx: tx.get("b"))
+        await other.transact(create)
+        await client.transact(lambda tx: tx.get("a"))
+        assert await read_around(client, lambda: other.transact(delete)) == [(b"alone", None)], "wrong result"
 
 
 async def an_absent_key_comes_and_goes_during_validation(level: Consistency = Consistency.QUORUM) -> None:
@@ -377,6 +412,8 @@ MUTANTS: list[tuple[Scenario, Callable[[], AbstractContextManager[Any]]]] = [
     (a_function_keeps_its_client_from_sending_heartbeats, mutants.silence_ignored),
     (a_client_stops_after_it_announced_a_long_silence, mutants.silence_ignored),
     (keys_change_between_two_reads, mutants.reads_not_rechecked),
+    (the_client_learns_a_version_between_two_reads, mutants.known_too_late),
+    (a_key_is_absent_again, mutants.absence_known),
 ]
 
 

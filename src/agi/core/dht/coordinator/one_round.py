@@ -107,6 +107,9 @@ class _Commit:
     def interrupted(self) -> None:
         self.owner.give_up(self)
 
+    def wanted(self) -> None:
+        """Does nothing, because the commit needs its keys until it ends."""
+
 
 class _CommitFrame:
     """One Accept with the records of several transactions. `Requests` tracks it as a pending group."""

@@ -84,13 +84,16 @@ class PendingOps:
 
 
 class Borrower(Protocol):
-    """Proposes a key's next record in place of the proposer, together with those of other keys."""
+    """Has a key's promises in place of the proposer, such as to propose its next record with those of other keys."""
 
     def promised(self, key: bytes, round_: Round) -> None:
         """Called when the key's prepare phase has a quorum, and for each later promise."""
 
     def interrupted(self) -> None:
         """Called when the key's promises have failed or become void. The borrower must return it."""
+
+    def wanted(self) -> None:
+        """Called when an operation is queued for the key. The borrower may return it."""
 
 
 class KeyRounds:
@@ -102,7 +105,7 @@ class KeyRounds:
         results: for each of `round_ops`, the result to report once the proposal is chosen.
         state: the proposal in decoded form.
         unlinks: the transaction whose link the proposal drops, or empty.
-        borrower: the one-round commit that has the key. No other round begins while it is set.
+        borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
         backoff_timer: starts the next round. No other round begins while it is set.
         wait_queue: the clients that wait for their turn to update a contended key. Created on first use.

@@ -15,6 +15,7 @@ from agi.core.dht.client.api.transactions import (
     belongs_to,
     enclosing_transaction,
     is_inside,
+    read_committed,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.failures import describe
@@ -130,7 +131,8 @@ class Job(Unsendable):
         effects = effects_of(tx)
         if delivery.attempt is not None:
             await delivery.attempt.finish_on_commit(tx, result, is_repeat=delivery in effects.completed)
-        elif await tx.get(mark) is not None and mark not in effects.marks:
+        # The function never sees the mark, so the earlier reads need no recheck (X15).
+        elif (await read_committed(tx, mark)).value is not None and mark not in effects.marks:
             worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
             raise JobLost(f"job {self.id} was already completed by a transaction")
         else:

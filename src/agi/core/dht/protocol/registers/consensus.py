@@ -95,6 +95,8 @@ _IDEMPOTENT = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE, PROBE)
 LOOK_NAME = bytes(16)
 """The operation id shared by all linearizable reads. They need no unique id, because retried reads are not
 deduplicated."""
+PREPARE_ONLY = 2
+"""The `delta` of a LOOK that only announces a write, and has no result (X27). Older nodes run it as a read."""
 CLEANUP_NAME = b"\xff" * 16
 """The operation id of a node's cleanup read. It also waits for the lock on an anchor, to abort an abandoned one."""
 LOOK_WITHIN_S, MOVE_AFTER_S = 0.6, 0.75
