@@ -1,12 +1,12 @@
 """Compares compare-and-set, increments and locks with plain puts, and measures their waits when a node is cut off.
 
-    python -m bench.consensus [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
+    python -m bench.consensus [--nodes 3] [--storage rocksdb] [--rounds 5] [--seconds 2] [--json FILE] ...
 
-Speed: there are three nodes with N=3. The same callers first put, each to its own key. Then they compare and set,
-increment, acquire and release a lock, and move something between two keys in one transaction. Each caller has its own
-keys, except in the transfers between random accounts. The report has medians over all rounds, and the CPU time of the
-client and the nodes together. If etcd and its client aetcd are installed (`make bench-peers` does that), three of its
-nodes run the transactions on the callers' own keys afterwards.
+Speed: there are three nodes unless --nodes is given, with N=3. The same callers first put, each to its own key. Then
+they compare and set, increment, acquire and release a lock, and move something between two keys in one transaction.
+Each caller has its own keys, except in the transfers between random accounts. The report has medians over all rounds,
+and the CPU time of the client and the nodes together. If etcd and its client aetcd are installed (`make bench-peers`
+does that), three of its nodes run the transactions on the callers' own keys afterwards.
 
 Isolation: this needs a network namespace of its own, and is skipped if the machine allows none. There are three forms
 of compare-and-set: by version, by value, and increments. 24 callers of each form change their own keys without a pause.
@@ -124,13 +124,13 @@ def middle(rows: list[Row]) -> dict[str, float]:
     return dict(zip(("per_s", "p50_ms", "p99_ms", "cpu_us"), map(median, zip(*rows, strict=True)), strict=True))
 
 
-async def speed(storage: str, rounds: int, seconds: float) -> dict[str, Any]:
+async def speed(nodes: int, storage: str, rounds: int, seconds: float) -> dict[str, Any]:
     found: dict[str, dict[int, list[Row]]] = {}
     with tempfile.TemporaryDirectory() as directory:
         client = DHTClient(unix=False, timeout=10)
-        async with LocalCluster(3, Path(directory), storage=storage) as cluster, client:
+        async with LocalCluster(nodes, Path(directory), storage=storage) as cluster, client:
             await client.connect(cluster.addresses)
-            pids = [cluster.node(number).process.pid for number in range(3)]
+            pids = [cluster.node(number).process.pid for number in range(nodes)]
             await client.put_many({f"account:{count}:{n}": b"0" for count in ACCOUNTS for n in range(count)})
             versions: dict[int, int] = {}
             for number in range(max(CALLERS)):
@@ -371,6 +371,7 @@ def publish(found: dict[str, Any], root: Path) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--nodes", type=int, default=3, help="the size of the cluster whose speed is measured")
     parser.add_argument("--storage", default="rocksdb", choices=("rocksdb", "memory"))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=2.0)
@@ -379,6 +380,8 @@ def main() -> None:
     pages.add_option(parser)
     parser.add_argument("--came-from", default="", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.docs is not None and options.nodes != 3:
+        parser.error(f"--nodes must be 3 with --docs, because the pages describe three nodes; got {options.nodes}")
     why = obstacle() if options.isolations else "--isolations is 0"
     if not why and not options.came_from:
         words = [*unshare(), sys.executable, *sys.orig_argv[1:], "--came-from", namespace()]
@@ -386,7 +389,7 @@ def main() -> None:
     found: dict[str, Any] = {"command": sys.argv, "isolation": f"not measured: {why}"}
     if not why:
         found["isolation"] = uvloop.run(isolation(options.isolations, options.came_from))
-    found["speed"] = uvloop.run(speed(options.storage, options.rounds, options.seconds))
+    found["speed"] = uvloop.run(speed(options.nodes, options.storage, options.rounds, options.seconds))
     found["etcd"] = uvloop.run(beside(options.rounds, options.seconds))
     print(provenance(), flush=True)
     show(found)

@@ -53,6 +53,7 @@ BENCHMARKS = {
         ("consensus", "transactions"),
         400,
     ),
+    "delays": Benchmark("bench.delays", "", "--nodes 3,5 --transactions 10", ("delays",), 150),
     "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 500),
     "local": Benchmark("bench.local", "--calls 2000", "--calls 20", ("local",), 150),
     "large": Benchmark(
