@@ -226,6 +226,23 @@ async def test_timeout_after_proposing_reports_an_unknown_outcome(
         assert await client.get("k", consistency=Consistency.LINEARIZABLE) == b"1"
 
 
+@pytest.mark.parametrize("turn", [b"", b"impatient"], ids=["queued", "waiting for its turn"])
+async def test_an_operation_that_timed_out_behind_another_round_never_takes_effect(turn):
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        await client.put("k", b"old", if_absent=True)
+        operate = cluster.living()[0].coordinator.proposer.operate
+        undo = cluster.rule(lambda source, target, message: [0.6] if isinstance(message, RegisterAccepted) else None)
+        _, _, late = await asyncio.gather(
+            operate(Op(b"1" * 16, b"k", PUT, value=b"first"), 5),
+            operate(Op(b"2" * 16, b"k", PUT, IF_ABSENT, b"refused", turn=b"patient"), 5),
+            operate(Op(b"3" * 16, b"k", PUT, value=b"late", turn=turn), 0.1),
+        )
+        undo()
+        assert type(from_wire(*late.error)) is Unavailable
+        assert await client.get("k", consistency=Consistency.LINEARIZABLE) == b"first"
+
+
 async def test_plain_calls_on_a_register_go_through_consensus() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
