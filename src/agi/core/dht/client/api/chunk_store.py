@@ -64,7 +64,8 @@ class WriteTerms:
         until: when the value expires, by the client's monotonic clock, or 0 for never.
         version: the version that the key must have: 0 for absent, None for any.
         expires_ms: the exact expiry time that `until` approximates, if it is known.
-        lasting_chunks: whether the chunks get no TTL. The nodes collect them once the manifest has expired.
+        lasting_chunks: whether the chunks are stored without a TTL. The nodes collect them once the manifest has
+            expired.
         may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
         level: ALL if every replica must have the value, and otherwise QUORUM.
     """
@@ -81,7 +82,7 @@ class WriteTerms:
 
 @dataclass(slots=True)
 class Lease:
-    """The times, by the nodes' clocks, within which a writer's chunks are safe.
+    """The deadlines, by the nodes' clocks, that keep a manifest from referencing chunks that are gone.
 
     Attributes:
         deadline_ms: when the manifest must have been written, because the chunks may be collected afterwards.
@@ -104,7 +105,7 @@ class ChunkStore:
         self._core = core_of(client)
 
     async def check_condition(self, key: str, terms: WriteTerms) -> None:
-        """Raises VersionConflict before an upload that could not be committed."""
+        """Raises VersionConflict if the write's condition already fails, so that no chunks are uploaded in vain."""
         if terms.version is None:
             return
         with contextlib.suppress(AccessDenied):  # The user may only write the key.
@@ -115,11 +116,8 @@ class ChunkStore:
                 raise VersionConflict(message, version=version)
 
     async def write_chunks(self, chunks: dict[str, bytes], terms: WriteTerms) -> int:
-        """Stores chunks.
-
-        Returns the latest expiry time that their value may have without outliving them, in milliseconds, or 0 if they
-        never expire.
-        """
+        """Stores chunks. Returns the time in milliseconds by which their manifest must expire, so that it does not
+        outlive them, or 0 if they have no TTL."""
         try:
             async with self._core.uploads.room(sum(map(len, chunks.values())), self._core.seconds(self._timeout)):
                 left_s, ttl_seconds = self.left_s(terms), None
@@ -132,8 +130,8 @@ class ChunkStore:
         return physical_ms(min(versions.values())) + int(left_s * 1000) if left_s and ttl_seconds else 0
 
     async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
-        """Renews the work record that protects an upload's chunks from garbage collection, unless it is younger than
-        `age_ms`. Returns the time by which the manifest must be written.
+        """Renews the work record that protects an upload's chunks from garbage collection, unless the record is younger
+        than `age_ms`. Returns the time by which the manifest must be written.
 
         Raises Unavailable if the record has been collected.
         """
@@ -222,8 +220,8 @@ class ChunkStore:
     async def replace(
         self, key: str, stored: bytes | None, work: str, terms: WriteTerms, deadline_ms: int = 0
     ) -> tuple[int, bytes | None]:
-        """Replaces or deletes a key's stored value under consensus, then deletes the old chunks and this call's work
-        record. Returns the new version, and the old stored value.
+        """Replaces a key's stored value under consensus, or deletes it if `stored` is None. Then deletes the old chunks
+        and this call's work record, the key `work`. Returns the new version, and the old stored value.
 
         The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
         """
@@ -311,7 +309,8 @@ class ChunkStore:
     # --- cleanup after interrupted calls
 
     async def clean_up(self, now_ms: int) -> None:
-        """Deletes the chunks that an interrupted write or delete left behind, for at most one such call."""
+        """Finds one abandoned work record, if there is any, and deletes the chunks that its interrupted write or delete
+        left behind."""
         cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM, timeout=self._timeout)
         for record in await next_entries(self._core, cursor):
             if now_ms - record.updated_at > ABANDONED_MS:
@@ -341,7 +340,7 @@ class ChunkStore:
 
 
 def chunks_of(key: str, stored: bytes | None) -> list[str]:
-    """Returns the keys of a stored value's chunks, and last that of its owner record, if any."""
+    """Returns the keys of a stored value's chunks, followed by the key of its owner record if it has one."""
     head = head_of(stored)
     return [] if head is None else list(ChunkNames(key, head))
 

@@ -144,8 +144,8 @@ class LargeValueCalls(CallGroup):
         The new value replaces the old one atomically at the end, and readers get the old value until then. The whole
         value expires `ttl_seconds` after the call started. `timeout` applies to each request, not to the whole call.
 
-        Use this call for arbitrary bytes that may be a copy of a manifest, the record under a chunked value's key,
-        which `put` would store as a manifest.
+        Use this call for arbitrary bytes that may look like a manifest, the record that lists a value's chunks. `put`
+        would store such bytes as a real manifest.
 
         Raises InvalidKey, InvalidValue, InvalidTTL, Unavailable (the old value is unchanged), OutcomeUnknown.
         """
@@ -163,7 +163,8 @@ class LargeValueCalls(CallGroup):
         return None if entry is None else entry.value
 
     async def delete_large(self: KeyValueClient, key: str, *, timeout: float | None = None) -> bool:
-        """Deletes a value and its chunks, which `delete` leaves to the nodes. Returns whether the value existed.
+        """Deletes a value together with its chunks, whereas `delete` leaves the chunks to garbage collection. Returns
+        whether the value existed.
 
         Also deletes chunks that a plain `put` or `delete` has orphaned, unless the value has chunks of its own and
         the nodes will soon collect the others.
@@ -392,8 +393,8 @@ class ValueWriter(Unsendable):
     def _may_clean_up(self) -> bool:
         """Whether this writer should look for the chunks that abandoned writes have left.
 
-        That means listing work records, which only the built-in roles are known to allow, and the nodes log each
-        denial. Other users therefore try only for a key whose orphans the nodes do not collect quickly.
+        Looking means listing work records, and the nodes log each denied attempt. A user without a built-in role that
+        allows it therefore looks only if the nodes do not collect this key's orphaned chunks quickly.
         """
         identity = self._core.session and self._core.session.connections.identity
         is_allowed = not identity or identity.principal.kind == NODE or {ADMIN, WRITER} & set(identity.principal.roles)
@@ -463,7 +464,8 @@ class ValueWriter(Unsendable):
                     await self._store.discard(list(large.ChunkNames(self.key, self._head)), self._work)
 
     def _renew_later(self) -> None:
-        """Keeps the work record fresh however slowly the value is written, unless the writer is garbage-collected."""
+        """Renews the work record in the background, however slowly the value is written. Stops if the writer is
+        garbage-collected."""
         writer = weakref.ref(self)
 
         def start() -> None:
@@ -499,7 +501,8 @@ async def upload(client: KeyValueClient, key: str, value: bytes) -> tuple[bytes,
 
 
 async def fail(writer: ValueWriter) -> None:
-    """Aborts a writer whose source has failed. Unlike after `abort`, the end of its block raises an error."""
+    """Aborts a writer because reading its input has failed. Its `with` block then raises an error on exit, which it
+    does not after `abort`."""
     if writer._is_busy:  # The running call notices, and cleans up.
         writer._closed = True
     elif not writer.closed:
@@ -539,7 +542,8 @@ class LargeValues:
         return WriteTerms(self._core.clock.monotonic() + lives_s if lives_s else 0.0, timeout, version, fence)
 
     def at_level(self, terms: WriteTerms, consistency: Consistency | str | None) -> WriteTerms:
-        """Applies a consistency level, which a conditional write ignores. Consensus satisfies all levels but ALL."""
+        """Returns the terms with a consistency level applied. A conditional write ignores the level, and for other
+        writes only ALL adds anything to consensus."""
         level = self._core.level(PUT, consistency)
         is_plain = terms.version is None and terms.fence is None
         return replace(terms, level=level) if is_plain and level is Consistency.ALL else terms
@@ -551,7 +555,7 @@ class LargeValues:
 
     async def put_keeping_ttl(self, key: str, value: Buffer, terms: WriteTerms) -> int:
         async def attempt(entry: Entry | None, now: WriteTerms) -> int:
-            return await self.put(key, value, self._keeping_ttl(now, entry))
+            return await self.put(key, value, self._with_expiry_of(now, entry))
 
         return await self._retrying(key, terms, attempt)
 
@@ -574,7 +578,7 @@ class LargeValues:
             except VersionConflict as error:
                 raise _CallerConflict(error) from None
             if keep_ttl and result is not None:
-                terms = self._keeping_ttl(terms, entry)
+                terms = self._with_expiry_of(terms, entry)
             if result is not None and needs_manifest(result):
                 return await self.put(key, result, terms), result
             new = None if result is None else check_value(result)
@@ -589,8 +593,9 @@ class LargeValues:
     async def touch(
         self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None, if_version: int | None = None
     ) -> bool:
-        """Extends a chunked value's TTL. Chunks that would expire too early are copied, because concurrent calls that
-        changed their TTLs in place could leave some of them short. The copies need no TTL, so this happens once."""
+        """Extends a chunked value's TTL. Chunks that have a TTL are replaced by copies without one, so this happens
+        once. Changing their TTLs in place would be unsafe, because concurrent calls could leave some chunks with too
+        short a TTL."""
         has_written = False
 
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:
@@ -628,10 +633,11 @@ class LargeValues:
     async def _retrying(
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
-        """Calls `attempt` with the key's stored entry and with terms that require its version, until the write meets no
-        conflict. However long an attempt takes, at least ATTEMPTS are made.
+        """Retries a conditional write after conflicts, at least ATTEMPTS times in all, however long that takes.
+        `attempt` gets the key's stored entry, and terms that require the entry's version.
 
-        A client's calls on one key take turns, because each would upload the value only for one of them to win.
+        A client's calls on one key run one at a time, because otherwise all would upload the value and only one would
+        win.
         """
         core = self._core
         until = core.clock.monotonic() + core.seconds(terms.timeout)
@@ -661,7 +667,7 @@ class LargeValues:
                 if terms.version is not None or (attempts >= ATTEMPTS and core.clock.monotonic() >= until):
                     raise
 
-    def _keeping_ttl(self, terms: WriteTerms, entry: Entry | None) -> WriteTerms:
+    def _with_expiry_of(self, terms: WriteTerms, entry: Entry | None) -> WriteTerms:
         if entry is None or not entry.expires_at:
             return terms
         left_s = (entry.expires_at - self._core.time.expiry_ms()) / 1000
@@ -672,7 +678,7 @@ class LargeValues:
         return await self.whole(await self._core.read_entry(key, Consistency.LINEARIZABLE, timeout), timeout)
 
     async def whole(self, entry: Entry | None, timeout: float | None) -> Entry | None:
-        """Replaces an entry's manifest with the value, of any size. Returns a later entry if the key has changed."""
+        """Returns the entry with its whole value in place of a manifest, or a newer entry if the key has changed."""
         if entry is None or not entry.value.startswith(large.MARK if self._core.wants_manifests else MANIFESTS):
             return entry
         read = partial(self._core.read_quorum_many, timeout=self._core.seconds(timeout))

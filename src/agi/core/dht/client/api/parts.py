@@ -46,7 +46,8 @@ class EntryWithParts:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpooledEntry(EntryWithParts):
-    """A value over 8 MiB that is in `file` instead of `entry`, until its `PartsStore` reads the next value."""
+    """An entry whose value exceeds 8 MiB and is held in `file` instead of `entry`. The file is valid until the
+    `PartsStore` reads its next value."""
 
     file: IO[bytes]
     size: int
@@ -59,10 +60,10 @@ class SpooledEntry(EntryWithParts):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class SpooledParts(EntryWithParts):
-    """A value whose parts have their content in `file`, until its `PartsStore` reads the next values.
+    """An entry whose parts' content is held in `file`, which is valid until the `PartsStore` reads its next values.
 
     Attributes:
-        places: the offset and size in `file`, by key. Inner parts are not there, and keep their content.
+        places: each part's offset and size in `file`, by key. Parts that list other parts stay in memory.
     """
 
     file: IO[bytes]
@@ -92,9 +93,9 @@ class PartsScan:
     """The cursor of `iterate_whole`: the ranges left to scan and the entries already fetched.
 
     Attributes:
-        shared: the ranges left that hold parts but may hold other keys too. Their keys are listed first, and the runs
-            that are not parts move to `spans`.
-        queue: the job queue whose keys the scan is passing. Its jobs are read after that, by `dump`.
+        shared: the remaining ranges in which parts may be mixed with ordinary keys. Their keys are listed first, and
+            each stretch of ordinary keys moves to `spans`.
+        queue: the job queue whose key range the scan is in. `dump` reads its jobs once the scan leaves the range.
         submitted: the ids of the submitted jobs that have been read.
     """
 
@@ -246,8 +247,8 @@ class PartsStore:
         return [entry for entry in entries if not (entry.key.startswith(hidden) and is_part(entry.key, entry.value))]
 
     async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
-        """Lists the next page of keys, and returns a cursor for each stretch of them that is not known to consist of
-        parts."""
+        """Lists the next page of keys, and returns a cursor for each stretch of consecutive keys whose names do not
+        mark them as parts."""
         runs = [list(run) for parts, run in groupby(await next_keys(self._core, span), is_part) if not parts]
         return [replace(span, low=run[0].encode(), high=run[-1].encode() + b"\0", over=False) for run in runs]
 
@@ -308,10 +309,8 @@ class PartsStore:
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
 
     async def _finished_since(self, cursor: PartsScan, record: Entry) -> list[EntryWithParts]:
-        """Rereads the record of a job that is missing from the dump.
-
-        Returns the record in a list if the job has finished, and otherwise an empty list.
-        """
+        """Rereads the record of a job that the queue's dump did not include. Returns a list with the record if the job
+        has finished since, and otherwise an empty list."""
         store = self._queue_store(cursor)
         entry = (await store.get_entries([record.key]))[record.key]
         if entry is None or is_left_behind(entry, (), cursor.prefix):
@@ -365,7 +364,7 @@ class PartsStore:
     async def _fetch(
         self, names: list[str], timeout: float | None, level: Consistency | None = None
     ) -> dict[str, Entry | None]:
-        """Reads parts, and moves their content to the spool if there is one."""
+        """Reads parts, and moves their content to the `spool` file if there is one."""
         if self.spool is None:
             return await self._parts(names, timeout, level)
         found: dict[str, Entry | None] = {}

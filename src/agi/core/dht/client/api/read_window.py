@@ -15,8 +15,8 @@ SLOW_S = 1.0
 
 
 class ReadWindow:
-    """Limits concurrent reads, with additive increase and multiplicative decrease. Without a limit, large reads on a
-    slow link would all time out behind each other's replies."""
+    """Limits how many reads are in flight. The limit adapts by additive increase and multiplicative decrease. Without
+    it, large reads on a slow link would all time out behind each other's replies."""
 
     def __init__(self) -> None:
         self._width = FIRST
@@ -24,7 +24,7 @@ class ReadWindow:
         self._waiting: deque[asyncio.Future[None]] = deque()
 
     async def run(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Calls `read` when it is its turn."""
+        """Calls `read` once the number of reads in flight is below the limit."""
         loop = asyncio.get_running_loop()
         self._waiting.append(turn := loop.create_future())
         self._admit()

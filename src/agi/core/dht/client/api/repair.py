@@ -60,8 +60,8 @@ async def _repair(
 async def states_of(
     session: ClientSession, name: str, what: str, key: bytes, poll: str
 ) -> AsyncGenerator[dict[str, Any]]:
-    """Starts a long job on a node with the query `what`, and yields its state, and the replies to the query `poll`,
-    until it is no longer "running". Raises DHTError."""
+    """Starts a long job on a node with the query `what`, polls it with the query `poll`, and yields each state until
+    the job is no longer running. Raises DHTError."""
     state: dict[str, Any] = await session.query(name, what, key)
     yield state
     failures = 0

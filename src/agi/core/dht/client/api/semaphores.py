@@ -28,11 +28,11 @@ SLOTS_MAX = 1024
 GATE_LEASE_MS = 5000
 """The longest that a waiter which has crashed at the front of the line holds up the others."""
 GATE_WAIT_S = 0.1
-"""How much longer at a time a caller waits for the gate after its timeout, while a slot is free."""
+"""After its timeout, a caller keeps waiting for the gate in steps of this length, as long as a slot is free."""
 POLL_S = 1.0
 """How often the first waiter looks for the slots of dead holders, and for releases that its watch has missed."""
 _SIZE_MARK = ":n="
-"""Precedes the semaphore's size at the end of a slot's holder."""
+"""The name of a slot's holder ends with this and the semaphore's `n`."""
 
 
 class Permit(Lock):
@@ -52,16 +52,16 @@ class Permit(Lock):
 
 
 class _Holder(NamedTuple):
-    """What is known about a slot's holder: the `n` with which it uses the semaphore (`size`), and whether its lease
-    seems to have run out."""
+    """What is known about a slot's holder: the `n` that it passed to `semaphore` (`size`), and whether its lease seems
+    to have expired (`is_overdue`)."""
 
     size: int
     is_overdue: bool
 
 
 class OpenBlocks(Generic[P]):
-    """The permit of each open `with` block of one semaphore object, by its task or thread. Python does not tell the
-    object which block is ending, so each of those may have only one."""
+    """Tracks the permit of each open `with` block of one semaphore object, by task or thread. Python does not tell the
+    object which block is ending, so a task or thread may have only one block open."""
 
     def __init__(self) -> None:
         self._permits: dict[object, P] = {}
@@ -149,7 +149,8 @@ class Semaphore(Unsendable):
     async def _pass_gate(self, until: float) -> Lock | None:
         """Acquires the gate, the lock that lets one waiter at a time look for a slot. Returns None on a timeout.
 
-        While a slot is free, it waits for a short time beyond `until`, because the gate will soon be free too.
+        While a slot is free, this waits briefly beyond `until`, because the gate's holder will soon take the slot and
+        release the gate.
         """
         clock, lease_ms = self._manager.clock, min(self._lease_ms, GATE_LEASE_MS)
         while True:
@@ -185,19 +186,19 @@ class Semaphore(Unsendable):
                 task.cancel()
 
     async def _try_slots(self) -> Permit | None:
-        """Takes the first slot that is free, or whose holder is dead. Raises InvalidRequest if a living holder has
-        another `n`, which may therefore change only while no permit is held."""
+        """Takes the first slot that is free, or whose holder is dead. Raises InvalidRequest if a live holder uses a
+        different `n`, so `n` can change only while no permit is held."""
         holders = await self._holders()
         for slot, holder in holders.items():
             if holder.size != self.n:
-                if (permit := await self._try(slot) if holder.is_overdue else None) is None:
+                if (permit := await self._try_slot(slot) if holder.is_overdue else None) is None:
                     raise InvalidRequest(
                         f"the semaphore {self.name!r} is held with n={holder.size}, and all its users must agree; "
                         f"got n={self.n}"
                     )
                 await permit.release()
         for slot in self._candidates(holders):
-            if (permit := await self._try(slot)) is not None:
+            if (permit := await self._try_slot(slot)) is not None:
                 return permit
         return None
 
@@ -205,7 +206,7 @@ class Semaphore(Unsendable):
         overdue = [slot for slot, holder in holders.items() if holder.is_overdue and slot < self.n]
         return [slot for slot in range(self.n) if slot not in holders] + overdue
 
-    async def _try(self, slot: int) -> Permit | None:
+    async def _try_slot(self, slot: int) -> Permit | None:
         permit = Permit(self._manager, self.name, self._lease_ms, slot, self.n)
         return permit if await permit._acquire(wait=False) else None
 
@@ -255,11 +256,11 @@ class SemaphoreCalls(CallGroup):
         and behaves like one if it is lost (docs/locks.md).
 
         Args:
-            n: the number of permits. All users must give the same one, which can change while no permit is held.
+            n: the number of permits. All users must pass the same number. It can change while no permit is held.
             ttl: the lease, in seconds. If a holder crashes, its permit becomes free this long after its last renewal.
             timeout: how long to wait for a permit, in seconds. None waits forever.
 
-        Raises InvalidKey, InvalidTTL, InvalidRequest. The block raises what that of a lock does.
+        Raises InvalidKey, InvalidTTL, InvalidRequest. The block raises the same errors as a lock's block.
         """
         if not isinstance(name, str) or not name:
             raise InvalidKey(f"a semaphore's name must be a non-empty str; got {name!r:.40}")

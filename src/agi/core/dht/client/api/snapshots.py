@@ -163,8 +163,8 @@ class SnapshotRound:
         self._paused_s = 0.0
 
     async def cut(self, digest: str, pause_ms: int, after: int = 0) -> None:
-        """Creates a temporary checkpoint on a majority of every replica set, all as of one instant. Its rank exceeds
-        `after`, and that of every snapshot that the nodes have confirmed."""
+        """Creates a temporary checkpoint on a majority of every replica set, all as of one instant. The snapshot's
+        rank, which orders snapshots, exceeds `after` and the rank of every snapshot that the nodes have confirmed."""
         prepared = await self.step("prepare", self._members, digest=digest, pause_ms=pause_ms)
         paused = await self.step("pause", prepared, PAUSE_GRACE_S, pause_ms / 1000 + GRACE_S)
         # This is the snapshot's instant. A node whose reply is late may have paused after it (B2).
@@ -315,7 +315,8 @@ class SnapshotTransfer:
         return {**summary, "bytes": manifest.size, "transferred": self._transferred, "damaged": damaged}
 
     async def _delete_obsolete(self, sizes: dict[str, dict[str, int]]) -> None:
-        """Deletes the files of interrupted backups that this one cannot reuse, so that they never fill the disk."""
+        """Deletes the files that interrupted backups left and this backup cannot reuse, so that they never fill the
+        disk."""
         leftovers = await in_thread(self._backup.leftovers)
         lengths, spared = set(leftovers.values()), set[str]()
 

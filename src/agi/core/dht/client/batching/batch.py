@@ -152,14 +152,15 @@ class Batch(BatchProgress):
         places: the position of each key among the sink's results; None if the batch has all of them, in order.
         at: the node that should coordinate the first attempt; None for any.
         trace: the trace context to send with the request; empty if the call is not traced.
-        decided: whether this reads keys under consensus that the replicas alone could not answer for. The read then
+        decided: whether this reads keys under consensus whose value the replicas' replies did not settle. The read then
             goes to the node that coordinates those keys.
         wants_tombstones: whether this read returns the tombstones of absent keys. Only a coordinator does that.
-        wants_snapshot: whether this read asks all replicas, if they all have every key. Its parts do not.
+        wants_snapshot: whether this read asks all replicas, provided that each of them stores all of its keys. Batches
+            that are split off from it do not.
         wants_summaries: whether summaries of the records suffice (parts/large.py). Only the replicas send those.
         witnesses: the ids of the replicas that gave the same reply, whose invalidations a client-side cache relies on
             (watch/cache_entries.py). Empty if a coordinator replied, and None if they are not recorded.
-        lease: what must be valid for each attempt of these writes, if anything.
+        lease: the lease that must be valid for each attempt of these writes, if any.
         writer, expires_ms: the writer id and expiry time of a put whose versions the client assigned.
     """
 

@@ -24,7 +24,7 @@ from agi.core.dht.types import Consistency
 
 def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, rng: random.Random) -> None:
     """Assigns a plain put's versions at the client, if the put is unlikely to reach this coordinator before the lease
-    ends. The versions date from within the lease, so the put loses to later writes."""
+    ends. The versions are timestamps from before the end of the lease, so later writes win over the put."""
     if batch.kind is not PUT or batch.versions or batch.consistency is Consistency.LINEARIZABLE:
         return
     # A batch that has lost its versions may include a register, which only a coordinator can write.
@@ -38,13 +38,14 @@ def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, r
 
 
 def needs_higher_versions(batch: Batch, error: DHTError) -> bool:
-    """Whether a put under a lease may be sent again with higher versions (V2): it lost to a stored version, and no
-    earlier attempt can have taken effect."""
+    """Whether a put under a lease may be resent with higher versions (V2). It may if a stored version was higher than
+    its own, and no earlier attempt can have taken effect."""
     return batch.lease is not None and not batch.unsure and SUPERSEDED in error.message
 
 
 def set_deadline(message: Get | Put | Delete | Update, lease: WriteLease, node: Remote, clock: Clock) -> None:
-    """Makes the coordinator refuse the message's unconditional puts once the lease has ended by its clock."""
+    """Sets a deadline on the message, so that the coordinator refuses its unconditional puts once the lease has ended
+    by the coordinator's clock."""
     wall_ms = node.wall_ms_at(clock.boottime())
     end_ms = wall_ms and wall_ms + int((lease.until - clock.monotonic()) * 1000)
     if isinstance(message, Put) and not message.versions:

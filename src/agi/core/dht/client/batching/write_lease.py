@@ -20,7 +20,7 @@ from typing import Protocol
 class WriteLease(Protocol):
     @property
     def until(self) -> float:
-        """The monotonic time until which versions may be assigned to the writes."""
+        """The monotonic time at which the lease ends. Writes may be assigned versions until then."""
 
     async def renew(self, timeout: float) -> None:
         """Extends the lease, or raises the DHTError with which the writes must fail."""
@@ -33,8 +33,8 @@ _current: ContextVar[dict[object, WriteLease] | None] = ContextVar(
 
 @contextlib.contextmanager
 def writing_under(lease: WriteLease, core: object) -> Iterator[None]:
-    """Ties the block's writes through one client's core to a lease. A `put` must have a timeout, because one without
-    options joins a batch that all callers share."""
+    """Makes the writes that the block sends through `core` depend on a lease. Each `put` must pass a timeout, because a
+    `put` without options joins a batch that all callers share."""
     before = _current.set(held := {core: lease})
     try:
         yield

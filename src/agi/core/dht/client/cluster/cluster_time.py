@@ -20,15 +20,16 @@ class ClusterTime:
         self._clock = clock
 
     def expiry_ms(self) -> int:
-        """Returns the time to compare with an entry's `expires_at`."""
+        """Returns the cluster's current time, for comparison with an entry's `expires_at`."""
         now = self._clock.boottime()
         return max((node.wall_ms_at(now) for node in self._cluster.up), default=0)
 
     def latest_expiry_ms(self) -> int:
-        """Like `expiry_ms`, but never behind this machine's clock. For renewals, where being early is harmless."""
+        """Returns the later of `expiry_ms` and this machine's time. It is for TTL renewals, which may safely be
+        early."""
         return max(self.expiry_ms(), self._clock.wall_ms())
 
     def version_ms(self) -> int:
-        """Returns the time to compare with a version, or with an entry's `updated_at`."""
+        """Returns the cluster's current time, for comparison with a version or with an entry's `updated_at`."""
         now = self._clock.monotonic()
         return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))

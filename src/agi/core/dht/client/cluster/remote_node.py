@@ -30,7 +30,7 @@ _NEAR = ("unix:", "127.", "[::1]:", "localhost:")
 
 
 class TransferTime:
-    """The total time in which slow messages were crossing some links. Concurrent transfers count once."""
+    """The total time that a set of links has spent transferring slow messages. Overlapping transfers count once."""
 
     def __init__(self) -> None:
         self.total_s = self._until = 0.0
@@ -136,11 +136,12 @@ class Remote:
         return known and known + int((now - read_at) * HLC_PER_S)
 
     def set_wall_ms(self, wall_ms: int, now: float) -> None:
-        """Stores a recent reading of the time by which the node expires records. `now` is by the boot clock, which
-        goes on during a suspend."""
+        """Stores a recent reading of the node's wall clock, by which it expires records. `now` is this machine's boot
+        clock, which keeps running during a suspend."""
         self._wall = (wall_ms, now)
 
     def wall_ms_at(self, now: float) -> int:
-        """Returns the time by which the node expires records; 0 if unknown. Its versions may be far ahead of it."""
+        """Estimates the node's wall clock, by which it expires records; 0 if unknown. The node's versions may be far
+        ahead of this clock."""
         known, read_at = self._wall
         return known and known + int((now - read_at) * 1000)

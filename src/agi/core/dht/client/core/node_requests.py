@@ -53,7 +53,7 @@ class NodeRequests:
             future.set_result(answer)
 
     def extend(self, name: str, seconds: float) -> None:
-        """Postpones the deadlines of the pending requests to a node."""
+        """Postpones by `seconds` the deadlines of the pending requests to a node."""
         for node, _, timeout in self._pending.values():
             if node == name and not timeout.expired() and (when := timeout.when()) is not None:
                 timeout.reschedule(when + seconds)

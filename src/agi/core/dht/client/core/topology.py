@@ -98,11 +98,9 @@ class TopologyTracker:
             link.close()
 
     async def _former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
-        """Asks the other seeds about `alone`, the only node of its cluster. Returns the topology of one that lists this
-        node with another disk, or None.
-
-        Such a node has lost its data, and founded a cluster of its own (I1).
-        """
+        """Asks the other seeds whether a single-node cluster, whose topology is `alone`, is a member that lost its data
+        and founded a cluster of its own (I1). Returns the first topology that lists the node with a different disk, or
+        None."""
 
         async def ask(seed: str) -> dict[str, Any] | None:
             with contextlib.suppress(DHTError, TimeoutError):

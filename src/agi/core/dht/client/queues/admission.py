@@ -23,7 +23,8 @@ NEXT_POLL_S = 1.0
 
 
 class Admission:
-    """The tickets of one worker. At most one of them waits in the line at a time, so workers take turns.
+    """Keeps one worker within its queue's limits: each job needs a ticket, which waits in a line that all workers
+    share. At most one ticket of a worker waits at a time, so workers take turns.
 
     A ticket's number comes from `QueueWorker.new_number`, which keeps the lease alive while the ticket exists.
     """
@@ -51,8 +52,8 @@ class Admission:
         self._changed = asyncio.Event()
 
     async def wait(self, ticket: int, until: float, halted: Callable[[], bool]) -> bool:
-        """Waits until a ticket may take a job, the limits are lifted or the worker ends. Returns False on timeout, or
-        when halted."""
+        """Waits until the ticket's holder may take a job, the limits are lifted or the worker ends. Returns False on
+        timeout, or once `halted()` is true."""
         loop = asyncio.get_running_loop()
         polled_at = -math.inf if loop.time() >= until else loop.time()
         if ticket not in self._own:
@@ -65,7 +66,7 @@ class Admission:
                     await self._write()
                     continue
                 if turns == 0:
-                    if (early_s := (self._line.takes_from_ms(limits) - self._now_ms()) / 1000) <= 0:
+                    if (early_s := (self._line.next_take_ms(limits) - self._now_ms()) / 1000) <= 0:
                         return True
                     wake_at = loop.time() + early_s
                 elif turns is not None:
@@ -86,7 +87,8 @@ class Admission:
                 self.interrupt()
 
     async def start(self, ticket: int) -> None:
-        """Waits until the rate limit lets the job start that was taken with this ticket."""
+        """Reserves a start time for the job that was taken with this ticket, and waits for it if there is a rate
+        limit."""
         if (per_second := self._view.settings.limits.per_second) is None:
             return
         start_ms = 0.0
@@ -110,7 +112,7 @@ class Admission:
             self._manager.later(self._write())
 
     async def _write(self, also: Callable[[TicketLine], None] = lambda _: None, dead: Collection[str] = ()) -> None:
-        """Brings this worker's tickets in the stored line up to date."""
+        """Writes this worker's tickets to the stored line, drops those of the `dead` workers, and applies `also`."""
 
         def change(value: bytes | None) -> bytes | None:
             line = line_of(value)
@@ -123,16 +125,16 @@ class Admission:
         written = await retry_until_known(lambda timeout: update(timeout=timeout), math.inf)
         if written is None:
             self._line = TicketLine()
-        self._see(written)
+        self._adopt_if_newer(written)
 
     async def _poll(self) -> None:
-        """Reads the line in case the watch is broken, and removes the tickets that nobody will give back."""
-        self._see((await self._store.get([self._keys.tickets]))[self._keys.tickets])
+        """Rereads the line of tickets, in case the watch is broken, and removes the tickets of dead workers."""
+        self._adopt_if_newer((await self._store.get([self._keys.tickets]))[self._keys.tickets])
         others = dict.fromkeys(each.worker for each in self._line.tickets if each.worker != self.worker.name)
         if dead := await self._observer.dead_among(others):
             await self._write(dead=dead)
 
-    def _see(self, value: bytes | None) -> None:
+    def _adopt_if_newer(self, value: bytes | None) -> None:
         if (line := line_of(value)).serial > self._line.serial:
             self._line = line
             self.interrupt()
@@ -148,7 +150,7 @@ class Admission:
             try:
                 async with self._manager.client.watch(self._keys.tickets) as watch:
                     async for event in watch:
-                        self._see(event.value)
+                        self._adopt_if_newer(event.value)
             except DHTError as error:
                 _log.info("a worker cannot watch its queue's tickets: %s", error)
                 await asyncio.sleep(WATCH_RETRY_S)

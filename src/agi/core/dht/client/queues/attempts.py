@@ -19,7 +19,7 @@ class Attempt:
 
     Attributes:
         cancelled: whether the job is known to have been cancelled.
-        returned: what the function of `work` has returned, unless it has finished the job itself.
+        returned: the return value of the function passed to `work`, unless the function finished the job itself.
     """
 
     def __init__(self, steps: LaneSteps, job: SubmittedJob, interrupt: Callable[[], None]) -> None:
@@ -31,7 +31,7 @@ class Attempt:
         self._interrupt = interrupt
 
     async def start(self) -> bool:
-        """Records the start, and returns whether the job may run. A job that is cancelled before this never does."""
+        """Marks the job as running, and returns whether it may run. A job that was cancelled earlier may not."""
         record = await self._change(lambda each: each.started(run_of(self.job)))
         return record is not None and record.is_pending
 
@@ -44,7 +44,7 @@ class Attempt:
         self._note(await self._records.finish(self._latest_record, result))
 
     async def give_up(self, error: str) -> None:
-        """Fails the job whatever attempts it has left."""
+        """Marks the job as failed for good, even if it has attempts left."""
         await self._change(lambda each: each.failed(error))
 
     async def finish_on_commit(self, tx: Transaction, result: Result, *, is_repeat: bool) -> None:
@@ -81,7 +81,7 @@ class Attempt:
 
 
 async def notice_cancellations(records: JobRecords, attempts: Collection[Attempt]) -> None:
-    """Interrupts those of the attempts whose jobs have been cancelled."""
+    """Reads the records of the attempts' jobs, and interrupts each attempt whose job has been cancelled."""
     if running := [attempt for attempt in attempts if not attempt.cancelled]:
         found = await records.read([attempt.job.id for attempt in running])
         for attempt in running:

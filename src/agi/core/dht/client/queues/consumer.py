@@ -24,14 +24,14 @@ from agi.core.dht.runtime.backoff import Backoff
 ADDING_S = 1.0
 """How much longer a worker that is about to time out waits for delayed jobs that are already due."""
 SWEEP_WAIT_S = 0.5
-"""How long the due jobs of a lane may take to enter it, before the lanes behind it get their turn."""
+"""How long a worker waits for a sweep to enqueue a lane's due jobs, before it tries lanes of a lower priority."""
 JITTER_S = 0.05
 """Jitter, so that workers do not all poll for a delayed job at the same moment."""
 
 
 @dataclass(eq=False)
 class Delivery:
-    """A job, the worker whose lease covers it, and the lane that it is from.
+    """A job that a worker has taken, with that worker and the job's lane (the sub-queue for its priority).
 
     Attributes:
         attempt: updates the stored record of a submitted job. None for a job from `add`.
@@ -66,8 +66,8 @@ class _Request:
     """One call of `Consumer.take`.
 
     Attributes:
-        ended: the job to acknowledge, until that is done.
-        ticket: the call's place in the line of a queue with limits, until a job has taken it over.
+        ended: the previous job, which the call must acknowledge. None once it has.
+        ticket: the call's place in the wait queue, if the queue has limits. It passes to the job that is taken.
     """
 
     until: float
@@ -87,7 +87,7 @@ class Consumer:
 
     Args:
         steps: the operations on the jobs from `add`, on a store that retries forever.
-        tick: submits the job of a schedule that is due, given its name.
+        tick: called with the name of a schedule that is due, to submit its job.
     """
 
     def __init__(
@@ -115,8 +115,8 @@ class Consumer:
     ) -> Delivery | None:
         """Acknowledges the job `ended`, if any, and takes the next one, if possible in the same write.
 
-        Returns None on timeout, or instead of waiting if `halted()` is true. `interrupt` makes it check that.
-        Jobs with `skips()` or more crashes are left to other workers.
+        Returns None on timeout, or if it would have to wait while `halted()` is true. `interrupt` makes a waiting call
+        check `halted()` again. Jobs with `skips()` or more crashes are left to other workers.
         """
         until = math.inf if timeout is None else asyncio.get_running_loop().time() + timeout
         request = _Request(until, ended, halted, skips)
@@ -132,7 +132,7 @@ class Consumer:
         while True:
             worker, changes = await self._ensure_worker(), view.changes
             if request.ended is not None and (request.ended.worker is not worker or view.settings.limits):
-                await self._end_first(request)
+                await self._acknowledge_previous(request)
             if view.settings.limits and not await self._admit(worker, request):
                 return None
             if worker.ended or changes != view.changes:
@@ -155,14 +155,15 @@ class Consumer:
                 self.manager.later(worker.pass_on())
                 return None
 
-    async def _end_first(self, request: _Request) -> None:
+    async def _acknowledge_previous(self, request: _Request) -> None:
         assert request.ended is not None
         with contextlib.suppress(JobLost):
             await self.end(request.ended)
         request.ended = None
 
     async def _admit(self, worker: QueueWorker, request: _Request) -> bool:
-        """Waits until the queue's limits let this call take a job. Returns False on timeout, or when halted."""
+        """Waits until the queue's limits let this call take a job. Returns False on timeout, or once `request.halted()`
+        is true."""
         if self._admission is None or self._admission.worker is not worker:
             self._admission = Admission(self.manager, self.view, worker)
         if request.ticket is None or request.ticket[0] is not self._admission:
@@ -197,29 +198,35 @@ class Consumer:
     async def _ask_lanes(
         self, worker: QueueWorker, number: int, request: _Request, *, waits: bool
     ) -> tuple[Delivery | None, QueueAnswer]:
-        """Asks the lanes that have jobs, by priority. If they have none, joins the idle workers of every lane."""
+        """Requests a job from each lane that has any, highest priority first. If none yields a job and `waits` is set,
+        registers the worker as idle in every lane."""
         view, changes = self.view, self.view.changes
         heads, merged = await view.read(), QueueAnswer(now_ms=self.manager.now_ms())
-        ready = view.with_work(heads, merged.now_ms)
+        ready = view.lanes_with_work(heads, merged.now_ms)
         lanes = ready.copy() or ([] if request.ended is None else [request.ended.steps])
         joined = [each for each, head in heads.items() if worker.name in head.waiting]
         lanes += [each for each in view.known if waits and each not in lanes and each not in joined]
         if request.ended is not None and (request.ended.steps is not lanes[0] or changes != view.changes):
-            await self._end_first(request)
+            await self._acknowledge_previous(request)
         merged.sweep_ms = earliest(*(head.sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes))
         for steps in lanes if changes == view.changes else ():
             delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
-            if delivery is None and steps in ready[:-1] and not heads[steps].ready and await self._is_refilled(steps):
+            if (
+                delivery is None
+                and steps in ready[:-1]
+                and not heads[steps].ready
+                and await self._wait_for_due_jobs(steps)
+            ):
                 delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
             if delivery is not None:
-                view.took_from(steps)
+                view.move_to_back(steps)
                 return delivery, answer
             merged.sweep_ms = earliest(merged.sweep_ms, answer.sweep_ms)
             merged.sweep, merged.now_ms = merged.sweep or answer.sweep, answer.now_ms
         return None, merged
 
-    async def _is_refilled(self, steps: QueueSteps) -> bool:
-        """Waits briefly for a sweep to enqueue a lane's due jobs, so that those of a lower priority do not go first.
+    async def _wait_for_due_jobs(self, steps: QueueSteps) -> bool:
+        """Waits briefly for a sweep to enqueue a lane's due jobs, so that lower-priority jobs do not overtake them.
         Returns whether the lane has jobs."""
         loop, backoff = asyncio.get_running_loop(), Backoff(SWEEP_WAIT_S / 256, SWEEP_WAIT_S / 8)
         until = loop.time() + SWEEP_WAIT_S
@@ -248,7 +255,8 @@ class Consumer:
         return delivery, answer
 
     async def take_or_recover(self, timeout: float | None) -> Delivery | None:
-        """Like `take`, but does not return None while a dead worker, or a lane that is new, has jobs."""
+        """Like `take`, but before returning None it requeues the jobs of dead workers. It tries once more if there were
+        any such workers, or if the queue's lanes or settings have changed."""
         delivery, changes = await self.take(timeout), self.view.changes
         if delivery is not None or self.worker is None:
             return delivery

@@ -19,7 +19,8 @@ from agi.core.dht.runtime.tasks import resolve
 RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 """The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
 SIGNAL_S = 0.25
-"""How long a failure waits for a shutdown to begin, because a signal to all processes may end a job's child first."""
+"""How long to wait after a job fails, in case a shutdown begins and excuses the failure. A signal that is sent to all
+processes may kill a job's child process first."""
 WAITING_PER_TASK = 4
 """How many failures may be waiting for SIGNAL_S at a time, per unit of concurrency. One more ends the oldest wait."""
 COUNT_TIMEOUT_S = 1.0
@@ -27,14 +28,15 @@ COUNT_TIMEOUT_S = 1.0
 
 
 class Failures:
-    """The failed jobs of one `work` call. Each waits for its verdict in the background, while the worker goes on.
+    """Records the failed jobs of one `work` call. Whether a failure uses up an attempt is decided in the background,
+    while the worker goes on.
 
     Args:
         excused: called with a job that must be handed back without using up an attempt.
         broken: called with the error if a failure cannot be recorded.
 
     Attributes:
-        pending: the tasks that are reaching a verdict, each within SIGNAL_S and COUNT_TIMEOUT_S.
+        pending: the tasks that are making this decision, each within SIGNAL_S and COUNT_TIMEOUT_S.
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class Failures:
         """The futures that end the waits of the latest failures."""
 
     def end_waits(self) -> None:
-        """Charges the failures that are waiting for a signal."""
+        """Stops waiting for a shutdown signal that could excuse the recent failures, so that they use up an attempt."""
         while self._waits:
             resolve(self._waits.popleft(), None)
 
@@ -68,7 +70,7 @@ class Failures:
         self._waits.append(is_due := asyncio.get_running_loop().create_future())
         if len(self._waits) > WAITING_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)
-        self.pending.add(task := asyncio.create_task(self._judge(delivery, error, is_due)))
+        self.pending.add(task := asyncio.create_task(self._excuse_or_charge(delivery, error, is_due)))
         task.add_done_callback(self.pending.discard)
         if len(self._recording) >= self._concurrency:
             await asyncio.wait(self._recording, return_when=asyncio.FIRST_COMPLETED)
@@ -80,10 +82,10 @@ class Failures:
                 await asyncio.wait(tasks)
 
     def charge(self, delivery: Delivery, error: str) -> asyncio.Task[None]:
-        """Records a failed attempt in the background."""
+        """Records in the background that a job has failed and used up an attempt."""
         return delivery.worker.finish(self._fail(delivery, error))
 
-    async def _judge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
+    async def _excuse_or_charge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
         await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_S, return_when=asyncio.FIRST_COMPLETED)
         if (
             not is_due.done()
@@ -94,7 +96,7 @@ class Failures:
             self._excused(delivery)
         elif delivery.worker.check_lease():
             self._recording.add(task := self.charge(delivery, error))
-            task.add_done_callback(self._recorded)
+            task.add_done_callback(self._on_recorded)
 
     async def _may_excuse(self, delivery: Delivery) -> bool:
         with contextlib.suppress(DHTError, TimeoutError):
@@ -102,7 +104,7 @@ class Failures:
                 return await delivery.steps.excuse(delivery.job)
         return True
 
-    def _recorded(self, task: asyncio.Task[None]) -> None:
+    def _on_recorded(self, task: asyncio.Task[None]) -> None:
         self._recording.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._broken(error)

@@ -51,11 +51,11 @@ def status_of(job_id: str, record: JobRecord) -> JobStatus:
 
 @dataclass(frozen=True, slots=True)
 class JobAccess:
-    """What the handles of one queue share.
+    """The stores and the watcher that the `JobHandle` objects of one queue share.
 
     Attributes:
-        records: reads and writes that fail after the usual timeout.
-        patient: reads that wait through outages.
+        records: accesses job records, and fails after the usual timeout.
+        patient: reads job records, and retries throughout an outage.
     """
 
     records: JobRecords
@@ -128,7 +128,7 @@ class JobHandle(Unsendable):
 
 
 async def as_completed(handles: Iterable[JobHandle], seconds: float) -> AsyncIterator[JobHandle]:
-    """Yields each handle once `result` would not have to wait. Raises TimedOut."""
+    """Yields each handle as soon as its job is done, has failed or is cancelled. Raises TimedOut."""
     handles = list(handles)
     if (other := next((each for each in handles if not isinstance(each, JobHandle)), handles)) is not handles:
         raise InvalidRequest(f"as_completed() requires the handles of jobs; got {other!r:.40}")

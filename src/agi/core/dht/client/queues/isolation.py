@@ -55,12 +55,13 @@ class Suspect:
 
     @property
     def is_exclusive(self) -> bool:
-        """Whether its next crash cannot be excused, so that it must not run beside another such job."""
+        """Whether the job has crashed so often that its next crash counts against it. Two such jobs must not run in one
+        process at the same time."""
         return self.crashes >= SPARED_CRASHES and not self.ended
 
 
 class Isolation:
-    """The `work` calls and suspects of one process. Times are monotonic."""
+    """Tracks the `work` calls of one process, and makes their suspects run alone. Times are monotonic."""
 
     def __init__(self) -> None:
         self._calls: list[WorkCall] = []
@@ -91,7 +92,8 @@ class Isolation:
             self._calls.remove(call)
 
     def add_stray(self, done: Future[object]) -> None:
-        """Notes a thread that goes on running a job whose attempt has ended, and so may still crash the process."""
+        """Registers a stray thread: one that is still running a job whose attempt has ended, and may crash the
+        process."""
         self._strays.add(done)
         done.add_done_callback(self._strays.discard)
 
@@ -103,12 +105,13 @@ class Isolation:
         return bool(self._strays)
 
     def skips(self) -> int:
-        """Returns a crash count: this process must leave jobs with at least that many crashes to other workers. 0 means
-        that it may take any job."""
+        """Returns a crash count, or 0 for no limit. This process must leave jobs with at least that many crashes to
+        other workers."""
         return SPARED_CRASHES if self._suspects and any(each.is_exclusive for each in self._live_suspects()) else 0
 
     def claim(self, call: WorkCall, crashes: int, now: float) -> Suspect | None:
-        """Admits a suspect, which the caller must later `release`. Returns None if an earlier one excludes it."""
+        """Registers a job with `crashes` earlier crashes as a suspect, which the caller must later `release`. Returns
+        None if it must not run beside a suspect that was registered earlier."""
         self._suspects.append(suspect := Suspect(call, crashes, now))
         suspects = self._live_suspects()
         earlier = suspects[: suspects.index(suspect)]
@@ -130,7 +133,8 @@ class Isolation:
         return bool(self._suspects) and self._isolates(self._live_suspects(), now)
 
     def must_wait(self, suspect: Suspect, now: float) -> bool:
-        """Returns whether a suspect must wait for other jobs, which may be about to end, before it starts."""
+        """Returns whether a suspect must wait before it starts, because it must run alone and other jobs are running.
+        Jobs that have already run for ISOLATE_S are not waited for."""
         if not self._isolates([suspect], now):
             return False
         calls = self._live_calls()
@@ -138,11 +142,9 @@ class Isolation:
         return sum(call.engaged for call in calls) - long > 1
 
     def _isolates(self, suspects: list[Suspect], now: float) -> bool:
-        """Whether one of these suspects must run alone now.
-
-        After a single crash it need not if a long job is running, because it would not be alone anyway, and most first
-        crashes are not the job's fault. From its second crash on, it always must.
-        """
+        """Whether one of these suspects must run alone now. After two or more crashes, it always must. After one crash,
+        it must only if no long job is running: it would not be alone anyway, and most first crashes are not the job's
+        fault."""
         crashes = max((each.crashes for each in suspects if now - each.since < ISOLATE_S), default=0)
         if crashes != 1:
             return crashes > 1
@@ -151,4 +153,5 @@ class Isolation:
 
 
 PROCESS = Isolation()
+"""The isolation state that all clients of this process share."""
 system.at_fork(after_in_child=PROCESS.reset)

@@ -99,7 +99,8 @@ class LeaseKeeper:
         return True
 
     def has_lost(self, lease: KeptLease, lease_s: float) -> bool:
-        """Replaces a process that has died. Returns whether the lease must be registered with the new one."""
+        """Restarts the keeper process if it has died. Returns whether the lease must be registered with a new
+        process."""
         return self._ensure_process(lease_s) and lease.table is not self._table
 
     def _spawn(self, settings: dict[str, Any]) -> None:
@@ -147,7 +148,8 @@ class LeaseKeeper:
         return KeptLease(table, slot)
 
     def guard(self, key: str) -> RelayGuard:
-        """Protects the lease of a relay, which a blocking job would stall between its addition and its delete."""
+        """Has the keeper renew the lease of a relay, the task that moves an outbox entry into its queue. A blocking job
+        could otherwise stall the relay after it has added the jobs and before it deletes the entry."""
         now = self._core.clock.boottime
         if len(self._relays) >= RELAYS_MAX or (lease := self.register(key, RELAY_S, now())) is None:
             return RelayGuard()
@@ -186,7 +188,7 @@ class KeptLease:
 
 
 class _KeptRelay(RelayGuard):
-    """A relay's slot in the keeper's table. It is a member of `relays` until it is released."""
+    """The lease of an outbox relay that the keeper renews. It is a member of `relays` until it is released."""
 
     def __init__(self, lease: KeptLease, now: Callable[[], float], relays: set[RelayGuard]) -> None:
         self._lease = lease

@@ -17,7 +17,7 @@ POLL_S, POLLS_PER_S = 1.0, 500
 
 
 class OutcomeWatcher:
-    """The calls of one client that are waiting for a job."""
+    """Notifies the calls of one client that are waiting for a submitted job to finish."""
 
     def __init__(self, client: KeyValueClient) -> None:
         self._client = client

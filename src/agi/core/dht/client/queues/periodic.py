@@ -18,11 +18,12 @@ from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import encode_key
 
 SCHEDULES_MAX = 256
-"""Each worker polls the record that lists them."""
+"""The most schedules of one queue. It is limited because each worker polls the record that lists them."""
 SCHEDULE_NAME_BYTES_MAX = 64
 SCHEDULED_BYTES_MAX = 1024 * 1024
-"""Each tick writes the body twice, in one transaction."""
+"""The largest body of a periodic job. Each tick writes the body twice, in one transaction."""
 EVERY_S_MIN = 0.1
+"""The shortest interval of a periodic job."""
 
 
 def new_schedule(
@@ -117,7 +118,7 @@ class Settings:
         return [schedule_of(value) async for page in pages for _, value in page]
 
     async def tick(self, name: str) -> None:
-        """Submits the job of a schedule if that is due. Ticks that were missed make one job together."""
+        """Submits a schedule's job if its next tick is due. Several missed ticks produce a single job."""
 
         async def change(tx: Transaction) -> None:
             (old, settings), now_ms = await self._read(tx, name), self._now_ms()

@@ -193,7 +193,8 @@ class Queue(Unsendable):
         effects_of(tx).add(tx, queue._manager, queue._adding, *queue._adding.outbox_entry(bodies, delay_s, key))
 
     def _in_client_of(self, tx: Transaction) -> Queue:
-        """Returns this queue in a transaction's client, which may have another event loop and so relays the jobs."""
+        """Returns this queue as opened by the transaction's client. That client may have a different event loop, so it
+        is the one that must move the jobs from the outbox into the queue."""
         client = client_of(tx)
         assert isinstance(client, QueueCalls)
         return self if belongs_to(tx, self._manager.core) else client.queue(self.name)
@@ -291,7 +292,7 @@ class Queue(Unsendable):
     async def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
         """Replaces the limits that all workers of the queue share. They stay until they are set again.
 
-        Without arguments, it lifts them. A dead worker's places are free when its lease expires.
+        Without arguments, it lifts them. A dead worker's jobs stop counting when its lease expires.
 
         Args:
             running: how many jobs may run at a time. Jobs that started while there were no limits do not count.
@@ -358,7 +359,7 @@ class Queue(Unsendable):
         seconds = timeout_of(timeout)
         clock, lanes = self._manager.core.clock, self._consumer.view.lanes
         until, report_at, backoff = clock.monotonic() + seconds, 0.0, Backoff(CHECK_FIRST_S, CHECK_MAX_S)
-        async with self._ends_in_outage(seconds):
+        async with self._timeout_in_outage(seconds):
             while True:
                 if await lanes.is_drained(clock.wall_ms()):
                     return await lanes.status()
@@ -371,9 +372,9 @@ class Queue(Unsendable):
         raise TimedOut(f"queue {self.name!r} was not drained within {seconds:g} s: the cluster is unavailable")
 
     @contextlib.asynccontextmanager
-    async def _ends_in_outage(self, seconds: float) -> AsyncIterator[None]:
-        """Abandons the block if `seconds` have passed and the cluster is unavailable. A working cluster gets the time
-        to answer, so that even a timeout of 0 finds a waiting job. Raises FolderUnusable."""
+    async def _timeout_in_outage(self, seconds: float) -> AsyncIterator[None]:
+        """Cancels the block, without an error, if `seconds` have passed and the cluster is unavailable. A working
+        cluster gets extra time to answer, so that even a timeout of 0 finds a waiting job. Raises FolderUnusable."""
         loop, core, failures = asyncio.get_running_loop(), self._manager.core, self._patient.failures
         until = loop.time() + seconds
         timer: asyncio.TimerHandle | None = None
@@ -510,7 +511,8 @@ class Queue(Unsendable):
             self._loops.remove(loop)
 
     def current_job(self) -> Job:
-        """Returns the job of this queue that the calling function of `work` is running, with its `id` and `attempt`.
+        """Returns the job that the caller is running, with its `id` and `attempt`. Call it from the function passed to
+        this queue's `work`.
 
         The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
         """
@@ -543,7 +545,7 @@ class Queue(Unsendable):
         Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
         """
         seconds = timeout_of(timeout)
-        async with self._ends_in_outage(seconds):
+        async with self._timeout_in_outage(seconds):
             delivery = await self._take_and_start(seconds)
             self._in_outage = False
             if delivery is None:
@@ -585,8 +587,9 @@ def records_of(queue: Queue) -> JobRecords:
 
 
 async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> None:
-    """Adds the jobs of a dumped head record to a queue that may be in use, unless it has them. The dump's other keys
-    must already be stored. `priority` is that of the record's lane, if it has one."""
+    """Merges the jobs of a dumped head record into a queue that may be in use, skipping those that the queue already
+    has. The dump's other keys must already be stored. `priority` selects the lane to which the record belongs, if
+    any."""
     steps = queue._lanes.lane(priority) if priority else queue._adding
     name = steps.store.new_id()
     store = ClientQueueStore(queue._manager.client, TIMEOUT_S, queue._manager.later)

@@ -14,7 +14,7 @@ _codec: MessagePack[Any] = MessagePack()
 
 
 def encode_result(value: object) -> Result:
-    """Raises InvalidValue for a value that would not be read back equal."""
+    """Encodes a job's return value. Raises InvalidValue for a value that would not be read back equal."""
     if isinstance(value, bytes | bytearray | memoryview):
         return Result(True, bytes(value))
     try:
@@ -30,7 +30,7 @@ def decode_result(is_bytes: bool, value: bytes) -> Any:
 
 
 def encode_progress(progress: object) -> bytes:
-    """Raises InvalidValue."""
+    """Encodes a progress report as MessagePack. Raises InvalidValue if that fails or is too large."""
     if len(encoded := _codec.encode(progress)) > PROGRESS_BYTES_MAX:
         raise InvalidValue(f"progress must be at most {PROGRESS_BYTES_MAX} bytes as MessagePack; got {len(encoded)}")
     return encoded

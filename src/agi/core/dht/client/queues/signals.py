@@ -35,7 +35,7 @@ _process = _Process()
 
 
 def is_terminating() -> bool:
-    """Returns whether SIGTERM will end the process once its workers have stopped."""
+    """Returns whether SIGTERM has arrived, so that the process will exit once its workers have stopped."""
     return _process.terminating
 
 

@@ -24,7 +24,7 @@ from agi.core.dht.transactions.attempt import BYTES_MAX
 T = TypeVar("T")
 
 SUBMITTED_BYTES_MAX = BYTES_MAX - 16 * 1024
-"""Leaves room in the transaction for the job's record."""
+"""The largest body of a submitted job. It leaves room in the transaction for the job's record."""
 BATCH_JOBS, BATCH_BYTES = 30, 512 * 1024
 """What one transaction of `submit_many` holds."""
 OPENED_MAX = 1024
@@ -56,7 +56,7 @@ class Submitter:
         return [job_id_of(job.id) for job in jobs]
 
     async def submit_on_commit(self, tx: Transaction, bodies: list[bytes], options: JobOptions) -> list[str]:
-        """Makes a transaction submit jobs, and returns their ids."""
+        """Writes jobs in a transaction, so that they are submitted if it commits. Returns their ids."""
         jobs = self._new_jobs(bodies, options)
         await self._write(tx, jobs, options)
         return [job_id_of(job.id) for job in jobs]
@@ -76,8 +76,8 @@ class Submitter:
         ]
 
     async def _write(self, tx: Transaction, jobs: list[StoredJob], options: JobOptions) -> None:
-        """Writes the jobs that do not exist yet. They do after an earlier submission with their idempotency key, or an
-        earlier attempt of this one."""
+        """Writes the jobs in the transaction, except those that already exist because of an earlier submission with the
+        same idempotency key, or an earlier attempt of this submission."""
         lane = self.lanes.lane(options.priority)
         await self._open(options.priority)
         keys = {lane.keys.record(job_id_of(job.id)): job for job in jobs}
@@ -89,7 +89,8 @@ class Submitter:
             effects_of(tx).add(tx, self.manager, lane, lane.outbox_key(), entry)
 
     async def _open(self, priority: str) -> None:
-        """Opens a lane, unless this client has just done so. Workers also find a lane when they poll."""
+        """Creates the lane for a priority, unless this client has recently done so. Workers also discover a new lane
+        when they poll."""
         opened, now = self.manager.opened_lanes, self.manager.core.clock.monotonic()
         head = self.lanes.lane(priority).keys.head
         if now >= opened.get(head, now):

@@ -18,7 +18,8 @@ RELAY_WAIT_S = 1.0
 
 @dataclass
 class _Outbox:
-    """The outbox entries of one queue, by key, in the order of their jobs, and when the last was added."""
+    """The outbox entries that a transaction has written for one queue, by key and in job order, and the time of the
+    last addition."""
 
     manager: QueueManager
     steps: QueueSteps
@@ -31,10 +32,11 @@ class _Outbox:
 
 
 class QueueEffects:
-    """What one run of a transaction's function leaves to do after its commit.
+    """The queue operations that follow a transaction's commit: enqueuing its jobs and acknowledging those it has
+    completed. Each run of the transaction's function has its own.
 
     Args:
-        wait_s: how long the transaction normally waits for that.
+        wait_s: how long the transaction normally waits for these operations.
         left_s: returns the time until the transaction's deadline.
 
     Attributes:
@@ -61,7 +63,8 @@ class QueueEffects:
         entries[name] = entry
 
     async def __call__(self) -> None:
-        """Starts all relays and acknowledgements, and waits briefly for them. They go on in the background.
+        """Starts enqueuing (relaying) the outbox entries and acknowledging the jobs, and waits briefly. Whatever is
+        unfinished continues in the background.
 
         If relays are queued, it waits until the deadline instead. This backpressure slows the producers down.
         """

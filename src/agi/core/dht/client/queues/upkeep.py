@@ -28,7 +28,7 @@ class Upkeep:
     """The background work of one `Queue` object's worker.
 
     Args:
-        tick: submits the job of a schedule that is due, given its name.
+        tick: called with the name of a schedule that is due, to submit its job.
     """
 
     def __init__(self, manager: QueueManager, view: QueueView, tick: Callable[[str], Awaitable[None]]) -> None:
@@ -73,7 +73,8 @@ class Upkeep:
                 await self.fire_ticks()
 
     async def _pause(self, worker: QueueWorker) -> None:
-        """Waits for a notice, the next tick or the next poll, which `follow` may bring forward."""
+        """Sleeps until the worker is notified of a change, a schedule is due, or it is time to poll. `follow` may
+        shorten the sleep."""
         seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, self._tick_in_s(worker))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds) as self._pauses[worker]:
@@ -102,7 +103,8 @@ class Upkeep:
         return self._view.lanes.plain.keys.name
 
     def _tick_in_s(self, worker: QueueWorker) -> float:
-        """Returns how long to wait before handling the next tick. A worker that nobody uses leaves it to the others."""
+        """Returns the seconds until this worker should submit the next scheduled job. A worker that has no jobs and
+        wants none waits longer, so that other workers go first."""
         if not (ticks := self._view.settings.ticks):
             return math.inf
         core = self._manager.core

@@ -15,14 +15,14 @@ from agi.core.dht.runtime.tasks import all_of
 Heads: TypeAlias = dict[QueueSteps, QueueHead]
 """The head record of the plain queue and of each lane."""
 _RANKS = {"high": 0, "normal": 1, "": 1, "low": 2}
-"""Jobs from `add` have the normal priority."""
+"""The order in which workers try the lanes. Jobs from `add`, which have no lane, rank as normal."""
 
 
 class QueueView:
     """The lanes and settings of a queue, as of the last read.
 
     Args:
-        changed: is called when a read finds a new lane, or other settings.
+        changed: called when a read finds a new lane or changed settings.
 
     Attributes:
         known: the plain queue, and each lane that has been seen. A worker may have jobs in any of them.
@@ -61,13 +61,13 @@ class QueueView:
             self._changed()
         return heads
 
-    def with_work(self, heads: Heads, now_ms: int) -> list[QueueSteps]:
+    def lanes_with_work(self, heads: Heads, now_ms: int) -> list[QueueSteps]:
         """Returns the lanes with a waiting or due job, by priority. Those of equal priority take turns."""
         busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_swept(now_ms)}
         ready = [steps for steps in self.known if steps in busy]
         return sorted(ready, key=lambda steps: _RANKS[steps.keys.priority])
 
-    def took_from(self, steps: QueueSteps) -> None:
+    def move_to_back(self, steps: QueueSteps) -> None:
         self.known = [*(each for each in self.known if each is not steps), steps]
 
     async def broadcast(self, command: QueueCommand) -> None:
@@ -83,5 +83,5 @@ def has_work(head: QueueHead, now_ms: int) -> bool:
 
 
 def earliest(*times_ms: int) -> int:
-    """Returns the earliest of some times, in which 0 stands for none."""
+    """Returns the earliest of the times, ignoring zeros, or 0 if there is none."""
     return min(filter(None, times_ms), default=0)

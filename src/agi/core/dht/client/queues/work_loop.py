@@ -74,7 +74,7 @@ class WorkLoop:
         self._now = consumer.manager.core.clock.monotonic
         self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
         self._polling = asyncio.Lock()
-        self._failures = Failures(consumer, concurrency, self._excused, self._break)
+        self._failures = Failures(consumer, concurrency, self._excused, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._interrupted = asyncio.Event()
@@ -82,7 +82,7 @@ class WorkLoop:
 
     def stop(self, grace_s: float | None = None, *, by_job: bool = False) -> None:
         """Stops taking jobs, and ends the call after the grace period at the latest. Safe in any thread, and in a
-        signal handler. A stop `by_job` excuses no earlier failure."""
+        signal handler. If a job itself asks for the stop (`by_job`), earlier failures still use up an attempt."""
         self.stopping = True
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             if by_job:
@@ -95,7 +95,7 @@ class WorkLoop:
         self._failures.shut_down()
         self._notify()
 
-    def _break(self, error: BaseException) -> None:
+    def _stop_with_error(self, error: BaseException) -> None:
         if not self._stopped.done():
             self._stopped.set_exception(error)
 
@@ -139,8 +139,8 @@ class WorkLoop:
         del self._unfinished[:count]
 
     async def _serve_idle_workers(self) -> None:
-        """Hands interrupted jobs back before a long grace period ends, if idle workers will take them. In the queue,
-        they would be overtaken by the jobs that are handed back later."""
+        """During a long grace period, requeues interrupted jobs early, but only as many as idle workers will take. Any
+        more would wait in the queue, where the jobs that are requeued later would overtake them."""
         await self._interrupted.wait()
         while True:
             await asyncio.sleep(WIND_DOWN_S)
@@ -236,7 +236,7 @@ class WorkLoop:
             await outcome_of(delivery.worker.finish(self._consumer.end(delivery)))
 
     async def _attempt(self, delivery: Delivery) -> bool:
-        """Runs a job. Returns True if it succeeded and must be acknowledged, and otherwise disposes of it."""
+        """Runs a job. Returns True if it succeeded and must be acknowledged. Any other outcome is handled here."""
         worker = delivery.worker
         try:
             failure = await self._run_job(delivery)
@@ -312,7 +312,7 @@ async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: D
 
 
 def awaited(result: object) -> Awaitable[object]:
-    """Returns what a job's function has returned. Raises WrongFunctionKind unless that can be awaited."""
+    """Returns `result`, the return value of a job's function. Raises WrongFunctionKind unless it is awaitable."""
     if not inspect.isawaitable(result):
         raise WrongFunctionKind
     return result

@@ -89,7 +89,7 @@ class QueueManager:
         return task
 
     def relay(self, steps: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Runs a relay in the background."""
+        """Runs a relay, which moves outbox entries into their queue, in the background."""
         self.relays[task := self.later(steps)] = None
         task.add_done_callback(self.relays.pop)
         return task
@@ -98,7 +98,7 @@ class QueueManager:
         return len(self.relays) > RELAYS_AT_ONCE
 
     async def end_relays(self) -> None:
-        """Lets each relay finish its current outbox entry, and leaves the others to other processes (Q12)."""
+        """Stops the relays. Each finishes its current outbox entry, and leaves the rest to other processes (Q12)."""
         if self.relays:
             await cancel_all(self.relays)
             await self.flush()  # Those entries may have workers to wake.
@@ -113,8 +113,8 @@ class QueueManager:
         return self.closed
 
     def register_again(self, name: str) -> None:
-        """Makes one idle task of a worker ask for a job again. All tasks share the worker's place among the idle
-        workers, so the command of one removes it for the others too (Q9)."""
+        """Makes one idle task of a worker ask for a job again, which puts the worker back on the list of idle workers.
+        All of its tasks share one entry in that list, so any task's command removes the entry for all (Q9)."""
         if (worker := self.workers.get(name)) is not None and not worker.wake():
             worker.must_register = True
 
@@ -168,26 +168,27 @@ class _Lease:
         self._until = max(self._until, renewed_at + (1 - MARGIN) * self.seconds)
 
     def start_renewal(self, now: float) -> bool:
-        """Returns whether a renewal is due, in which case the caller must make it."""
+        """Returns whether a renewal is due. If so, it schedules the next one, and the caller must renew the lease
+        now."""
         if is_due := now >= self._renew_at:
             self._renew_at = now + RENEW_AFTER * self.seconds
         return is_due
 
     def has_expired(self) -> bool:
-        """Returns whether neither the worker nor the keeper has renewed the lease in time."""
+        """Returns whether the lease has expired, counting renewals by both the worker and the lease keeper."""
         now = self._clock.boottime()
         if now >= self._until and self._kept is not None:
             self._extend(self._kept.kept_at)
         return now >= self._until
 
     def protect(self) -> None:
-        """Puts the lease under the keeper's protection."""
+        """Registers the lease with the lease keeper, which renews it while a job blocks this process."""
         renewed_at = self._until - (1 - MARGIN) * self.seconds
         self._kept = self._manager.keeper.register(self._steps.keys.worker(self._worker), self.seconds, renewed_at)
         self._publish_deadline()
 
     def check_keeper(self, now: float) -> None:
-        """Restores the protection if the keeper has lost the lease."""
+        """Registers the lease again if the keeper process was restarted and no longer knows it."""
         if self._kept is not None and now >= self._check_keeper_at:
             self._check_keeper_at = now + RESTART_S
             if self._manager.keeper.has_lost(self._kept, self.seconds):
@@ -250,7 +251,7 @@ class QueueWorker:
 
     async def begin(self) -> None:
         """Acquires the lease and starts renewing it. First it requeues the jobs of dead workers, because a short-lived
-        process may be the only one that asks."""
+        process may be the queue's only worker."""
         await self._manager.keeper.start(self._lease.seconds)
         await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
         self._used_at = self._manager.core.clock.boottime()
@@ -269,7 +270,7 @@ class QueueWorker:
 
     @property
     def is_used(self) -> bool:
-        """Whether it has jobs, or tasks that want one."""
+        """Whether the worker has jobs, or tasks that are waiting for one."""
         return bool(self.held or self._waiting)
 
     def new_number(self) -> int:
@@ -286,7 +287,7 @@ class QueueWorker:
         return task
 
     def at_release(self, number: int, action: Callable[[], object]) -> None:
-        """Makes `release` call an action."""
+        """Registers an action to run when the job or ticket with this number is released."""
         self._at_release.setdefault(number, []).append(action)
 
     def release(self, number: int) -> None:
@@ -458,8 +459,8 @@ class QueueWorker:
         return False
 
     async def wait(self, seconds: float) -> Heads | None:
-        """Waits for a wake-up, and returns None. Without one, returns the head records that the next renewal of the
-        lease reads, or reads them after `seconds`."""
+        """Waits until the worker is woken, and then returns None. If the lease is renewed or `seconds` pass first,
+        returns the queue's current head records instead."""
         woken: asyncio.Future[Heads | None] = asyncio.get_running_loop().create_future()
         self._waiting.append(woken)
         try:

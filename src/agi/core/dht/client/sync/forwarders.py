@@ -231,8 +231,8 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
         The new value replaces the old one atomically at the end, and readers get the old value until then. The whole
         value expires `ttl_seconds` after the call started. `timeout` applies to each request, not to the whole call.
 
-        Use this call for arbitrary bytes that may be a copy of a manifest, the record under a chunked value's key,
-        which `put` would store as a manifest.
+        Use this call for arbitrary bytes that may look like a manifest, the record that lists a value's chunks. `put`
+        would store such bytes as a real manifest.
 
         Raises InvalidKey, InvalidValue, InvalidTTL, Unavailable (the old value is unchanged), OutcomeUnknown.
         """
@@ -248,7 +248,8 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
         return self._call(self._inner.get_large(key, timeout=timeout))
 
     def delete_large(self, key: str, *, timeout: float | None = None) -> bool:
-        """Deletes a value and its chunks, which `delete` leaves to the nodes. Returns whether the value existed.
+        """Deletes a value together with its chunks, whereas `delete` leaves the chunks to garbage collection. Returns
+        whether the value existed.
 
         Also deletes chunks that a plain `put` or `delete` has orphaned, unless the value has chunks of its own and the
         nodes will soon collect the others.
@@ -282,9 +283,9 @@ class DHTClientForwarders(SyncWrapper[DHTClient]):
         The nodes free its memory, and it can be created again with another definition. Clients that still have it open
         get an error. If the call fails, repeat it to finish. `timeout` applies to each request.
 
-        Collections with longer prefixes stay. A put that is still running fails, and deletes what it wrote too late. It
-        overwrites no item of the next collection, unless it is delayed on its way to a coordinator while it is a retry,
-        has over 256 KiB, or writes a key under consensus.
+        Collections with longer prefixes stay. A concurrent put fails, and deletes whatever it wrote after the drop. It
+        can overwrite an item of the next collection only if it is delayed on its way to a coordinator and is also a
+        retry, larger than 256 KiB, or a write to a key under consensus.
 
         Raises AccessDenied before anything is changed, BatchError, and the errors of `update`.
         """
@@ -608,7 +609,7 @@ class CollectionForwarders(SyncWrapper[Collection]):
     ) -> bool:
         """Atomically sets some of an item's metadata fields and removes others, and returns whether the item exists.
         Its other fields, vectors, payload and expiry time stay. As in filters, `author.name` is a nested field, unless
-        `author` has a value that is no dict. With `nested=False`, it is always one field with a dot in its name.
+        the value of `author` is not a dict. With `nested=False`, it is always one field with a dot in its name.
 
         Raises InvalidRequest for invalid metadata, and the errors of `SyncDHTClient.update`.
         """
@@ -748,7 +749,7 @@ class QueueForwarders(SyncWrapper[Queue]):
     def set_limits(self, *, running: int | None = None, per_second: float | None = None) -> None:
         """Replaces the limits that all workers of the queue share. They stay until they are set again.
 
-        Without arguments, it lifts them. A dead worker's places are free when its lease expires.
+        Without arguments, it lifts them. A dead worker's jobs stop counting when its lease expires.
 
         Args:
             running: how many jobs may run at a time. Jobs that started while there were no limits do not count.

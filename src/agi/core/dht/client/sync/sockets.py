@@ -34,7 +34,8 @@ _PONG = encode(Pong())
 
 
 class _TlsSession:
-    """The client's side of a TLS connection. It works on buffers, so a readable socket is the only sign of new data."""
+    """The client's side of a TLS connection. It decrypts in memory buffers and holds nothing back, so polling the
+    socket is enough to notice new data."""
 
     def __init__(self, identity: Identity) -> None:
         identity.check()
@@ -44,7 +45,7 @@ class _TlsSession:
         """When the node's certificate expires. TLS checks that only during the handshake."""
 
     async def shake_hands(self, connected: socket.socket, node_id: str) -> None:
-        """Authenticates the peer as this node. Raises OSError, DHTError."""
+        """Performs the TLS handshake, and verifies that the peer is the node `node_id`. Raises OSError, DHTError."""
         loop = asyncio.get_running_loop()
         while True:
             try:
@@ -98,7 +99,7 @@ class Wire:
         self._tls = tls
 
     async def greet(self, hello: Hello) -> None:
-        """Performs the handshakes. Raises OSError, DHTError."""
+        """Performs the TLS handshake, if any, and exchanges `Hello` messages. Raises OSError, DHTError."""
         if self._tls is not None:
             await self._tls.shake_hands(self._socket, self.node.node_id)
         self.send(encode(hello))
@@ -192,7 +193,8 @@ class Wires:
     # --- in the event loop
 
     def missing(self) -> list[Remote]:
-        """Returns the connected nodes that have no socket or an outdated one, though one could be made."""
+        """Returns the connected nodes that need a new socket: they have an address for one, and their socket is missing
+        or outdated."""
         return [
             node
             for node in self._session.cluster.up

@@ -441,7 +441,8 @@ class SyncQueue(QueueForwarders):
             threads.end()
 
     def current_job(self) -> SyncJob:
-        """Returns the job of this queue that the calling function of `work` is running, with its `id` and `attempt`.
+        """Returns the job that the caller is running, with its `id` and `attempt`. Call it from the function passed to
+        this queue's `work`.
 
         The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
         """
@@ -545,8 +546,8 @@ class _JobThreads:
 
 
 async def _outcome(job: SyncJob, done: Future[object]) -> object:
-    """Waits for a job's thread. If the job is cancelled through its handle, it goes on waiting, so that the job counts
-    towards `concurrency` and the queue's limits until its function returns."""
+    """Waits for the result of a job's thread. If the job is cancelled through its handle, this keeps waiting, so that
+    the job counts towards `concurrency` and the queue's limits until its function returns."""
     try:
         return await asyncio.wrap_future(done)
     except asyncio.CancelledError:
@@ -621,7 +622,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         callers can wait. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`.
 
         `since` is an earlier value of `changes` to compare with instead. Pass it if your calls come from different
-        tasks or threads, which cannot be told from other callers.
+        tasks or threads, because the copy cannot recognize those as one caller.
         """
         seen = getattr(self._thread, "seen", None) if since is None else since
         self._thread.seen = self._call(changed_since(self._inner, seen, timeout))
