@@ -21,7 +21,7 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import NamedTuple
 
-_LIBRARIES = sysconfig.get_path("stdlib"), str(Path(__file__).parents[1])
+_LIBRARY_PATHS = sysconfig.get_path("stdlib"), str(Path(__file__).parents[1])
 
 
 class Import(NamedTuple):
@@ -62,7 +62,7 @@ def is_application_module(name: str | None) -> bool:
 
 
 def is_application_file(file: str) -> bool:
-    return "site-packages" not in file and "dist-packages" not in file and not file.startswith(_LIBRARIES)
+    return "site-packages" not in file and "dist-packages" not in file and not file.startswith(_LIBRARY_PATHS)
 
 
 def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str, object]]]:
@@ -129,8 +129,8 @@ def _parse(content: bytes) -> Source:
 
 
 def _differences(name: str, file: str, source: Source) -> Iterator[tuple[str, object]]:
-    """Yields the literals and functions of an imported module that are not those of its file, because the program has
-    replaced them or the file was edited after the import."""
+    """Yields the literals and functions of an imported module that differ from those in its file, because the program
+    has replaced them or the file was edited after the import."""
     defined = {code.co_qualname for code in source.functions}
     for key, value in [*getattr(sys.modules.get(name), "__dict__", {}).items()]:
         if key in source.literals:

@@ -61,7 +61,7 @@ class SharedClient:
     Args:
         client: a client that the application has connected, or None to connect to `addresses`.
         addresses, identity: see `Integration.connect`.
-        store: the `store_identity` that a directory must have, or empty if any store will do.
+        store: in local mode, the `store_identity` that the directory must have. Empty if any store will do.
     """
 
     def __init__(
@@ -121,7 +121,8 @@ class SharedClient:
             return self._client
 
     def _pin(self, client: SyncDHTClient) -> None:
-        """Makes the paths in `place` absolute, because a copy may connect from another working directory."""
+        """Makes the directory and certificate paths in `place` absolute, because a copy of the integration may connect
+        from another working directory."""
         session = core_of(unwrap(client)).session
         assert session is not None
         (addresses, identity), first = self.place, session.cluster.given[0]
@@ -217,8 +218,8 @@ class Integration:
         """Creates an instance that owns its client.
 
         Raises ConnectFailed if the cluster is down. The instance reconnects in a forked child. Its copies share its
-        client, also those made with `pickle`. In another process they share one client there, which connects on first
-        use and waits up to 10 s for the cluster.
+        client, including copies made with `pickle`. Copies in another process share a new client, which connects on
+        first use and waits up to 10 s for the cluster.
 
         Args:
             addresses: see `DHTClient.connect`.

@@ -99,13 +99,13 @@ class DHTSessionStore(KeepsValues, SessionStore):
 
     async def _append(self, key: SessionKey, records: list[bytes], note: Callable[[bytes], bytes]) -> None:
         session, is_subagent = _session(key), bool(key.get("subpath"))
-        marker = (await self._keys.get_entries([_marker(session)]))[_marker(session)]
+        marker = (await self._keys.get_entries([_renewal_marker_key(session)]))[_renewal_marker_key(session)]
         exists = bool(marker or self.ttl_seconds) and await self._keys.exists(session)
         if marker and not exists:
             await self._delete_leftovers(session)
             marker = None
         ttl_seconds = self._ttl(SUBAGENT_TTLS if exists or not is_subagent else 1)
-        if is_due := self._is_due(marker):
+        if is_due := self._is_renewal_due(marker):
             names = await self._subagents(session)
             for first in range(0, len(names), TOUCHES_AT_ONCE):
                 await all_of(self._keys.touch(name, ttl_seconds) for name in names[first : first + TOUCHES_AT_ONCE])
@@ -120,8 +120,9 @@ class DHTSessionStore(KeepsValues, SessionStore):
         if is_due and not exists and not is_subagent:
             await self._mark(session, MARKER_TTLS)
 
-    def _is_due(self, marker: Entry | None) -> bool:
-        """Returns whether a session's subagents must be renewed, because they could expire before a new entry does."""
+    def _is_renewal_due(self, marker: Entry | None) -> bool:
+        """Returns whether it is time to renew the TTLs of a session's subagents, which could otherwise expire before
+        the session's newest entry. `marker` is the key that records their last renewal."""
         if marker is None or marker.expires_at is None:
             return bool(self.ttl_seconds)
         left_s = (marker.expires_at - core_of(self._dht).time.latest_expiry_ms()) / 1000
@@ -131,24 +132,24 @@ class DHTSessionStore(KeepsValues, SessionStore):
         return self.ttl_seconds and min(factor * self.ttl_seconds, TTL_MS_MAX / 1000)
 
     async def _mark(self, session: str, factor: float) -> None:
-        await self._keys.put_many({_marker(session): b""}, self._ttl(factor))
+        await self._keys.put_many({_renewal_marker_key(session): b""}, self._ttl(factor))
 
     async def _has_ended(self, session: str) -> bool:
         # The marker is written after the transcript, so it must be read first.
-        return await self._keys.exists(_marker(session)) and not await self._keys.exists(session)
+        return await self._keys.exists(_renewal_marker_key(session)) and not await self._keys.exists(session)
 
     async def _subagents(self, session: str) -> list[str]:
-        return [name async for name in self._keys.iterate_keys(f"{session}:") if name != _marker(session)]
+        return [name async for name in self._keys.iterate_keys(f"{session}:") if name != _renewal_marker_key(session)]
 
     async def _delete_session(self, session: str) -> None:
-        if not await self._keys.exists(_marker(session)):
+        if not await self._keys.exists(_renewal_marker_key(session)):
             await self._mark(session, SUBAGENT_TTLS)
         await self._in_journal(session, lambda journal: journal.clear())
         await self._delete_leftovers(session)
 
     async def _delete_leftovers(self, session: str) -> None:
         await self._keys.delete_many(await self._subagents(session))
-        await self._keys.delete_many([_marker(session)], whole=False)
+        await self._keys.delete_many([_renewal_marker_key(session)], whole=False)
 
     async def _notes(self, under: str) -> AsyncIterator[dict[str, Any]]:
         """Yields the metadata (session summary) stored with each transcript directly under the name `under`."""
@@ -161,7 +162,7 @@ def _session(key: SessionKey | SessionListSubkeysKey) -> str:
     return f"{part(key['project_key'])}:{part(key['session_id'])}"
 
 
-def _marker(session: str) -> str:
+def _renewal_marker_key(session: str) -> str:
     return f"{session}::l"
 
 

@@ -42,7 +42,7 @@ def model_of(embedding: object) -> str:
     return next((name for name in names if isinstance(name, str) and name), "")
 
 
-def _for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:
+def _filter_for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns the filter, or an empty one if the nodes would refuse it, for example because it exceeds a limit."""
     try:
         Filter(where)
@@ -91,7 +91,7 @@ class OwnCollection:
         under: str = "",
     ) -> list[Hit]:
         """Returns the `k` nearest items that fit."""
-        where = _for_nodes(where)
+        where = _filter_for_nodes(where)
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
             collection = await self._open_to_read(definition, client, timeout, under)
@@ -118,7 +118,7 @@ class OwnCollection:
 
         `where` lets the nodes filter them first.
         """
-        where = _for_nodes(where)
+        where = _filter_for_nodes(where)
         sampled: Definition | None = None
 
         async def page(

@@ -40,11 +40,11 @@ from agi.core.dht.integrations.base import Integration
 F = TypeVar("F", bound=Callable[..., Any])
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))
-_ADDING = frozenset(("append", "extend", "add"))
+_APPEND_METHODS = frozenset(("append", "extend", "add"))
 _CONTAINERS = list, tuple, set, frozenset, dict, deque
 _SCHEMA_LIBRARIES = "annotated_types", "attr", "dataclasses", "msgspec", "pydantic", "typing", "typing_extensions"
 """The packages whose objects declare fields. In a class's declarations, all of their public attributes count."""
-_BOOKKEEPING = re.compile(
+_BOOKKEEPING_ATTRIBUTES = re.compile(
     r"__(module|qualname|firstlineno|slotnames|signature|static_attributes|\w*cache|pydantic_"
     r"(core_schema|validator|serializer|parent_namespace|setattr_handlers|complete))__"
 )
@@ -251,11 +251,12 @@ class _Describer:
         return self.describe({name: self._input(each) for name, each in attributes.items() if name[:2] != "__"})
 
     def _input(self, value: Any, uses: frozenset[str] = frozenset((_AS_VALUE,))) -> object:
-        """Returns a variable's value, or only its type if the value must not affect the fingerprint.
+        """Returns what to hash for a variable: its value, or only its type if the value must not affect the
+        fingerprint.
 
         `uses` are the ways in which the function uses the variable (see `_References`).
         """
-        if type(value) in (list, set, deque) and uses <= _ADDING:  # A log, which the function never reads.
+        if type(value) in (list, set, deque) and uses <= _APPEND_METHODS:  # A log, which the function never reads.
             return type(value)
         if self._with_state or not isinstance(value, list | set | dict | deque) or callable(value):
             return value
@@ -270,7 +271,7 @@ class _Describer:
         cells = {
             name: cell.cell_contents
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True)
-            if _is_filled(cell)
+            if _cell_has_value(cell)
         }
         if id(function) not in self._roots and not _is_application_function(function):
             wrapped = [each for each in cells.values() if isinstance(each, types.FunctionType) or _runs_own_code(each)]
@@ -325,12 +326,14 @@ class _Describer:
         return counts, code.co_code, table, code.co_names, tuple(map(self.describe, code.co_consts)), *names
 
     def _members(self, kind: type) -> object:
-        wanted = {name: self._input(each) for name, each in [*vars(kind).items()] if _is_member(name, each)}
+        wanted = {
+            name: self._input(each) for name, each in [*vars(kind).items()] if _is_application_attribute(name, each)
+        }
         return self.describe(wanted), self._declaration(_declared(kind)), self.describe(kind.__bases__)
 
     def _declaration(self, value: object) -> object:
-        """Describes a part of a class's declarations. Containers and field objects there are never treated as mutable
-        state."""
+        """Describes something that a class declares, such as an annotation or a field's options. Containers and field
+        objects in a declaration are never treated as mutable state."""
         if isinstance(value, typing.ForwardRef):
             return value.__forward_arg__
         if isinstance(value, types.ModuleType):
@@ -540,7 +543,7 @@ def _declared(kind: type) -> dict[str, object]:
     found = {
         name: each
         for name, each in (vars(kind) | of_struct).items()
-        if (name == "model_config" or (name[:2] == name[-2:] == "__" and not _BOOKKEEPING.fullmatch(name)))
+        if (name == "model_config" or (name[:2] == name[-2:] == "__" and not _BOOKKEEPING_ATTRIBUTES.fullmatch(name)))
         and ((isinstance(each, PLAIN + _CONTAINERS) and each) or _is_of_schema_library(each))
     }
     if "__dataclass_fields__" in found and str(kind.__doc__).startswith(f"{kind.__name__}("):
@@ -578,7 +581,7 @@ def _public_attributes(value: object) -> dict[str, object]:
     return found
 
 
-def _is_filled(cell: types.CellType) -> bool:
+def _cell_has_value(cell: types.CellType) -> bool:
     return cell != types.CellType()
 
 
@@ -590,8 +593,8 @@ def _is_application_function(function: types.FunctionType) -> bool:
     return is_application_file(function.__code__.co_filename)  # It came from `exec`, `runpy` or a pickle.
 
 
-def _is_member(name: str, value: object) -> bool:
-    """Whether a class attribute is the application's, rather than Python's bookkeeping."""
+def _is_application_attribute(name: str, value: object) -> bool:
+    """Whether a class attribute was defined by the application, rather than added by Python."""
     is_function = isinstance(value, types.FunctionType | staticmethod | classmethod | property)
     return is_function or not (name.startswith("_") and name.endswith(("_", "_abc_impl")))
 

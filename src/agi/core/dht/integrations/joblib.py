@@ -160,8 +160,8 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         self._results.write(location, value)
 
     def learn(self, location: str, value: bytes) -> None:
-        """Validates a function's stored source, and raises OSError if it is invalid. Nothing is remembered, because
-        each call hashes its own code."""
+        """Validates a function's source when it has been read from the store, and raises OSError if it is invalid. The
+        source is not remembered, because each call hashes its own code."""
         if location.endswith(CODE):
             _check_source(location, value)
 

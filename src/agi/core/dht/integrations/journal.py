@@ -126,8 +126,8 @@ class Journal:
         return None
 
     async def _last_runs(self, runs: Sequence[RecordRun], count: int) -> list[RecordRun] | None:
-        """Returns the segments that hold the last `count` records, with indexes replaced by their contents. Returns
-        None if an index is missing."""
+        """Returns the segments that hold the last `count` records. An index, which is a stored list of segments, is
+        replaced by the segments that it lists. Returns None if an index is missing."""
         left, last = [*runs], list[RecordRun]()
         while left and count > 0:
             run = left.pop()
@@ -346,7 +346,7 @@ class _Conflict(Exception):
 
 
 class _OutcomeLost(Exception):
-    """The manifest no longer shows whether an earlier attempt has succeeded."""
+    """Signals that the manifest no longer shows whether an earlier attempt has succeeded."""
 
 
 def _count(runs: Sequence[RecordRun]) -> int:

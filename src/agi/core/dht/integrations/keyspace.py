@@ -129,7 +129,8 @@ class OwnKeys:
 
     def now_ms(self) -> tuple[int, int]:
         """Returns a low and a high estimate of the time by the nodes' clocks, which decide when keys expire. The low
-        one lags after the nodes' clocks have jumped, and the high one is ahead if this machine's clock is."""
+        one may lag after the nodes' clocks have jumped forward, and the high one is too high if this machine's clock is
+        ahead."""
         time = core_of(self._client()).time
         return time.expiry_ms(), time.latest_expiry_ms()
 
@@ -138,7 +139,7 @@ class OwnKeys:
         return core_of(self._client()).clock.boottime()
 
     def pinned(self) -> OwnKeys:
-        """Returns a copy that keeps using the current client."""
+        """Returns a copy that is bound to the current client, instead of looking it up for every operation."""
         keys, client = copy.copy(self), self._client()
         keys._client = lambda: client
         return keys
@@ -318,8 +319,9 @@ class OwnKeys:
         """Deletes the names that begin with `under`, and returns their number.
 
         Args:
-            is_own: given a name and its value, returns whether they belong to this integration. A prefix that has no
-                hash suffix, because it holds data from before 0.7.0, may also contain the keys of longer prefixes.
+            is_own: given a name and its value, returns whether they belong to this integration. This is needed for a
+                prefix from before 0.7.0, which has no hash suffix and so may also match the keys of an integration with
+                a longer prefix.
             only: given a name, returns whether to delete it.
         """
         start = await self.start()

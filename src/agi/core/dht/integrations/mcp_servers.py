@@ -55,8 +55,8 @@ def _server() -> Any:
 
 async def _functions(provider: Any) -> list[Any]:
     """Returns what distinguishes a server, or one of its providers, from others of the same name: the functions behind
-    its tools, resources and prompts, including mounted ones, and the addresses and credentials with which it forwards.
-    """
+    its tools, resources and prompts, including mounted ones, and the addresses and credentials with which it forwards
+    requests."""
     if hasattr(provider, "providers"):
         return [each for inner in provider.providers for each in await _functions(inner)]
     if hasattr(provider, "_inner"):  # A server mounted with a namespace or renamed components.

@@ -100,7 +100,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._reset()
 
     def _reset(self) -> None:
-        """Sets up the state that belongs to one storage's replay of the journal."""
+        """Initializes this process's state for replaying the journal: its buffers and read position."""
         self._storing = asyncio.Lock()
         self._waiting: list[bytes] = []
         """Buffered lines that have not been written yet."""
@@ -351,7 +351,8 @@ _optunas_run_trial: Any = getattr(_optimize, "_run_trial", None)  # If Optuna re
 
 
 def _run_trial(study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any) -> Any:
-    """Wraps the function with which `study.optimize` runs a trial, to tell the backend. Optuna has no hook for that."""
+    """Wraps Optuna's function that runs one trial of `study.optimize`, to tell the backend which trial this thread is
+    running. Optuna has no hook for that."""
     backend = getattr(study._storage, "_backend", None)
     if not isinstance(backend, DHTJournalBackend):
         return _optunas_run_trial(study, func, *args, **kwargs)

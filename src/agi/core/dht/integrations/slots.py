@@ -35,7 +35,7 @@ _LOCKS = LOCK_PREFIX.decode()
 
 
 class Slots:
-    """One process's access to a semaphore. Use it on the client's event loop.
+    """One process's access to a semaphore whose slots are locks. Use it on the client's event loop.
 
     Args:
         start: the locks are named `start` followed by a number below `count`.
@@ -53,7 +53,7 @@ class Slots:
 
     async def acquire(self) -> Lock:
         """Waits for a free slot, and returns its lock. Raises DHTError if the cluster fails."""
-        if not self._line and (lock := await self._try(self._any_slot())):
+        if not self._line and (lock := await self._try_lock(self._any_slot())):
             return lock
         loop = asyncio.get_running_loop()
         turn: asyncio.Future[Lock] = loop.create_future()
@@ -85,7 +85,7 @@ class Slots:
     def _any_slot(self) -> str:
         return f"{self._start}{self._random.randrange(self._count)}"
 
-    async def _try(self, name: str) -> Lock | None:
+    async def _try_lock(self, name: str) -> Lock | None:
         return await retry_until_known(lambda _: self.client.try_lock(name, ttl=self._lease_s), self._retry_for_s)
 
     def _next_waiter(self) -> asyncio.Future[Lock] | None:
@@ -132,7 +132,7 @@ class Slots:
             self._hand_out(lock)
 
     async def _try_for_waiters(self, name: str) -> None:
-        if (lock := await self._try(name)) is not None:
+        if (lock := await self._try_lock(name)) is not None:
             self._hand_out(lock)
 
     def _hand_out(self, lock: Lock) -> None:

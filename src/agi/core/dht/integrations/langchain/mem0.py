@@ -26,8 +26,9 @@ MetadataTest: TypeAlias = Callable[[Mapping[str, Any]], bool]
 def adapt_provider(store_type: type) -> None:
     """Adapts mem0's `langchain` provider, if it is loaded, for the stores of this type. Other stores are unaffected.
 
-    The provider makes identical calls for different purposes, so a store cannot do this itself. mem0 always reads or
-    adds a memory before it updates one or touches entities, so it is enough to call this on those reads and additions.
+    A store could not make up for the provider by itself, because the provider makes identical calls for different
+    purposes. mem0 always reads or adds a memory before it updates one or touches entities, so it is enough to call this
+    on those reads and additions.
     """
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
     if provider is not None:
@@ -54,8 +55,9 @@ def _adapt(provider: Any, store_type: type) -> None:
 
 
 def _refuse_entities(collection: str) -> None:
-    """Raises InvalidRequest for mem0's entity collection, and mem0 goes on without entities. The provider keeps them in
-    the same store as the memories, so mem0 would confuse the two and delete the wrong one."""
+    """Raises InvalidRequest if this is mem0's entity collection, which makes mem0 continue without entities. The
+    provider would keep entities in the same store as the memories, so mem0 would confuse them and delete the wrong
+    ones."""
     if collection.endswith(ENTITIES_SUFFIX):
         raise InvalidRequest(
             "DHTVectorStore does not support mem0's entity linking, because the `langchain` provider would mix "
@@ -64,7 +66,8 @@ def _refuse_entities(collection: str) -> None:
 
 
 def _update(provider: Any, vector_id: str, vector: object = None, payload: object = None) -> None:
-    """Replaces a memory in one write. The provider deletes it first, which loses it if the write fails."""
+    """Replaces a memory in one write. The provider's own method deletes the memory first, and so loses it if the write
+    fails."""
     provider.insert([vector], [payload], [vector_id])
 
 

@@ -194,8 +194,8 @@ class Steps:
         return {**items, self._step(place): _encode(step)}
 
     async def _advance(self, head: str, checkpoint: bytes, floor: bytes) -> None:
-        """Advances a head to this checkpoint, unless the head is newer. A head at or below the lease's `floor` belongs
-        to an expired thread, and is always replaced."""
+        """Sets the key `head`, which holds the id of the newest checkpoint, to `checkpoint` unless it has a newer id.
+        An id at or below the lease's `floor` belongs to an expired thread, and is always replaced."""
 
         def moved(old: bytes | None) -> bytes:
             return max(old, checkpoint) if old and old > floor else checkpoint
@@ -208,8 +208,9 @@ class Steps:
     # --- expiry
 
     async def _lease_for(self, place: StepPlace, parent: str | None, needs_parent: bool) -> tuple[Lease, bool]:
-        """Returns the lease under which to store a checkpoint, and whether its parent's values are certainly stored.
-        Raises InvalidRequest if it needs a parent that has expired."""
+        """Returns the thread's lease under which to store a checkpoint, and whether the channel values of the
+        checkpoint's parent are certainly stored. Raises InvalidRequest if the checkpoint needs a parent that has
+        expired."""
         thread = self._thread(place.thread)
         markers, entry = await read_markers(self._keys, thread, self._step(place._replace(id=parent or "")))
         written_under = None if entry is None or parent is None else _step(entry.value).lease
@@ -231,14 +232,16 @@ class Steps:
         return await self._leases.start(thread, floor, adopts=adopts), False
 
     async def _copy_lease(self, thread: str) -> Lease:
-        """Returns the lease under which to copy checkpoints to a thread. Its id is empty without a TTL."""
+        """Returns the lease under which to store the checkpoints that are copied to a thread. If the saver has no TTL,
+        the lease's id is empty."""
         if not self._keys.ttl_seconds:
             return Lease("")
         return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0]
 
     async def _unexpired_predicate(self, thread: str) -> Callable[[str, str], bool]:
-        """Returns a predicate that tells from a checkpoint's id and its lease's id whether it is unexpired. Call this
-        after reading the checkpoint: if the lease still exists now, all of the thread's keys existed then."""
+        """Returns a predicate that takes the ids of a checkpoint and its lease, and returns False if the checkpoint has
+        expired. Call this after reading the checkpoint: if the lease still exists now, all of the thread's keys existed
+        then."""
         markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
         if markers.lease is not None:
             return markers.lease.covers
@@ -479,8 +482,8 @@ class Steps:
             await self._drop(steps, {*chosen({_id(name): step for name, step in steps.items()})})
 
     async def prune(self, thread: str, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
-        """Like `drop`, but `chosen` receives only the checkpoints up to the head. Later ones are still being saved, or
-        their writer has died."""
+        """Like `drop`, but `chosen` receives only the checkpoints up to the head, the newest one that was saved
+        completely. Later ones are still being saved, or their writer has died."""
         async for steps in self._by_namespace(thread):
             head = (await self._keys.get(self._head(thread, next(iter(steps.values())).namespace)) or b"").decode()
             saved = {_id(name): step for name, step in steps.items() if _id(name) <= head}
@@ -515,7 +518,8 @@ class Steps:
             yield steps
 
     def _is_own(self, name: str, step: CheckpointStep) -> bool:
-        """Returns whether a step is this saver's, and not that of a longer prefix."""
+        """Returns whether a stored checkpoint belongs to this saver, rather than to one whose prefix starts with this
+        saver's."""
         return self._step(StepPlace(step.thread, step.namespace, _id(name))) == name
 
     async def _drop(self, steps: Mapping[str, CheckpointStep], gone: set[str]) -> None:

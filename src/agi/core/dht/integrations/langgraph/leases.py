@@ -37,12 +37,13 @@ log = logging.getLogger("agi.core.dht.integrations")
 
 DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
 FRESH = 1.47
-"""A renewal skips keys that have this much time left, so it continues where an interrupted one stopped."""
+"""A renewal skips keys that have this many TTLs left, so it continues where an interrupted renewal stopped."""
 URGENT, URGENT_S = 0.05, 600.0
 """Saving a checkpoint waits for the renewal if the lease ends within URGENT TTLs or URGENT_S, whichever is shorter."""
 UNFINISHED_MAX = 2
 """Saving also waits once this many renewals were left unfinished, for example because the process is always killed."""
 MARKERS = ("e", "l", "r")
+"""The suffixes of the three keys of a thread's lease."""
 
 
 class Lease(msgspec.Struct, array_like=True, frozen=True):
@@ -76,7 +77,7 @@ class Markers:
 
     Attributes:
         lease: the lease, or None if it has ended.
-        intact: the last lease, if none of its keys has expired yet.
+        intact: the most recent lease, even if it has ended, provided that none of the thread's keys has expired yet.
     """
 
     def __init__(self, visible: Entry | None, recent: Entry | None, intact: Entry | None) -> None:
@@ -89,7 +90,7 @@ class Markers:
 
 
 class Leases:
-    """Starts and renews the leases of one saver's threads. A thread is identified by the prefix of its keys' names.
+    """Starts and renews the leases of one saver's threads. A `thread` argument is the prefix of that thread's keys.
 
     Args:
         tidy: deletes the checkpoints of a thread that its lease does not cover, so that they are not renewed.
@@ -120,7 +121,8 @@ class Leases:
         return lease
 
     async def keep(self, thread: str, lease: Lease, markers: Markers) -> None:
-        """Starts a renewal if one is due, and waits for it only if the thread would otherwise expire."""
+        """Starts renewing the lease in the background if that is due. Waits for the renewal only if the thread is about
+        to expire, or UNFINISHED_MAX earlier renewals were left unfinished."""
         if not markers.is_due:
             return
         is_overdue = markers.unfinished >= UNFINISHED_MAX and (os.getpid(), thread, lease.id) not in self._tasks
@@ -156,7 +158,7 @@ class Leases:
     async def _renew_or_log(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
         try:
             await self._renew(keys, thread, lease)
-        except _Ended:
+        except _ThreadGone:
             log.debug("the thread %.80r was deleted or expired during its renewal", thread)
         except DHTError as error:
             log.warning("failed to renew the TTL of the thread %.80r; a later checkpoint retries: %s", thread, error)
@@ -167,7 +169,7 @@ class Leases:
 
         def own(value: bytes | None) -> _Renewals:
             if value is None or (renewals := _renewals(value)).lease != lease:
-                raise _Ended
+                raise _ThreadGone
             return renewals
 
         def left_s(part: float) -> float:
@@ -184,7 +186,7 @@ class Leases:
         await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
         _, counted = await read_markers(keys, thread, f"{thread}r")
         if counted is None:
-            raise _Ended
+            raise _ThreadGone
         fresh_ms = counted.updated_at + 1000 * FRESH * ttl_s  # Only the nodes' clocks can tell which keys are fresh.
         if lease.floor:
             await self._tidy(keys, thread, lease)
@@ -195,7 +197,7 @@ class Leases:
 
         def extended(old: bytes | None) -> bytes:
             if old is not None and _lease(old) != lease:
-                raise _Ended
+                raise _ThreadGone
             return _encode(lease)
 
         await keys.update(f"{thread}e", extended, left_s(VISIBLE))
@@ -209,13 +211,13 @@ async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers,
     return Markers(*(stored[name] for name in names)), stored[other]
 
 
-class _Ended(Exception):
-    """The thread was deleted or has expired, so there is nothing to renew."""
+class _ThreadGone(Exception):
+    """Signals that the thread was deleted or has expired, so there is nothing to renew."""
 
 
 def has_lapsed(head: Entry | None, now_ms: int) -> bool:
-    """Returns whether a thread without a lease has expired, given its head. Older versions write such threads, and
-    their oldest keys may expire as soon as one TTL after the last checkpoint."""
+    """Returns whether a thread without a lease has expired, given the entry of its head key. Older versions write such
+    threads, whose oldest keys may expire as early as one TTL after the last checkpoint."""
     if head is None or head.expires_at is None:
         return False
     return now_ms - head.updated_at >= (head.expires_at - head.updated_at) / STORED

@@ -8,9 +8,9 @@ from typing import Any, Self
 from agi.core.dht.integrations.base import Integration
 
 
-class _Finished(Coroutine[Any, Any, None]):
-    """The result of a call that synchronous and asynchronous code share. Unlike the coroutine of an `async def`, it
-    does not warn if it is never awaited."""
+class _FinishedCoroutine(Coroutine[Any, Any, None]):
+    """An awaitable that has already finished, returned by methods that both synchronous and asynchronous code call.
+    Unlike the coroutine of an `async def`, it does not warn if it is never awaited."""
 
     def __await__(self) -> Generator[Any, Any, None]:
         yield from ()
@@ -38,4 +38,4 @@ class PostgresCalls(Integration):
 
     def setup(self) -> Coroutine[Any, Any, None]:
         """Returns at once, because there are no tables to create. Asynchronous code may await the result."""
-        return _Finished()
+        return _FinishedCoroutine()

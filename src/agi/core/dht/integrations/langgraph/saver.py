@@ -48,8 +48,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
     Checkpoints renew the thread in the background. Closing the client, or exiting, waits up to five minutes for that.
     If the process is killed first, the next checkpoint renews the thread; without one, it expires as if the last run
     had not happened. If a thread expires during a run, the next checkpoint stores the whole state again, or raises
-    InvalidRequest if the history of a delta channel is gone. A saver without a TTL removes that of a thread that it
-    continues.
+    InvalidRequest if the history of a delta channel is gone. If a saver without a TTL continues a thread, the thread no
+    longer expires.
 
     Args:
         client: a connected client, or None to use AGI_DHT_CONNECT (docs/integrations.md).
@@ -293,8 +293,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         ]
 
     def _select_older(self, steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
-        """Selects all checkpoints except the newest and the ancestors that LangGraph needs to rebuild its delta
-        channels."""
+        """Selects the checkpoints to prune: all except the newest, and those of its ancestors that LangGraph needs to
+        rebuild its delta channels."""
         name = max(steps)
         metadata = self.serde.loads_typed(steps[name].metadata)
         missing, kept = {*metadata.get("counters_since_delta_snapshot", ())}, set()

@@ -108,7 +108,8 @@ class WriteLists:
             await self._move_to_page(key, value)
 
     async def _move_to_page(self, key: str, value: bytes) -> None:
-        """Stores `value`, an earlier state of the list, as a page, and replaces its writes in the list with a link."""
+        """Shortens a list of writes: stores `value`, an earlier state of the list, under a key of its own (a page), and
+        replaces those writes in the list with a link to the page."""
         page, moved = _encode((PAGE_LINK, value)), opened(value)
         link = Write(PAGE_LINK, 0, PAGE_LINK, "", None, hashlib.sha256(page).hexdigest())
         await self._keys.put_many({f"{key}:{link.hash}": page})
