@@ -38,8 +38,8 @@ PRELOAD_BATCH_BYTES = 1 << 20
 
 
 class Load(msgspec.Struct, frozen=True):
-    """The benchmark's data set. `batch` is the number of keys per call in the batch workloads, and `run` a
-    part of every key that sets it apart from the keys of others."""
+    """The benchmark's data set. `batch` is the number of keys per call in the batch workloads, and `run` is an id in
+    every key that keeps this run's keys apart from all others."""
 
     keys: int = 10_000
     value_bytes: int = 100

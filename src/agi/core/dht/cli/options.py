@@ -13,7 +13,7 @@ from agi.core.dht.cli import output
 
 
 def given(*options: str) -> list[str]:
-    """Returns those of the running command's options that are on the command line, before or after its name."""
+    """Returns those of `options` that the user typed on the command line, before or after the command's name."""
     if (context := click.get_current_context(silent=True)) is None:
         return []
     typed = {
@@ -27,11 +27,12 @@ def given(*options: str) -> list[str]:
 
 
 def warn_unused(*options: str, when: str) -> None:
-    """Prints a warning for each of these options that was given. `when` continues "OPTION has no effect"."""
+    """Warns "OPTION has no effect" followed by `when`, for each of these options that the user typed."""
     for option in given(*options):
         warn_ignored(option, when=when)
 
 
 def warn_ignored(what: str, *, when: str) -> None:
-    """Prints the warning for something that the caller knows was given, such as one setting of --set."""
+    """Like `warn_unused`, but always warns. It is for input that is not a whole option, such as one setting of
+    --set."""
     output.note(f"warning: {what} has no effect {when}")

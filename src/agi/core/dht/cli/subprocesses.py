@@ -29,11 +29,13 @@ POLL_S = 0.05
 KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL."""
 NOTE_S = 2.0
+"""After this long, the user is told that the rest of the command's process group is still running."""
 WITNESS_S = 5.0
+"""How long the `_WITNESS` process may take to exit before it is killed."""
 LINGER_S = 10.0
 """How long the rest of a group may outlive a leader that failed by itself. Its workers could wait for it forever."""
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
-_KEYBOARD = frozenset((signal.SIGINT, signal.SIGQUIT))
+_KEYBOARD_SIGNALS = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 _WITNESS = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
 """A helper process that joins the command's process group to observe the terminal's signals, which do not reach this
@@ -59,8 +61,9 @@ def run(
     """Runs a command, forwarding this process's signals to the command's process group. The signals in
     `leader_first` go to the command alone, and reach the rest of its group only when it has exited.
 
-    The call returns only once the whole group has exited, unless the command succeeds without having been signalled:
-    what it leaves running then is a daemon. See `_drain` for when the rest of a group is terminated.
+    The call returns only once the whole group has exited. The exception is a command that succeeds without having been
+    signalled, whose remaining processes are left running as daemons. See `_drain` for when the rest of a group is
+    terminated.
 
     If `allowed` returns False or an exception occurs, the group gets SIGTERM, then SIGKILL after `grace_s`, and the
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
@@ -102,7 +105,7 @@ def _wait_while_allowed(child: subprocess.Popen[bytes], terminal: _Terminal, all
 
 
 def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callable[[], bool], grace_s: float) -> bool:
-    """Waits for the processes that outlive their group's leader. Returns False as soon as `allowed` does.
+    """Waits for the processes that outlive their group's leader. Returns False as soon as `allowed()` is false.
 
     A group that has been signalled may be saving its state, so it has no time limit. Any other is terminated after
     LINGER_S. Ctrl-C terminates either kind. The leader's exit code plays no part, because scripts can turn it into
@@ -152,7 +155,7 @@ class _ProcessGroup:
             self._forward(self._early.pop(0))
 
     def _forward(self, number: int) -> None:
-        self.told_to_exit |= number in (*_KEYBOARD, signal.SIGTERM, signal.SIGHUP)
+        self.told_to_exit |= number in (*_KEYBOARD_SIGNALS, signal.SIGTERM, signal.SIGHUP)
         if number in self._leader_first:
             self._withheld.add(number)
         self.send(number, only_leader=number in self._leader_first)
@@ -208,7 +211,7 @@ class _ProcessGroup:
         def forward(number: int, _frame: Any) -> None:
             if number != signal.SIGTSTP:
                 self.signalled = True
-            if number in _KEYBOARD:
+            if number in _KEYBOARD_SIGNALS:
                 self.interrupted = True
             if self.number:
                 self._forward(number)
@@ -279,8 +282,9 @@ class _Terminal:
         self._resume()
 
     def _answer_prompt(self) -> None:
-        """Resumes a group that has stopped for the terminal, unless another job has the terminal. We keep running
-        meanwhile, because a parent such as `timeout` would neither report that we are suspended nor resume us."""
+        """Resumes a command that was stopped because it needs the terminal, unless another job has the terminal. This
+        process keeps running meanwhile, because a parent such as `timeout` would neither report it as suspended nor
+        resume it."""
         self._awaited = True
         if self._hand_over():
             self._resume()
@@ -300,7 +304,8 @@ class _Terminal:
         self._group.send(signal.SIGCONT)
 
     def _hand_over(self) -> bool:
-        """Moves the command to the foreground if we are there. Returns False if another job has the terminal."""
+        """Moves the command to the foreground if this process is in the foreground. Returns False if another job has
+        the terminal."""
         with contextlib.suppress(OSError):  # The terminal was hung up.
             if self._file is not None:
                 if (foreground := os.tcgetpgrp(self._file)) != os.getpgrp():
@@ -312,7 +317,8 @@ class _Terminal:
         return True
 
     def close(self) -> None:
-        """Takes the terminal back for good, and records whether it has signalled the group."""
+        """Takes the terminal back from the command for good, and records whether a key such as Ctrl-C has signalled the
+        command's group."""
         witness, self._witness = self._witness, None
         if witness is not None:
             witness.send_signal(signal.SIGCONT)

@@ -42,7 +42,7 @@ from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 CONNECT_TIMEOUT_S = 10.0
 ROUNDS_MAX = 1000
 OWN_NODES = "--nodes", "--storage", "--set"
-"""The options that describe a temporary cluster."""
+"""The options that make the benchmark start a temporary cluster of its own."""
 
 
 @click.command()

@@ -32,7 +32,7 @@ PROGRESS_S = 2.0
 
 @dataclass(slots=True)
 class _Row:
-    """A node's result. `error` is the first error that it had."""
+    """One node's result, as a row of the output. `error` is the first error at that node."""
 
     node_id: str
     error: str | None = None
@@ -88,7 +88,7 @@ async def _compact(core: ClientCore) -> list[_Row]:
 
 
 class _Run:
-    """Takes all nodes through the steps together, and prints their progress on stderr."""
+    """Runs each step of the compaction on all nodes before it starts the next, and prints their progress on stderr."""
 
     def __init__(self, session: ClientSession) -> None:
         self._session = session
@@ -104,7 +104,8 @@ class _Run:
         return self._rows
 
     async def _try_step(self, row: _Row, step: str) -> bool:
-        """Runs a step at a node, or only measures the node if `step` is empty. Returns whether it still answers."""
+        """Runs a step at a node, or only reads the node's size if `step` is empty. Returns whether the node
+        answered."""
         try:
             if step:
                 await self._step(row, step)

@@ -79,7 +79,8 @@ async def _run(directory: Path) -> dict[str, object]:
 async def _store_and_kill(
     cluster: LocalCluster, client: DHTClient, files: list[tuple[str, Path]]
 ) -> tuple[dict[str, bytes], float, float]:
-    """Stores the files, and kills a node halfway. Returns their checksums, and the seconds before and after it."""
+    """Stores the files, and kills a node halfway through. Returns the files' checksums, and the seconds spent before
+    and after the kill."""
     sums: dict[str, bytes] = {}
 
     async def store(item: tuple[str, Path]) -> None:

@@ -20,7 +20,7 @@ _HEADING = re.compile(r"^```(?s:.*?)^```|^(#+) (.+)$", re.MULTILINE)
 """Matches a heading, or a whole code block, whose comments would look like headings."""
 _INDEX_ROW = re.compile(r"^\| \[[^\]]+\]\(([\w-]+)\.md\)", re.MULTILINE)
 _LINK = re.compile(r"(?<![!\w\]])\[([^\]]+)\]\((?!https?://)([^)\s]+)\)")
-_RENAMED = {"calls": "api"}
+_RENAMED_PAGES = {"calls": "api"}
 _SOURCES = "src/agi/core/dht/"
 
 
@@ -48,7 +48,8 @@ def _repository_file(path: str) -> Path | None:
 
 
 def with_commands(text: str, origin: str) -> str:
-    """Replaces the relative links in the file `origin`, which a terminal cannot follow, with commands that do.
+    """Replaces the relative links in `text`, which a terminal cannot follow, with the commands that show their targets.
+    `origin` is the path of the text's file.
 
     >>> with_commands("See [locks](locks.md) and [this](../examples/tune.py).", "docs/queue.md")
     'See locks (`agi-dht docs locks`) and this (`agi-dht docs examples/tune.py`).'
@@ -175,7 +176,7 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
     """Returns the text that PAGE asks for, and the path of its file in the repository, if it has one."""
     given, _, anchor = page.partition("#")
     name = given.removeprefix("docs/").removesuffix(".md").lower()
-    name = _RENAMED.get(name, name)
+    name = _RENAMED_PAGES.get(name, name)
     origin = posixpath.normpath(given).removeprefix("../")
     if name in known and origin != "SECURITY.md":  # That file in the root differs from a page only in case.
         origin, found = f"docs/{name}.md", known.get(name)

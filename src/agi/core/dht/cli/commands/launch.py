@@ -253,7 +253,7 @@ def _launch_command(given: _Options, config: Config, chosen: Mapping[str, str]) 
 
 
 def _described(given: _Options, chosen: Mapping[str, str]) -> dict[str, str]:
-    """Returns the options that a later launch with the same --name compares with its own."""
+    """Returns this launch's options by name, so that a later launch with the same --name can compare its own."""
     options = {
         "--per-host": str(given.per_host) if given.per_host > 1 else "",
         "--network": given.network,
@@ -353,7 +353,7 @@ def _absolute(directory: str | None) -> str:
 
 
 def _check_per_node(chosen: Mapping[str, str], port: int, per_host: int) -> None:
-    """Raises ConfigError for a --set that would keep the launch from finding its nodes."""
+    """Raises ConfigError if --set overrides a setting that the launch must choose for each node (PER_NODE)."""
     same = {"node.per_host": "1", "network.port": str(port) if port and per_host == 1 else None}
     for key, advice in PER_NODE.items():
         if key in chosen and chosen[key] != same.get(key):

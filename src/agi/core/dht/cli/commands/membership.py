@@ -382,8 +382,8 @@ def wait_healthy(wait: float) -> None:
 
 
 def _await_listed_nodes(client: SyncDHTClient, end: float) -> None:
-    """Waits until a cluster with too few replicas has as many members as --connect lists, because they may still be
-    starting. It leaves some of the time for the check of their data."""
+    """If the cluster has fewer members than replicas, waits until it has as many as --connect lists, because they may
+    still be starting. Uses at most half of the time until `end`, so that the rest is left to check their data."""
     listed, now = len(set(addresses(connection_options().connect, create=True))), time.monotonic()
     until = now + (end - now) / 2
     while listed > 1 and time.monotonic() < until:

@@ -111,7 +111,7 @@ def queue(
         elif cancel:
             _cancel([jobs.handle(job_id) for job_id in cancel])
         elif what is not None:
-            _act(jobs, what, state)
+            _run_action(jobs, what, state)
         elif not wait:
             _show(jobs, jobs.status())
         if wait:
@@ -119,7 +119,8 @@ def queue(
 
 
 def _action(given: dict[str | None, bool], wait: bool) -> str:
-    """Returns the one option that says what to do, or an empty string. Raises UsageError if there are several."""
+    """Returns the action option that was given, such as --add, or an empty string. Raises UsageError if there are
+    several."""
     action, *others = [option for option, is_given in given.items() if option and is_given] or [""]
     if others:
         raise click.UsageError(f"--{action} cannot be combined with --{others[0]}")
@@ -128,7 +129,7 @@ def _action(given: dict[str | None, bool], wait: bool) -> str:
     return action
 
 
-def _act(jobs: SyncQueue, what: str, state: str | None) -> None:
+def _run_action(jobs: SyncQueue, what: str, state: str | None) -> None:
     if what == "retry-dead":
         _print_count(jobs.retry_dead(), "requeued")
     elif what == "drop-dead":
@@ -151,7 +152,7 @@ def _act(jobs: SyncQueue, what: str, state: str | None) -> None:
 
 def _print_job(status: JobStatus, **more: object) -> None:
     if output.as_json():
-        output.document({**asdict(status), "progress": _for_json(status.progress), **more})
+        output.document({**asdict(status), "progress": _json_or_repr(status.progress), **more})
     else:
         progress = "" if status.progress is None else repr(status.progress)
         output.row(status.id, status.state, status.priority, _attempts(status.attempts), progress, status.error)
@@ -165,15 +166,15 @@ def _show_job(handle: SyncJobHandle) -> None:
         if not output.as_json():
             output.row(output.value_text(result))
     else:
-        _print_job(status, result=_for_json(result))
+        _print_job(status, result=_json_or_repr(result))
         if not output.as_json():
             output.line(repr(result))
 
 
-def _for_json(value: object) -> object:
+def _json_or_repr(value: object) -> object:
     """Returns the value, or its repr if JSON cannot express it.
 
-    >>> _for_json({"loss": 0.5}), _for_json({"loss": float("nan")}), _for_json({None: 1})
+    >>> _json_or_repr({"loss": 0.5}), _json_or_repr({"loss": float("nan")}), _json_or_repr({None: 1})
     ({'loss': 0.5}, "{'loss': nan}", '{None: 1}')
     """
     import msgspec

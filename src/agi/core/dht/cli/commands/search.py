@@ -142,7 +142,8 @@ class _Request:
     remove: tuple[str, ...]
 
     def check(self, dims: int) -> None:
-        """Refuses invalid arguments before --dims has created the collection. Raises InvalidRequest."""
+        """Validates the arguments, so that an invalid request fails before --dims creates the collection. Raises
+        InvalidRequest."""
         from agi.core.dht.protocol.formats.metadata import pack_fields
         from agi.core.dht.protocol.formats.vectors import HITS_MAX, vectors_of
         from agi.core.dht.search.filters import Filter

@@ -57,7 +57,7 @@ def top(once: bool, interval: float, sort: str) -> None:
     knows a replica is missing.
 
     Rates are averaged over the last 10 to 20 seconds. "-" means unknown, or a latency without requests. The summary
-    names the nodes whose part it lacks. On a terminal, ~ marks an estimated key count.
+    names the nodes that did not answer, whose load it leaves out. On a terminal, ~ marks an estimated key count.
 
     Press s or S to sort by the next or previous column, r to reverse the order, and q to quit. If stdout is not a
     terminal, and on Windows, each refresh prints one line.

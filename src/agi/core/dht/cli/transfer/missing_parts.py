@@ -25,7 +25,8 @@ class MissingParts:
         self._held: dict[str, tuple[LoadItem, list[str]]] = {}
 
     def holds(self, item: LoadItem) -> bool:
-        """Takes the next item, and returns whether it must wait until the end of the import."""
+        """Registers the next imported item. Returns True if it is held back until the end of the import, because some
+        of its parts have not been imported."""
         self._held.pop(item.key, None)  # The last row of a key wins.
         parts = referenced_parts(item)
         unseen = [part for part in parts if part not in self._complete]
@@ -41,7 +42,7 @@ class MissingParts:
         """Yields the items that were held back. An item gets an error if some of its parts were not imported, and
         `get_many` does not find them in the cluster either.
 
-        If those parts may simply have expired, it gets the error only if it would replace a different value.
+        If those parts may simply have expired, the item gets the error only if it would replace a different value.
         """
         for item, unseen in self._held.values():
             lacking = 0

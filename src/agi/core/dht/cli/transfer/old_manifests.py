@@ -18,17 +18,19 @@ if TYPE_CHECKING:
 
 
 def resembles_manifest(name: str, content: bytes) -> bool:
-    """Returns whether a file looks like the manifest of a large value, but cannot be one from an old dump. The versions
-    that dumped manifests did not put the key into their ids."""
+    """Returns whether a file's content looks like the manifest of a large value, but is ordinary data rather than a
+    manifest from an old dump. The versions that dumped manifests did not put the key into the manifest's id, so one
+    whose id has it cannot come from them."""
     head = None if name.startswith(large.CHUNK_PREFIX) else large.head_of(content)
     return head is not None and "~" in head.id
 
 
 def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator[LoadItem]:
-    """Yields the items to import, but turns the manifests of large values into streams of their chunks, at the end.
+    """Yields the items to import. The manifest of a large value is held back until the end, and then becomes an item
+    that streams the value from its imported chunks.
 
-    No work record protects imported chunks, so they may be collected at any time. A value that is copied from them is
-    stored whole or not at all.
+    Storing the manifest itself would be unsafe, because imported chunks may be garbage-collected at any time. A value
+    that is copied from them is stored whole or not at all.
     """
     from agi.core.dht.client.api.chunk_store import ChunkStore  # The client is slow to import, and --help has no need.
     from agi.core.dht.client.sync.bridge import runner_of, unwrap

@@ -77,5 +77,6 @@ def _take_copies(copied: dict[str, list[str]], parts: list[str]) -> bool:
 
 
 def _renamed_id(mask: bytes, name: bytes) -> bytes:
-    """Returns a new id for a part. Only random bytes change: an id may start with a size, and end with a position."""
+    """Returns a new id for a part, by XORing the old id with `mask`. Only the random bytes change, because an id may
+    start with a size and end with a position."""
     return name[:1] + bytes(a ^ b for a, b in zip(name[1:], mask, strict=False)) + name[1 + len(mask) :]

@@ -42,7 +42,8 @@ def upload(writer: SyncValueWriter, start: bytes, rest: BinaryIO, total: int | N
 def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | None = None) -> bool:
     """Writes a key's value to a file, or to stdout. Returns False if the key is absent.
 
-    If the value is replaced meanwhile, it starts again, unless a pipe has already received a part of the old value.
+    If the value is replaced meanwhile, the download starts again, unless a pipe has already received a part of the old
+    value.
     """
     from agi.core.dht.parts.reassembly import read_attempts  # It is slow to import, and --help has no need.
 

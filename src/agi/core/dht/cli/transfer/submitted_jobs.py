@@ -56,8 +56,9 @@ def _merged_settings(item: LoadItem, stored: bytes | None) -> LoadItem:
 
 
 def with_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]) -> Iterator[LoadItem]:
-    """Holds back the delayed jobs and outbox entries of lanes until `flush` has stored all other items. A worker may
-    take such a job at once, and discards it if its record is missing (J2)."""
+    """Yields the items to import, but holds back the delayed jobs and outbox entries of submitted jobs until `flush`
+    has stored all other items. Otherwise a worker could take such a job before its record is stored, and would discard
+    it (J2)."""
     with contextlib.ExitStack() as stack:
         spool, count = None, 0
         for item in items:
