@@ -45,7 +45,8 @@ def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
 
 
 async def _check_keys(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
-    """Tries to pop with `take`, and passes the wake-ups that this client has deferred to the clients behind it."""
+    """Tries to pop with `take`. Also wakes the clients that are queued behind this one, for the keys on which their
+    wake-up was deferred (`Waiter.late`)."""
     late, waiter.late = waiter.late, set()
     waiters.call_behind(waiter, late - waiter.slow)
     taken, waiter.checking, waiter.found_nothing = None, True, True

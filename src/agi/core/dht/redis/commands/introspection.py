@@ -19,6 +19,7 @@ from agi.core.dht.redis.resp.replies import RedisError, unknown_subcommand, wron
 
 INTROSPECTIONS = ("MEMORY", "OBJECT")
 _OVERHEAD_BYTES = 64
+"""What MEMORY USAGE adds to the size of a key and its value."""
 
 
 def _check_memory(what: bytes, words: Sequence[bytes]) -> None:

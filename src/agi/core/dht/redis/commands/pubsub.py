@@ -125,7 +125,7 @@ def recheck_subscriber(session: Session) -> None:
     subscriptions = ((kind, word) for kind, words in session.subscribed.items() for word in words)
     if is_revoked(who, table):
         reason = "the user was revoked"
-    elif not all(_permits(permissions, kind, word) for kind, word in subscriptions):
+    elif not all(_may_subscribe(permissions, kind, word) for kind, word in subscriptions):
         reason = "the user's roles do not allow a subscription"
     else:
         return
@@ -133,7 +133,7 @@ def recheck_subscriber(session: Session) -> None:
     session.shut()
 
 
-def _permits(permissions: Permissions, kind: str, word: bytes) -> bool:
+def _may_subscribe(permissions: Permissions, kind: str, word: bytes) -> bool:
     if kind != "p":
         return permissions.reads(name_of(word, PREFIXES[kind]).encode())
     prefix = _prefix_of(word).encode()

@@ -9,6 +9,7 @@ from agi.core.dht.redis.model.item import Item, command, integer, options, part,
 from agi.core.dht.redis.resp.replies import NO_KEY, NO_LIST, NOT_POSITIVE, OK, SYNTAX, RedisError, wrong_arity
 
 FIRST_SEARCHED = 64
+"""How many members a search reads first. It then reads eight times as many, until it has found enough."""
 
 
 def _register_push(name: str) -> None:

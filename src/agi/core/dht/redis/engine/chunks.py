@@ -100,8 +100,9 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool, 
     and not yet referenced, so a write with an unknown outcome can be repeated, and a failure means that the command has
     changed nothing.
 
-    With `may_move` the parts add no members, so those that a full store refuses are marked as moved and sent again
-    (S1). Returns whether any were. They are not marked at once, because `load` could then overfill a store with a dump.
+    `may_move` means that the parts add no members. If a full store refuses such parts, they are marked as moved, which
+    admits them, and sent again (S1). Returns whether that happened. They are not marked from the start, because `load`
+    could then overfill a store with a dump of them.
 
     Adds the keys that may have been stored to `stored`, also if it raises. The caller must clean up only those, because
     deleting a part that a full store has refused would leave a tombstone there.
@@ -197,7 +198,7 @@ class ChunkStore:
         self._freeing[name] = self._tasks[task]
 
     async def freed(self, names: Iterable[str]) -> None:
-        """Waits for at most FREE_S until the latest `free` of each of these keys has finished."""
+        """Waits up to FREE_S for the background deletion that `free` last started for each of these keys."""
         if tasks := [task for name in names if (task := self._freeing.get(name)) is not None]:
             await asyncio.wait(tasks, timeout=FREE_S)
 
@@ -291,8 +292,8 @@ class ChunkStore:
         return new
 
     async def _update(self, name: str, change: Callable[[Any], Any]) -> Any:
-        """Replaces the value with `change(value)`, unless that is None or the value is no longer too large. Returns
-        the key's resulting value."""
+        """Replaces the key's value with `change(value)` if the value is still too large for its main record and
+        `change` does not return None. Returns the resulting value."""
         held: Any = None
 
         def run(stored: bytes | None) -> bytes:

@@ -46,7 +46,7 @@ _SUBSCRIBED = re.compile(rb"__key(?:space|event)@(\d+)__:")
 
 
 class _Notice(NamedTuple):
-    """An event of the store key `name`, and the `notify-keyspace-events` flag that enables it."""
+    """A keyspace event for the key `name`, with the `notify-keyspace-events` flag that enables it."""
 
     name: str
     event: bytes
@@ -94,7 +94,7 @@ class KeyspaceNotifier:
         words = [word for kind in ("", "p") for word in self._channels.subscribers[kind] if word.startswith(b"__key")]
         if any(self._flags.values()):  # As in Redis, patterns such as * get notifications only once flags were set.
             words += [word for word in self._channels.subscribers["p"] if b"__key".startswith(literal(word))]
-        return set(map(_watched_for, words))
+        return set(map(_prefix_to_watch, words))
 
     async def _watch(self, prefix: str, began: asyncio.Event) -> None:
         """Watches the keys of one Redis database, which start with `prefix`, and publishes a notification for each
@@ -132,13 +132,14 @@ class KeyspaceNotifier:
                     push_to([subscriber], words)
 
     def _recipients(self, prefix: str, notice: _Notice) -> Iterator[tuple[Subscriber, list[bytes]]]:
-        """Yields the subscribers that have enabled a notification, each with its message. The watch of the empty prefix
-        sees all databases, so to avoid duplicates a subscription is served only by the watch of its own prefix."""
+        """Yields the subscribers that have enabled a notification, each with its message. Only subscriptions whose key
+        prefix is `prefix` count. Otherwise the watch of the empty prefix, which sees all databases, would cause
+        duplicates."""
         found = _DATABASE.match(notice.name)
         database, key = (int(found[1]), key_of(notice.name, found[0])) if found else (0, key_of(notice.name))
         for flag, about, named, payload in (("K", b"space", key, notice.event), ("E", b"event", notice.event, key)):
             for word, begins, subscribers in self._channels.matching("", b"__key%b@%d__:%b" % (about, database, named)):
-                for subscriber in subscribers if _watched_for(word) == prefix else ():
+                for subscriber in subscribers if _prefix_to_watch(word) == prefix else ():
                     if {flag, notice.flag} <= set(self.flags_of(subscriber.user).replace("A", _ALL)):
                         yield subscriber, [*begins, payload]
 
@@ -149,7 +150,7 @@ class KeyspaceNotifier:
                 await task
 
 
-def _watched_for(subscription: bytes) -> str:
+def _prefix_to_watch(subscription: bytes) -> str:
     """Returns the key prefix to watch for a channel or pattern. It is empty for database 0, and for all databases."""
     return prefix_of(int(found[1])) if (found := _SUBSCRIBED.match(subscription)) else ""
 

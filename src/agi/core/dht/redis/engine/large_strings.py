@@ -24,8 +24,8 @@ def large_size(item: Item) -> int:
 
 
 class Uploads:
-    """The chunks that one operation uploads. Its reruns reuse them, and the end of its `async with` block deletes those
-    that it certainly has not committed."""
+    """The chunks of large strings that one operation uploads. Reruns of the operation reuse them. The end of the `async
+    with` block deletes the chunks that were certainly not committed."""
 
     def __init__(self, client: DHTClient) -> None:
         self._client = client

@@ -56,12 +56,13 @@ async def listed(
 
 
 class Listing:
-    """The keys of the selected database that match a glob pattern, or those of all databases if it is None.
+    """A listing of the keys in the selected database that match a glob pattern. With None for the pattern, it lists all
+    databases.
 
     Attributes:
         prefix: the prefix of the selected database.
         names: their names in the cluster, once they have been read.
-        has_changed: whether a recheck has found other keys.
+        has_changed: whether listing the keys again has given a different result.
         is_flush: whether the keys are only listed to delete them, so that no reply or write depends on their names.
     """
 
@@ -104,7 +105,7 @@ class Listing:
         core = core_of((await self._session.store()).client)
         found = {name for name, exists in written.items() if exists and self.covers(name)}
         skipped = sorted(map(str.encode, written))
-        parts = [part for span in self._spans(core) for part in _between(span, skipped)]
+        parts = [part for span in self._spans(core) for part in _ranges_between(span, skipped)]
         # Transactions at two ports may wait for each other's intents. The jitter lets one outlast the other (X8).
         seconds = (RECHECK_S + RECHECK_FACTOR * self._seconds) * (1 + core.rng.random())
         try:
@@ -134,7 +135,7 @@ class Listing:
         return found
 
 
-def _between(span: ScanCursor, keys: list[bytes]) -> Iterator[ScanCursor]:
+def _ranges_between(span: ScanCursor, keys: list[bytes]) -> Iterator[ScanCursor]:
     """Yields the subranges that remain when these sorted keys are excluded from a range."""
     low = span.low
     for key in keys[bisect_left(keys, low) : bisect_left(keys, span.high) if span.high else None]:

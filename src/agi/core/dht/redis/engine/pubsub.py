@@ -95,7 +95,8 @@ class Channels:
 
     def matching(self, kind: str, channel: bytes) -> Iterator[tuple[bytes, list[bytes], list[Subscriber]]]:
         """Yields the local subscriptions that receive a message on this channel: the direct one, then each matching
-        pattern. Each is its channel or pattern, the elements that precede the message, and its subscribers."""
+        pattern. Each is a tuple of the channel or pattern, the reply elements that precede the message, and the
+        subscribers."""
         yield channel, [f"{kind}message".encode(), channel], list(self.subscribers[kind].get(channel, ()))
         if not kind:
             for pattern, test in list(self._tests.items()):
@@ -107,7 +108,8 @@ class Channels:
         return sum(push_to(subscribers, [*begins, message]) for _, begins, subscribers in self.matching(kind, channel))
 
     async def wait_for_readers(self) -> None:
-        """Slows a publisher down to the pace of the subscribers that keep reading."""
+        """Waits for subscribers with a backlog, as long as they keep reading, so that a publisher cannot outrun
+        them."""
         now = asyncio.get_running_loop().time
         behind = [
             (subscriber, backlog)

@@ -37,7 +37,8 @@ class Waiter:
     Attributes:
         waits: whether it has found its keys empty and is blocked.
         checking: whether it is currently trying to pop or read from its keys.
-        found_nothing: False if that attempt found a value of another type, which a client behind it may want.
+        found_nothing: whether that attempt found the keys empty. It is False for a value of another type, which a
+            client behind it may want.
         late: the keys for which it has yet to wake the clients behind it.
         slow: the keys from which it pops in a transaction, so slowly that the clients behind it could overtake it.
     """
@@ -115,8 +116,8 @@ class Waiters:
         self._call(name, self._queues.get(name, ()))
 
     def _call(self, name: str, waiters: Iterable[Waiter]) -> None:
-        """Wakes the clients blocked on a key, in FIFO order. Stops at a client that is already checking its keys or is
-        slow, which later wakes the clients behind it."""
+        """Wakes the clients blocked on a key, in FIFO order. Stops at a client that is already checking its keys, or
+        pops slowly (`Waiter.slow`). That client wakes the rest later."""
         for waiter in waiters:
             waiter.call(name)
             if waiter.checking or name in waiter.slow:

@@ -203,7 +203,8 @@ class ScriptRequest(msgspec.Struct, array_like=True):
         now: the current time in milliseconds.
         version: the RESP version for the reply.
         listed: the matching keys for each KEYS pattern that the script has requested.
-        key_waits: how many commands may wait for their keys to be loaded, before the run becomes a trial.
+        key_waits: how many commands may wait for their keys to be loaded. After that the run becomes a trial, which
+            treats missing keys as absent and only serves to find out which keys to load.
         time_us: the result of TIME, in microseconds.
         seed: determines the members that commands such as SPOP draw.
     """

@@ -18,6 +18,7 @@ ENTRIES = 20_000
 LIST_MEMBER = 1 / 16
 """The cost of reading a member of a list or stream. An entry of a tree and an argument each cost 1."""
 SLICE = 2048
+"""How many keys or commands `in_slices` yields at a time."""
 
 
 class OverBudget(Exception):  # control flow, not an error

@@ -215,8 +215,8 @@ class Sequence:
         self._join_fragments(had)
 
     def _join_fragments(self, had: int) -> None:
-        """Joins adjacent small segments into inline ones if there are too many. Checks only when the number of segments
-        has passed a multiple of RUNS since it was `had`."""
+        """Merges adjacent small segments into inline ones if there are too many. `had` is the earlier number of
+        segments. To save time, this checks only when that number has since passed a multiple of RUNS."""
         if len(self.runs) <= FRAGMENTS_MAX or len(self.runs) // RUNS <= had // RUNS:
             return
         pairs = [(run, _fragment(run)) for run in self.runs]

@@ -90,8 +90,8 @@ class Item:
 
     @property
     def is_drained(self) -> bool:
-        """Whether the value is a collection that has lost members since it was read, or a stream without new entries.
-        A full store admits its writes, although they may take space at first (S1)."""
+        """Whether the changes since the read only consume data: a collection has lost members, or a stream has no new
+        entries. A full store admits such a write, although it may take space at first (S1)."""
         if (old := self._read) is None or self.value is None or (new := _Extent.of(self.value)).kind != old.kind:
             return False
         if new.kind == "stream":

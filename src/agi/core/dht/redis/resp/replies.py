@@ -114,7 +114,8 @@ def write(out: list[bytes], reply: Any, version: int) -> None:
 
 
 def _line(text: str) -> bytes:
-    """Encodes a status or an error. It has no length prefix, so a line break would end it early."""
+    """Encodes the text of a status or error reply. Line breaks become spaces, because they would end the reply
+    early."""
     return text.replace("\n", " ").replace("\r", " ").encode("utf-8", "surrogateescape")
 
 
