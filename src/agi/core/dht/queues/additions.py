@@ -46,12 +46,13 @@ RETRY_MARK_S = 600.0
 
 
 class AdditionSteps(CommandSteps):
-    """The operations of a producer."""
+    """The operations that add jobs to a queue."""
 
     async def add(self, bodies: Iterable[bytes], delay_s: float, name: bytes = b"", since_ms: int = 0) -> None:
         """Appends jobs to the queue. Raises InvalidValue if a body is too large.
 
-        Calls with the same `name`, and the same `since_ms` as the start of the delay, are one addition (Q2).
+        `name` identifies the addition, and `since_ms` is the start of the delay. Repeating a call with the same two
+        values adds the jobs only once (Q2).
         """
         store, now_ms, seeds = self.store, since_ms or self.store.wall_ms(), itertools.count()
         new_id: Callable[[], bytes] = (lambda: xxhash.xxh3_64_digest(name, next(seeds))) if name else store.new_id
@@ -100,7 +101,7 @@ class AdditionSteps(CommandSteps):
         except (InvalidRequest, StorageFull):  # The head key does not contain a queue, or the job does not fit.
             await store.remove(record, NEW + name)
             raise
-        with _after_storing():
+        with _unavailable_as_unknown():
             await self._elect(record, known, name)
 
     async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
@@ -128,9 +129,9 @@ class AdditionSteps(CommandSteps):
         *,
         moved: bool = False,
     ) -> list[str]:
-        """Adds jobs, and returns the keys that it wrote for a delay, which starts at `since_ms` or else now. Jobs that
-        are due together are ordered by their places, which count from `first_place`. `moved` is as in
-        `append`."""
+        """Adds jobs. Delayed jobs are stored under keys of their own, which this returns. The delay starts at
+        `since_ms`, or else now. Jobs that are due together are ordered by sequence numbers that start at `first_place`.
+        `moved` is as in `append`."""
         if delay_s <= 0:
             await self.append(list(map(pack, jobs)), name, moved=moved)
             return []
@@ -142,16 +143,19 @@ class AdditionSteps(CommandSteps):
             f"{prefix}{_sortable(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
             for place, job in enumerate(jobs, first_place)
         }
-        with _after_storing() if len(items) > 1 else contextlib.nullcontext():  # A put may fail for only some keys.
+        with (
+            _unavailable_as_unknown() if len(items) > 1 else contextlib.nullcontext()
+        ):  # A put may fail for only some keys.
             await self.store.put({key: as_moved(value) for key, value in items.items()} if moved else items)
-        with _after_storing():
+        with _unavailable_as_unknown():
             # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
             if not 0 < (await self.head()).due_ms <= due_ms:
                 await self.change(JobsDue(due_ms))
         return [*items, *marks]
 
     async def mark_retries(self, jobs: list[StoredJob], due_ms: int = 0, delay_s: float = 0.0) -> list[str]:
-        """Records that failed jobs will enter the head record again. Returns the marks' keys, which are unique."""
+        """Stores a mark for each failed job that will be retried, so that a dump or `join` expects it to return to the
+        queue. Returns the marks' keys, which are unique."""
         keys = [f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}" for job in jobs]
         await self.store.put(dict.fromkeys(keys, b""), delay_s + RETRY_MARK_S)
         return keys
@@ -159,9 +163,12 @@ class AdditionSteps(CommandSteps):
     async def append(
         self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None, *, moved: bool = False
     ) -> bool:
-        """Appends encoded jobs, deduplicated by the id `name`. `sweep` is the id of the sweep that found them under the
-        keys `swept`, if any. Returns False, and adds nothing, if that sweep is over. `moved` jobs come from keys that
-        the caller deletes next, so a full store admits them."""
+        """Appends encoded jobs to the head record. The id `name` deduplicates retries.
+
+        If a sweep for delayed jobs found them, `sweep` is its id and `swept` their keys. Returns False, and adds
+        nothing, if that sweep is over. With `moved`, a full store admits the jobs, because the caller deletes their old
+        keys next.
+        """
         size = sum(map(len, jobs))
         command = partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept, moved=moved)
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
@@ -176,9 +183,9 @@ class AdditionSteps(CommandSteps):
 
 
 @contextlib.contextmanager
-def _after_storing() -> Iterator[None]:
-    """Turns Unavailable, which promises that nothing was written, into OutcomeUnknown. It is for the steps that follow
-    a write of the job."""
+def _unavailable_as_unknown() -> Iterator[None]:
+    """Wraps the steps that follow the write of a job, and turns their Unavailable into OutcomeUnknown, because
+    Unavailable promises that nothing was written."""
     try:
         yield
     except Unavailable as error:

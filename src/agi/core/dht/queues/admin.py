@@ -46,8 +46,8 @@ DELETE_PASSES = 5
 class RunningJob:
     """A running job. `worker` is the worker's host and process, or its id if it has died.
 
-    `tries` counts its failed attempts. For a job that is stored in a chunk, which `status` does not read, it counts
-    only those since the job's last delay.
+    `tries` counts its failed attempts. If the job is stored in a chunk, `tries` counts only the attempts since its last
+    delay, because `status` does not read chunks.
     """
 
     worker: str
@@ -125,7 +125,7 @@ async def status(steps: QueueSteps, head: QueueHead) -> QueueStatus:
 
 
 def combined(lanes: list[QueueStatus]) -> QueueStatus:
-    """Returns the status of a queue, given those of its lanes. An idle worker waits in all of them."""
+    """Combines the statuses of a queue's lanes into one. An idle worker appears in every lane, and is counted once."""
     return QueueStatus(
         waiting=sum(lane.waiting for lane in lanes),
         delayed=min(sum(lane.delayed for lane in lanes), COUNT_MAX),
@@ -138,7 +138,8 @@ def combined(lanes: list[QueueStatus]) -> QueueStatus:
 
 
 async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
-    """Returns whether a job is on its way into the head record: committed, due, or awaiting a retry."""
+    """Returns whether a job is about to enter the queue: one that a transaction has committed, that is due, or that
+    awaits a retry."""
     keys, store = steps.keys, steps.store
     return bool(
         await store.count(keys.outbox, f"{keys.outbox}~", 1)
@@ -163,7 +164,8 @@ async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
 
 
 async def _overdue_s(steps: QueueSteps) -> float:
-    """Returns how long the first delayed job has been due. It enters the head record only when a worker asks."""
+    """Returns how long the first delayed job has been due. A due job stays among the delayed ones until a worker asks
+    for a job."""
     due_ms = await steps.next_due_ms()  # A dump stores some waiting jobs under the time 1.
     return max(0, steps.store.wall_ms() - due_ms) / 1000 if due_ms > 1 else 0.0
 
@@ -180,8 +182,9 @@ async def dead_jobs(steps: QueueSteps) -> AsyncIterator[tuple[str, StoredJob, De
 async def _change_dead(
     steps: QueueSteps, change: Callable[[dict[str, bytes], QueueHead, int], Awaitable[int | None]]
 ) -> int:
-    """Passes each page of dead-letter records to `change`, with the head record and a sweep's id, and returns the sum
-    of its results. None means that the sweep was taken over, so the page is read again. Raises TimedOut.
+    """Calls `change` with each page of dead-letter records, the head record and a sweep's id, and returns the sum of
+    its results. If `change` returns None, another client has taken over the sweep, and the page is read again. Raises
+    TimedOut.
 
     Each page is read and changed under the sweep's lease, so concurrent calls never get the same job (Q20).
     """
@@ -308,7 +311,8 @@ async def delete_orphans(steps: QueueSteps, before_ms: float) -> int:
 
 
 def is_finished(head: QueueHead, now_ms: int, keep_ms: float) -> bool:
-    """Returns whether a queue is known to have no jobs and no workers, and is not yet due for removal."""
+    """Returns whether a queue is marked as finished (see `retire`), still has no jobs or workers, and is not yet due
+    for removal."""
     return bool(head.finished_ms) and not head.in_use and abs(now_ms - head.finished_ms) < keep_ms
 
 
@@ -342,9 +346,9 @@ async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
 async def delete(steps: QueueSteps) -> None:
     """Deletes a queue with all its jobs. Raises InvalidRequest if its head key does not contain a queue.
 
-    Leases stay, because other workers would take their owners for dead. Jobs flow towards the head record, and it
-    references the chunks, so an interrupted call leaves a valid queue. Workers move jobs meanwhile, so the passes
-    repeat until one finds nothing.
+    Workers' leases are kept, or those workers would be considered dead. Keys are deleted in the order in which jobs
+    move, and chunks after the head record that references them, so an interrupted call leaves a valid queue. Workers
+    may move jobs meanwhile, so the deletion repeats until a pass finds nothing.
     """
     keys, store = steps.keys, steps.store
     await steps.head()

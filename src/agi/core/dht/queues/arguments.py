@@ -12,6 +12,7 @@ from agi.core.dht.types import encode_key, real_number, whole_number
 
 DELAY_S_MAX = 366 * 86400.0
 RUNNING_MAX = 4096
+"""The highest limit on running jobs that `set_limits` accepts."""
 PER_SECOND_MIN, PER_SECOND_MAX = 1 / 86400, 10_000
 
 

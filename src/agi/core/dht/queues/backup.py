@@ -65,12 +65,14 @@ def queue_of(key: str, value: bytes, within: str = "") -> QueueKeys | None:
 
 
 class LoadedMeanwhile(Exception):
-    """Another load has merged its jobs into the queue, so the new ones must be determined again."""
+    """Signals that another load has merged jobs into the queue, so this load must work out again which of its jobs are
+    new."""
 
 
 @dataclass(frozen=True, slots=True)
 class NewJobs:
-    """A dumped head record without the jobs that the queue had, and the id of the queue's last load at that time."""
+    """The jobs that a load must add to a queue. `head` is the dumped head record without the jobs that the queue
+    already had, and `loaded` is the id of the queue's last load at that time."""
 
     head: bytes
     loaded: bytes
@@ -83,8 +85,8 @@ class NewJobs:
 
 
 def is_left_behind(entry: Entry, dumped: Collection[bytes], within: str) -> bool:
-    """Returns whether an entry is the record of a waiting or running job that the dump does not have, so that it would
-    wait forever in the copy. Such a job was submitted, or has finished, while its queue was being read.
+    """Returns whether an entry is the record of a waiting or running job that is missing from the dumped queue. Once
+    restored, such a record would wait forever. This happens if the job was submitted or finished during the dump.
 
     Args:
         dumped: the ids of the jobs in the lanes that the dump has read, which precede the records.
@@ -109,7 +111,8 @@ def result_key_of(record: Entry) -> str | None:
 
 
 def is_transient(key: str) -> bool:
-    """Returns whether a key is a queue's line of tickets, which would replace that of the copy's own workers."""
+    """Returns whether a key holds a queue's line of tickets. It must not be copied, because it would replace the
+    tickets of the target queue's own workers."""
     keys = QueueKeys.of(key)[0] if key.startswith(KEYS) and key.endswith(":~tickets") else None
     return keys is not None and key == keys.tickets
 
@@ -186,7 +189,7 @@ class QueueDump:
         yield batch
 
     async def new_jobs(self, dumped: bytes) -> NewJobs:
-        """Returns the jobs of a dumped head record that the queue's own lacks, inline and in chunks."""
+        """Returns the jobs of a dumped head record, inline or in chunks, that the live queue does not have."""
         _, own = await self._head()
         async for _, jobs in self._read(own.segments):
             self._jobs.update(job_of(job).id for job in jobs)

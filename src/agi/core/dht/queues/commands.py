@@ -31,7 +31,7 @@ class CommandSteps:
     """Access to one queue's head record, on which all other operations build.
 
     Attributes:
-        not_idle: is called with a worker's name after a command has removed it from the idle workers.
+        not_idle: called with a worker's name after a command has removed that worker from the idle list.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
@@ -69,8 +69,8 @@ class CommandSteps:
         return answer
 
     async def _spill(self, answer: QueueAnswer) -> None:
-        """Runs a spill in the background, and waits briefly for it, because the process may exit as soon as its call
-        returns. The command has succeeded whatever happens to the spill."""
+        """Moves jobs from the head record into a chunk (a spill) in the background. Waits briefly for that, because the
+        process may exit as soon as its call returns. The command has succeeded even if the spill fails."""
         ended = asyncio.Event()
 
         async def move() -> None:

@@ -41,7 +41,7 @@ from agi.core.dht.types import KEY_BYTES_MAX, encode_key
 KEYS = "queue:"
 """The keys of all queues begin with this."""
 NAME_BYTES_MAX = KEY_BYTES_MAX - 83
-"""Leaves room for the rest of a queue's longest keys, those of delayed jobs and of gRPC workers."""
+"""The longest queue name. It leaves room in a queue's longest keys, those of delayed jobs and of gRPC workers."""
 ENTRY_PLACES = 1 << 24
 """Delayed jobs that are due together are ordered by a sequence number, their place. Each outbox entry of a transaction
 gets this many places, which is more than any entry has jobs."""
@@ -111,14 +111,16 @@ class QueueKeys:
         return key.startswith(self.prefix) and (bool(self.priority) or key < self.extras)
 
     def next_lane_after(self, key: str) -> str:
-        """Returns where to continue a scan for the next lane or queue, given a key for which `of` returned this."""
+        """Returns the key at which a scan should continue to find the next lane or queue. `key` is the key for which
+        `of` returned this object."""
         if self.priority:
             return self.prefix[:-1] + ";"
         lanes = (f"{self.extras}{priority}:" for priority in sorted(PRIORITIES))
         return next((start for start in lanes if start > key), self.prefix[:-1] + ";")
 
     def check_length(self) -> None:
-        """Raises InvalidKey if the name is too long for some keys. Workers may still drain such a queue."""
+        """Raises InvalidKey if the queue's name is so long that some of its keys would exceed the limit. Workers may
+        still drain such a queue."""
         most = NAME_BYTES_MAX - len(self.prefix) + len(self._root)
         if (length := len(self._root) - len(KEYS) - 1) > most:
             raise InvalidKey(f"queue name must be at most {most} bytes when percent-encoded; got {length}")
@@ -146,7 +148,7 @@ class QueueKeys:
         return self.relay + ":".join(entry.removeprefix(self.outbox).split(":")[:2])
 
     def first_place(self, entry: str) -> int:
-        """Returns the place of an outbox entry's first job among those of its transaction."""
+        """Returns the sequence number of an outbox entry's first job, which orders it among its transaction's jobs."""
         _, _, *number = entry.removeprefix(self.outbox).split(":")
         return int(number[0], 16) * ENTRY_PLACES if number else 0
 

@@ -115,13 +115,14 @@ class Lanes:
         return sum([await admin.drop_dead(steps) for steps in await self.existing()])
 
     async def repair(self) -> tuple[int, int]:
-        """Runs `admin.repair` on every lane. Returns the largest of their worker counts, and the total of chunks."""
+        """Runs `admin.repair` on every lane. Returns the number of dead workers (the maximum over the lanes) and the
+        total number of deleted chunks."""
         repaired = [await admin.repair(steps) for steps in await self.existing()]
         return max(workers for workers, _ in repaired), sum(chunks for _, chunks in repaired)
 
     async def delete(self) -> None:
-        """Deletes the whole queue. The schedules go first, so that they add no more jobs. Records go before their jobs,
-        so that an interrupted call leaves no record that waits forever."""
+        """Deletes the whole queue. Schedules are deleted first, so that they add no more jobs. Job records are deleted
+        before the jobs, so that an interrupted call leaves no record that waits forever."""
         keys, store = self.plain.keys, self.plain.store
         lanes = await self.existing()
         if has_more := await store.first_key(keys.extras, keys.extras + "~") is not None:

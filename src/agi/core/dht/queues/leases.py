@@ -100,7 +100,8 @@ class LeaseSteps(CommandSteps):
         return await self.free_dead_in({self: head})
 
     async def free_dead_in(self, heads: Mapping[Lane, QueueHead], alive: str = "") -> list[str]:
-        """Does `free_dead` for several lanes, with one read of the leases. That of the worker `alive` is not read."""
+        """Like `free_dead`, for several lanes and with one read of the leases. The lease of the worker `alive` is not
+        read."""
         workers = {lane: [*(taken.worker for taken in head.taken), *head.waiting] for lane, head in heads.items()}
         dead = await self._observer.dead_among(each for names in workers.values() for each in names if each != alive)
         for lane, head in heads.items():
@@ -110,7 +111,8 @@ class LeaseSteps(CommandSteps):
         return dead
 
     async def _spare(self, jobs: list[InFlightJob]) -> None:
-        """Excuses the crash for jobs that shared their process, since any of them may have caused it (Q13)."""
+        """Marks a worker's crash as not counting against the jobs that ran beside others in its process, because any of
+        them may have caused it (Q13)."""
         counts = Counter(job.worker for job in jobs)
         shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.crashes < SPARED_CRASHES]
         if shared:

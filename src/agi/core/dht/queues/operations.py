@@ -49,6 +49,7 @@ INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
 record."""
 KNOWN_CHUNKS = 8
+"""How many chunks of jobs are cached."""
 
 dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
 """Decodes a dead-letter record into the encoded job, its error and the time of that error."""
@@ -119,10 +120,10 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         return job.id.hex()
 
     async def before_retry(self, job: StoredJob) -> None:
-        """Is called before a dead-lettered job is enqueued again."""
+        """A hook that runs before a dead-lettered job is enqueued again."""
 
     async def before_drop(self, job: StoredJob) -> None:
-        """Is called before a dead-lettered job is deleted."""
+        """A hook that runs before a dead-lettered job is deleted."""
 
     async def _remove_job(self, worker: str, claim: JobClaim) -> bool:
         """Removes a running job without counting it as done. Returns whether it was still assigned to the worker."""
@@ -190,7 +191,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         return False
 
     async def excuse(self, job: LoadedJob) -> bool:
-        """Counts a job's failure during a shutdown. Returns whether the job may keep its attempt (Q15)."""
+        """Counts a failure of the job during a worker's shutdown. Returns whether the failure is excused, so that it
+        uses up no attempt (Q15)."""
         key = f"{self.keys.failed}{job.id}:stop"
         before = (await self.store.get([key]))[key]
         await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSES_KEPT_S)

@@ -36,17 +36,18 @@ RELAY_END_S = 5.0
 
 
 class RelayGuard:
-    """Keeps a relay's lease while its process is blocked (Q16). This base class does nothing."""
+    """Renews the lease of a relay, which moves outbox entries into the queue, while its process is blocked (Q16). This
+    base class does nothing."""
 
     def renewed(self) -> None:
         """Notes that the relay has renewed the lease itself."""
 
     def has_written(self, value: bytes | None) -> bool:
-        """Returns whether a value of the lease's key is a renewal by this guard."""
+        """Returns whether this guard wrote `value`, a value of the lease's key, when it renewed the lease."""
         return False
 
     def release(self) -> None:
-        """Ends the protection."""
+        """Stops renewing the lease."""
 
 
 class OutboxEntry(msgspec.Struct, array_like=True):
@@ -59,8 +60,8 @@ class OutboxEntry(msgspec.Struct, array_like=True):
         return msgspec.msgpack.encode(self)
 
     def joined(self, following: OutboxEntry) -> OutboxEntry | None:
-        """Returns one entry with the jobs of both, or None if they must stay apart. Its size is limited, because each
-        call encodes it again."""
+        """Returns one entry with the jobs of this entry and `following`, or None if they must stay apart. The combined
+        size is limited, because every `add` encodes the entry again."""
         jobs = self.jobs + following.jobs
         if self.delay_s != following.delay_s or len(jobs) > CHUNK_JOBS or (jobs and (jobs[0].key or jobs[-1].key)):
             return None
@@ -75,7 +76,7 @@ class OutboxSteps(AdditionSteps):
     """The operations that create and relay outbox entries.
 
     Attributes:
-        guard: starts protecting the lease of a relay, given its key.
+        guard: called with the key of a relay's lease, to get the `RelayGuard` that renews it.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
@@ -112,8 +113,9 @@ class OutboxSteps(AdditionSteps):
         await self.store.remove(key, value)  # Unlike a plain delete, this is ordered after the transaction's intent.
 
     async def relay_committed(self, entries: Mapping[str, OutboxEntry], added_at: float) -> None:
-        """Relays the entries of this client's transaction, whose function added the last one at `added_at`. Until
-        RELAY_S after that, no other process takes them, so a prompt relay needs no lease."""
+        """Moves the outbox entries of a transaction that this client has committed into the queue. `added_at` is when
+        the last one was written. No other process takes them until RELAY_S after that, so a prompt relay needs no
+        lease."""
         values = {key: entry.encode() for key, entry in entries.items()}
         lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + LEASE_RENEWAL_S - self.store.boottime()
         await self._with_lease(lease, partial(self._relay_all, values, is_first=free_s > 0), free_s=free_s)
@@ -147,9 +149,11 @@ class OutboxSteps(AdditionSteps):
         free_s: float = 0.0,
         stale: bytes | None = None,
     ) -> None:
-        """Runs a relay unless another process has the lease, and for as long as it keeps it. The head record remembers
-        too few additions to deduplicate two relays on a busy queue. For the same reason, overload must not stop a relay
-        between an addition and the delete of its entry.
+        """Runs `relay` under the lease `key`. Does nothing if another process has the lease, and stops if the lease is
+        lost.
+
+        The lease is needed because a busy queue's head record remembers too few additions to deduplicate two relays.
+        For the same reason, overload must not stop a relay between an addition and the delete of its entry.
 
         Args:
             relay: gets an event that is set if this call is cancelled, after which it must start no other entry.

@@ -128,8 +128,8 @@ def record_of(value: bytes) -> JobRecord:
 
 
 def new_entry_id(key: str, random: bytes) -> bytes:
-    """Returns the id of a new job's entry in the queue, given ENTRY_ID_BYTES random bytes. Its first JOB_ID_BYTES are
-    the job's id, which an idempotency key determines."""
+    """Returns the id of a new job's entry in the queue, given ENTRY_ID_BYTES random bytes. The first JOB_ID_BYTES are
+    the job's id, which is derived from the idempotency key if there is one."""
     if not key:
         return random
     return hashlib.blake2b(key.encode(), digest_size=JOB_ID_BYTES).digest() + random[JOB_ID_BYTES:]

@@ -20,7 +20,8 @@ table."""
 
 
 class SlotPool:
-    """Gives each addition a slot of its own for as long as it may be retried.
+    """Assigns each addition of jobs a deduplication slot (protocol/registers/slot_table.py), which it keeps for as long
+    as it may be retried.
 
     Args:
         new_id: returns 8 random bytes.
@@ -39,8 +40,8 @@ class SlotPool:
         retry_s: float,
         send: Callable[[QueueCommand, float], Awaitable[QueueAnswer]],
     ) -> QueueAnswer:
-        """Calls `send` with the command, in a slot if it is an addition, and with what is left of `retry_s`. Raises
-        Overloaded if no slot becomes free in that time."""
+        """Calls `send` with the command and the remaining part of `retry_s`. A command that adds jobs first gets a
+        slot. Raises Overloaded if no slot becomes free within `retry_s`."""
         if not isinstance(command, AddJobs):
             return await send(command, retry_s)
         if self._pid != os.getpid():  # Two processes in one slot would suppress each other's additions.

@@ -31,7 +31,8 @@ class QueueStore(Protocol):
     async def delete(self, keys: Collection[str]) -> None: ...
 
     async def scan(self, start: str, end: str, limit: int) -> list[tuple[str, bytes]]:
-        """Returns the first page of a range, which is limited in bytes too. It is empty only if the range is."""
+        """Returns the first page of a key range, limited to `limit` keys and also in bytes. The page is empty only if
+        the range is."""
 
     async def first_key(self, start: str, end: str) -> str | None: ...
 

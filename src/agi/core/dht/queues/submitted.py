@@ -22,7 +22,7 @@ from agi.core.dht.types import SCAN_LIMIT_MAX
 
 INLINE_RESULT_BYTES = 64 * 1024
 """A larger result gets a key of its own, so that reading a job's status stays cheap."""
-DEAD_LETTER_S = 1.0
+DEAD_LETTER_WAIT_S = 1.0
 RESULT_MARGIN_S = 3600.0
 """The extra TTL of a large result's key. It is written before the job's record, and must not expire first."""
 
@@ -82,14 +82,18 @@ class JobRecords:
     async def await_dead_letter(self, record: JobRecord) -> None:
         """Waits briefly until a failed job is in the dead-letter queue. Its worker marks the record as failed first,
         and only then moves the job."""
-        until, backoff = self._store.boottime() + DEAD_LETTER_S, Backoff(DEAD_LETTER_S / 256, DEAD_LETTER_S / 8)
+        until, backoff = (
+            self._store.boottime() + DEAD_LETTER_WAIT_S,
+            Backoff(DEAD_LETTER_WAIT_S / 256, DEAD_LETTER_WAIT_S / 8),
+        )
         while self._store.boottime() < until:
             if record.run not in await self._runs(record.priority):
                 return
             await asyncio.sleep(backoff.next_s())
 
     async def of_entry(self, entry: bytes) -> JobRecord | None:
-        """Returns the record that an entry of the queue belongs to, or None if that has expired or was deleted."""
+        """Returns the record of the job whose queue entry has the id `entry`, or None if the record has expired, was
+        deleted or belongs to a later submission."""
         job_id = job_id_of(entry)
         record = (await self.read([job_id]))[job_id]
         return record if record is not None and record.entry == entry else None
@@ -97,7 +101,8 @@ class JobRecords:
     async def change(
         self, entry: bytes, transition: Callable[[JobRecord], JobRecord], known: JobRecord | None = None
     ) -> JobRecord | None:
-        """Applies a transition atomically (J1), and returns the record as `of_entry` does. `known` saves a read."""
+        """Atomically applies `transition` to a job's record (J1), and returns the record as `of_entry` does. Passing
+        the `known` record saves a read."""
         key, record = self._keys.record(job_id_of(entry)), known or await self.of_entry(entry)
         # If a later release has stored more fields, the first compare-and-swap fails and returns the exact bytes.
         value = None if record is None else record.encode()
@@ -117,7 +122,8 @@ class JobRecords:
         return after
 
     def split(self, record: JobRecord, result: Result) -> tuple[Result, dict[str, bytes]]:
-        """Returns a result as the record stores it, and the key and value to store first if it is large."""
+        """Splits a result into the part that the job's record stores and, if it is large, a separate key and value that
+        must be stored first."""
         if len(result.value) <= INLINE_RESULT_BYTES:
             return result, {}
         suffix = f"{job_id_of(record.entry)}:{self._store.new_id().hex()}"
@@ -207,8 +213,8 @@ class LaneSteps(QueueSteps):
         return await self._settle(job, record, error, delay_s)
 
     async def _settle(self, job: LoadedJob, record: JobRecord | None, error: str, delay_s: float) -> bool:
-        """Moves a job's entry to where its record says that it belongs. Returns whether it was still assigned to the
-        worker."""
+        """Removes, acknowledges, retries or dead-letters a job's queue entry, according to the state in its record.
+        Returns whether the job was still assigned to the worker."""
         if record is None or record.state == "cancelled":
             return await self._remove_job(job.worker, job.claim)
         if record.state == "done":

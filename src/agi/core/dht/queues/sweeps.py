@@ -36,7 +36,7 @@ class SweepSteps(AdditionSteps):
         assigned it. The sweep stops if another client has taken it over, or if the queue was deleted.
 
         Args:
-            first: other work that needs the sweep's lease. It gets the head record.
+            first: other work to run first under the sweep's lease. It is called with the head record.
         """
         later = self.keys.later
 

@@ -16,12 +16,13 @@ from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
-LEAD_MS = 100
+TAKE_AHEAD_MS = 100
 """How long before its permitted start a job may be taken, so that the time to fetch it does not lower the rate."""
 
 
 class Ticket(NamedTuple):
-    """A place in the line. It has `started` once its job has a start time."""
+    """A worker's place in the wait queue (the line) of a job queue with limits. `started` is set once its job has a
+    start time."""
 
     worker: str
     number: int
@@ -52,22 +53,24 @@ class TicketLine(msgspec.Struct, array_like=True):
         self.tickets = kept + [Ticket(worker, number, started) for number, started in new.items()]
 
     def turns_ahead(self, worker: str, number: int, limits: QueueLimits) -> int | None:
-        """Returns how many tickets must leave or start before this one may take a job, or None if it is not in line."""
+        """Returns how many tickets must leave or start before a job may be taken with this ticket, or None if the
+        ticket is not in the line."""
         if (ticket := Ticket(worker, number, False)) not in self.tickets:
             return None
         ahead = self.tickets[: self.tickets.index(ticket)]
         turns = 0 if limits.running is None else len(ahead) + 1 - limits.running
         if limits.per_second is not None:
-            takers = math.ceil(limits.per_second * LEAD_MS / 1000)
+            takers = math.ceil(limits.per_second * TAKE_AHEAD_MS / 1000)
             turns = max(turns, sum(not each.started for each in ahead) + 1 - takers)
         return max(turns, 0)
 
-    def takes_from_ms(self, limits: QueueLimits) -> float:
-        """Returns the time from which the rate limit lets a job be taken."""
-        return 0 if limits.per_second is None else self.last_start_ms + 1000 / limits.per_second - LEAD_MS
+    def next_take_ms(self, limits: QueueLimits) -> float:
+        """Returns the earliest time at which the rate limit allows the next job to be taken."""
+        return 0 if limits.per_second is None else self.last_start_ms + 1000 / limits.per_second - TAKE_AHEAD_MS
 
     def reserve_start(self, per_second: float, now_ms: int) -> float:
-        """Returns the time at which a job may start. Starts are evenly spaced, so an idle queue saves up no burst."""
+        """Reserves and returns the time at which a job may start. Starts are evenly spaced, so no burst follows an idle
+        period."""
         self.last_start_ms = max(self.last_start_ms + 1000 / per_second, now_ms)
         return self.last_start_ms
 
