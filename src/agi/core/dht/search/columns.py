@@ -315,7 +315,8 @@ def _slices(texts: Sequence[str]) -> Iterator[tuple[slice, int]]:
 
 
 def _size_of(token: Hashable) -> int:
-    """Returns the memory of a token and all that it contains, which for a dict is many times its encoded size."""
+    """Returns the memory size of a token (a metadata value in hashable form), including its contents. For a dict, that
+    is many times its encoded size."""
     if not isinstance(token, tuple):
         return sys.getsizeof(token)
     size, left = 0, list[Any]([token])

@@ -118,7 +118,7 @@ class Filter:
 
     def basic_part(self) -> dict[str, Any]:
         """Returns the top-level conditions that version 0.7 evaluates correctly (M11). Every item that matches the
-        filter matches them too, or else `with_lists`."""
+        whole filter matches either these conditions or the filter from `with_lists`."""
         return {
             name: wanted
             for name, wanted in self.where.items()
@@ -244,8 +244,9 @@ def value_at(value: Any, path: Path) -> Any:
 
 
 def update_at(fields: dict[str, Any], name: str, new: Any, *, nested: bool = True) -> None:
-    """Sets the field that a filter would find under this name, or removes it if `new` is MISSING. A name with dots is a
-    path if `nested`, unless a field has exactly that name or the path leads through a value that is no dict."""
+    """Sets a metadata field, or removes it if `new` is MISSING. The name is resolved as in filters: with `nested`, a
+    name with dots is a path, unless a field has exactly that name or the path leads through a value that is not a
+    dict."""
     *outer, last = name.split(".")
     above = (value_at(fields, tuple(outer[: depth + 1])) for depth in range(len(outer)))
     if not nested or name in fields or any(each is not MISSING and not isinstance(each, dict) for each in above):
@@ -280,7 +281,7 @@ def satisfies(value: Any, condition: Condition) -> bool:
 
 
 def scalar_tokens(tokens: Iterable[Hashable]) -> list[Hashable]:
-    """Returns the tokens that stand for neither a list nor a dict."""
+    """Returns the tokens that represent scalar values, rather than lists or dicts."""
     return [token for token in tokens if not isinstance(token, tuple) or token[0] is bool]
 
 

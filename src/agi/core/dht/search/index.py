@@ -367,8 +367,8 @@ class Index:
 
 
 def _page(keys: list[bytes], limit: int, floor: Rank | None) -> Candidates:
-    """Returns the first `limit` of these ascending keys as a page. `floor` is the rank of the first match after all of
-    `keys`, or None."""
+    """Returns the first `limit` of these ascending keys as a page. `floor` is the rank of the next match after the last
+    of `keys`, or None if there is none."""
     return Candidates(keys[:limit], [0.0] * min(limit, len(keys)), (0.0, keys[limit]) if len(keys) > limit else floor)
 
 

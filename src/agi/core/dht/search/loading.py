@@ -67,8 +67,8 @@ async def records_under(replica: ScannedReplica, prefix: bytes) -> Pages:
 
 
 async def next_records(replica: ScannedReplica, start: bytes, end: bytes) -> tuple[dict[bytes, bytes], bytes]:
-    """Returns the first records of a key range, and where the rest begins, which is empty if there is no rest. Raises
-    StorageError kinds."""
+    """Returns the first page of records in a key range, and the key at which the next page starts (empty after the last
+    page). Raises StorageError or a subclass."""
     page = await _page(partial(replica.scan, start, end, HITS_MAX, BATCH_BYTES_MAX))
     return dict(page.items), b"" if page.complete or not page.items else page.items[-1][0] + b"\0"
 

@@ -97,7 +97,8 @@ class WatchedReplica(Protocol):
         """Returns the keys with writes that are accepted but not yet synced, so a scan may miss them."""
 
     def shrunk_ms(self) -> int:
-        """Returns the time up to which values count as expired, regardless of the reader's clock (V4)."""
+        """Returns a cutoff time. Records that expired before it may have lost their values, so they count as expired
+        whatever the reader's clock says (V4)."""
 
     async def scan(
         self, start: bytes, end: bytes, limit: int, bytes_max: int, done: Callable[[Page, WireError | None], None]
@@ -112,9 +113,9 @@ class LivePage(Protocol):
 
 
 class Backlog:
-    """The changes that a feed must send before it answers a progress request (probe): those outstanding when it began
-    to process the probe. Later changes and overflows add nothing, so the probe is answered even if the client never
-    catches up with the writers.
+    """The changes that a feed must send before it answers a client's progress request (probe): those that were unsent
+    or unacknowledged when it began to process the probe. Later changes and overflows add nothing, so the probe is
+    answered even if the client never catches up with the writers.
 
     Attributes:
         keys, spans: the keys and key ranges that remain. The keys are sent before any others.
@@ -141,9 +142,9 @@ class Backlog:
                 del self.keys[key]
         else:
             low, high = span
-            keys, spans = [], _non_empty((max(start, low), min(end, high)) for start, end in self.spans)
-            below = _non_empty((start, min(end, low)) for start, end in self.spans)
-            self.spans = below + _non_empty((max(start, high), end) for start, end in self.spans)
+            keys, spans = [], _non_empty_spans((max(start, low), min(end, high)) for start, end in self.spans)
+            below = _non_empty_spans((start, min(end, low)) for start, end in self.spans)
+            self.spans = below + _non_empty_spans((max(start, high), end) for start, end in self.spans)
         if keys or spans:
             self.unacked[number], self.last = (keys, spans), number
 
@@ -160,7 +161,7 @@ class SendWindow:
         batches: each batch's keys and, for a scan page, the key range that it covers, by sequence number.
         keys: the number of keys in those batches. A small batch counts as BATCH_LEAST.
         last: the sequence number of the last batch that was sent.
-        waits_since: since when the oldest batch has awaited its acknowledgement.
+        waits_since: when the oldest batch began to wait for its acknowledgement.
     """
 
     __slots__ = ("batches", "keys", "last", "waits_since")
@@ -610,7 +611,7 @@ class Feeds:
             self._replica.feeds = None
 
 
-def _non_empty(spans: Iterable[KeyRange]) -> list[KeyRange]:
+def _non_empty_spans(spans: Iterable[KeyRange]) -> list[KeyRange]:
     return [(start, end) for start, end in spans if start < end]
 
 

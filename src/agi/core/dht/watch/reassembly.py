@@ -113,8 +113,9 @@ class Reassembler:
         self._inbox.complete()
 
     def _pass_caught_up(self, since: float) -> None:
-        """Tells the inbox that it has caught up to `since`. First delivers a deletion for each version in `_ahead` that
-        was read by then, because the subscription would have reported it if it still existed."""
+        """Tells the inbox that it has caught up to `since`. First delivers a deletion for each value that was read and
+        delivered ahead of the subscription (`_ahead`) by then: the subscription would have reported the value by now if
+        it still existed."""
         for key in [key for key, (_, read_at) in self._ahead.items() if read_at <= since]:
             self._inbox.on_change(key.encode(), self._ahead.pop(key)[0], None)
         self._inbox.caught_up(since)

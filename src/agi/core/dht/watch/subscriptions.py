@@ -163,7 +163,8 @@ class ReorderBuffer:
         self._early: dict[int, Changes] = {}
 
     def skip_to(self, first: int) -> bool:
-        """Stops waiting for batches before `first`, which the node has given up. Returns whether any were missing."""
+        """Stops waiting for the batches before `first`, which the node will not resend. Returns whether any were
+        missing."""
         if first - 1 <= self.taken:
             return False
         self.taken = first - 1
@@ -249,8 +250,8 @@ class StartTimeout:
             self._unreadable = Unavailable(f"the watch could not read its initial state: {from_wire(*error)}")
 
     def check_reads(self, now: float) -> None:
-        """Raises Unavailable if a key has been unreadable for the whole timeout. A stall of this process does not count
-        towards any timeout, because it could not have seen any progress."""
+        """Raises Unavailable if a key has been unreadable for the whole timeout. Time in which this process was stalled
+        counts towards no timeout, because it could not have seen progress then."""
         if (stalled_s := now - self._checked_at - STALL_S) > 0:
             self.progress_at = min(now, self.progress_at + stalled_s)
             self.linked_at = min(now, self.linked_at + stalled_s)
@@ -415,16 +416,14 @@ class Subscription:
         return has_quorum(ring.replicas(self.start), up) if self._is_of_key else has_all_quorums(ring, up)
 
     def _reached_by_enough(self, times: Mapping[str, float], names: Collection[str]) -> float:
-        """Returns a time that enough nodes have reached (W2), given each node's time.
-
-        Enough means all but as many as may be missing (`spare`), or all nodes in `names` if every write reaches one of
-        them.
-        """
+        """Returns the latest time that enough nodes have reached (W2), given each node's time. Enough means either all
+        nodes except the number that may be missing (`spare`), or all nodes in `names`, provided that every write
+        reaches one of them."""
         by_count = sorted(times.values())[min(self._owner.spare(len(times)), len(times) - 1)]
         by_name = min((times[name] for name in names), default=-inf)
         return by_name if by_name > by_count and self._cover_all_writes(names) else by_count
 
-    def _linked(self) -> list[str]:
+    def _linked_nodes(self) -> list[str]:
         return [name for name, feed in self.feeds.items() if feed.link is not None]
 
     def _probe(self, name: str, feed: Feed, now: float) -> None:
@@ -480,7 +479,8 @@ class Subscription:
 
     def _advance(self, now: float, *, by_ring: bool = False) -> None:
         """Advances `delivered_until`, the time before which every acknowledged write has been delivered to the watch.
-        That requires enough nodes to have sent all earlier changes (W2), and each to be confirmed or ruled out.
+        That requires enough nodes to have sent all earlier changes (W2), and each of those changes to be confirmed or
+        ruled out.
 
         Args:
             by_ring: also check whether the nodes that have answered so far are enough. That visits the whole ring, so
@@ -508,7 +508,8 @@ class Subscription:
             listener.caught_up(self.delivered_until)
 
     def _is_awaited(self, until: float) -> bool:
-        """Whether delivery up to this time would complete the initial snapshot or a catch-up."""
+        """Whether advancing `delivered_until` to this time would complete the initial snapshot, or a catch-up for which
+        a listener is waiting."""
         return until > self.delivered_until and (until >= self.wanted or not self.begun)
 
     def _check_progress(self, now: float) -> None:
@@ -517,7 +518,7 @@ class Subscription:
         self.starting.check_reads(now)
         if self._all_listeners_full():
             self.starting.failing.clear()  # No reads are retried meanwhile.
-        counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked()
+        counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked_nodes()
         if self._stopped or self._cover_all_writes(counted):
             self.starting.progress_at = now
         if self._all_listeners_full() or self._cover_all_writes(linked):
@@ -624,7 +625,7 @@ class Subscription:
         if reconciler.gone:
             fresh = {name: max(feed.proven, feed.fresh_since) for name, feed in self.feeds.items()}
             # A minority of replicas cannot cause an older state to be delivered.
-            reconciler.forget(self._reached_by_enough(fresh, self._linked()), self.reading, self.overdue)
+            reconciler.forget(self._reached_by_enough(fresh, self._linked_nodes()), self.reading, self.overdue)
 
     def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
         """Records failed reads. Fails a watch that is still starting if a key has been unreadable for the whole
@@ -909,7 +910,7 @@ class WatchManager:
 
     def _time_out_reads(self, now: float) -> None:
         """Times out unanswered reads, so that keys that are still due are read again. A late reply is still used if it
-        arrives before the retry's."""
+        arrives before the reply to the retry."""
         for number in [number for number, read in self._reading.items() if now > read.until]:
             subscription, keys, began, until = self._overdue[number] = self._reading.pop(number)
             subscription.read_took(until - began)
