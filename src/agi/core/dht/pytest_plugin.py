@@ -47,14 +47,14 @@ class _SharedCluster:
         self.initial, _ = self.inspect()
 
     def inspect(self, *, delete: bool = False) -> tuple[object, list[str]]:
-        """Returns a summary of the cluster's state that deleting keys cannot undo, and the cluster's keys.
+        """Returns a summary of the cluster state that deleting keys cannot reset, and a list of the cluster's keys.
 
         The summary is None if a node does not answer.
         """
         return self._threads._wait(self._inspect(delete))
 
     def keep_clients(self) -> None:
-        """Lets the clients that are open now outlive the next test."""
+        """Exempts the clients that are open now from being closed at the end of a test."""
         self._kept = len(self._threads._clients)
 
     def end_test(self) -> None:
@@ -132,7 +132,7 @@ class _SharedCluster:
         return epoch
 
     async def _advance_beyond(self, epoch: int) -> None:
-        """Changes a weight back and forth, which moves no data, until the cluster's epoch is higher than this one."""
+        """Raises the cluster's epoch above `epoch`, by changing a node's weight back and forth, which moves no data."""
         from agi.core.dht.client import DHTClient
 
         async with DHTClient(timeout=TIMEOUT_S) as client:
@@ -210,7 +210,8 @@ def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.hookimpl(hookwrapper=True)
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object, None]:
-    """Notices when a fixture that outlives a test changes the cluster, for example to load test data."""
+    """Detects whether a fixture that outlives a test changes the cluster, for example by loading test data. If so, the
+    cluster is not reset until that fixture ends."""
     shared = _SHARED.get(request.config)
     if request.scope == "function" or (shared is None and fixturedef.argname == "dht_cluster"):
         yield

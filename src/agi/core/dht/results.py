@@ -454,8 +454,8 @@ class RecentLoad(TypedDict):
 class NodeStatistics(TypedDict, total=False):
     """One node's counters and health, from `stats`. If the node did not respond, `error` is the only field.
 
-    The counters start at 0 when the node starts. Those of operations cover only what it coordinated. Fields with the
-    name of one in `NodeStatus` have the same meaning.
+    The counters start at 0 when the node starts. The operation counters cover only the requests that it coordinated.
+    Fields that also occur in `NodeStatus` have the same meaning as there.
     """
 
     error: str

@@ -134,8 +134,8 @@ class MemoryIndexForwarders(SyncWrapper[MemoryIndex]):
         """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
         cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones.
 
-        All embeddings of one memory type must come from the same model. To change it, drop the type's collection, which
-        `agi-dht search` lists. That deletes only the embeddings.
+        All embeddings of one memory type must come from the same model. To change the model, drop the type's
+        collection, which `agi-dht search` lists. That deletes only the embeddings.
         """
         return self._call(
             self._inner.nearest(

@@ -199,8 +199,8 @@ class MemoryIndex:
         """Returns the references that match all given filters and are nearest to `vector`, best first, each with its
         cosine similarity. Raises InvalidRequest if the vector's dimensions differ from the stored ones.
 
-        All embeddings of one memory type must come from the same model. To change it, drop the type's collection, which
-        `agi-dht search` lists. That deletes only the embeddings.
+        All embeddings of one memory type must come from the same model. To change the model, drop the type's
+        collection, which `agi-dht search` lists. That deletes only the embeddings.
         """
         given = _filter_labels(session_id, task_type, scenario_id, tag, success)
         limit = checked_k(limit)
@@ -247,7 +247,8 @@ def _prefix(memory_type: str) -> str:
 
 
 def _definition(vector: Vector) -> Definition:
-    """Returns the definition of a collection of such vectors. Raises InvalidRequest if the vector is invalid."""
+    """Returns the definition of a collection whose vectors have the dimensions of this one. Raises InvalidRequest if
+    the vector is invalid."""
     definition = Definition(dims_of(vector))
     definition.check()
     vectors_of(vector, definition.dims)

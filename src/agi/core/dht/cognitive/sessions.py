@@ -128,7 +128,7 @@ class Sessions:
         """Returns the session with its newest turns in `recent`, or None."""
         while (session := await self._head(session_id)) is not None:
             with contextlib.suppress(_SessionDeleted):
-                return await self._with_newest(session)
+                return await self._with_newest_turns(session)
         return None
 
     async def _head(self, session_id: str) -> Session | None:
@@ -158,7 +158,7 @@ class Sessions:
         stored = await self._client.update(_key(session_id), changed, ttl_seconds=self._ttl)
         session = SESSION.decode(stored or b"")
         with contextlib.suppress(_SessionDeleted, DHTError):  # The change is stored, so the call must not fail.
-            return await self._with_newest(session)
+            return await self._with_newest_turns(session)
         return session
 
     async def append(
@@ -187,7 +187,7 @@ class Sessions:
             count = head.session.turns + len(fresh)
             if not fresh:
                 raise _NothingNew
-            if len(head.value) > HEAD_BYTES and _movable(head.session):
+            if len(head.value) > HEAD_BYTES and _count_movable_turns(head.session):
                 raise _HeadFull
             head.add(fresh)
             check_value(head.value)  # Nodes find a session's chunks only in a record that is not chunked itself.
@@ -211,7 +211,7 @@ class Sessions:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
                     current = await self._head(session_id)
-                    if current is not None and _movable(current):
+                    if current is not None and _count_movable_turns(current):
                         await self._move(current)
 
         with self._counting_append(session_id):
@@ -222,7 +222,8 @@ class Sessions:
         return count
 
     def _take_head(self, session_id: str, value: bytes | None) -> SessionHead:
-        """Decodes a main record, unless the last append has cached it. The caller may change the result."""
+        """Decodes a session's main record, or takes the decoded form that the last append has cached. The caller may
+        change the result."""
         head = self._heads.pop(session_id, None)
         return SessionHead(value, session_id) if value is None or head is None or head.value is not value else head
 
@@ -291,9 +292,9 @@ class Sessions:
 
     # --- older turns
 
-    async def _with_newest(self, session: Session) -> Session:
-        """Adds to `session.recent` those of the newest turns that were moved out of the main record because of their
-        size, and returns the session."""
+    async def _with_newest_turns(self, session: Session) -> Session:
+        """Completes `session.recent` with any of the newest turns that were too large to stay in the main record, and
+        returns the session."""
         if len(session.recent) < min(NEWEST, session.turns):
             newest = [*await self._read(session, max(0, session.turns - NEWEST)), *session.recent]
             session.MergeFrom(Session(recent=newest))
@@ -365,7 +366,7 @@ class Sessions:
     async def _move(self, session: Session) -> None:
         """Moves older turns out of the session's main record into a separate chunk, to keep the record small. `session`
         must be a version that was actually stored."""
-        first, count = moved(session), _movable(session)
+        first, count = moved(session), _count_movable_turns(session)
         spare = session.recent[:count]
         name = chunk_key(session, first, first + count)
         items = {name: Turns(turns=spare).SerializeToString()}
@@ -427,8 +428,9 @@ def _key(session_id: str) -> str:
     return HEAD_PREFIX + checked_id("session_id", session_id)
 
 
-def _movable(session: Session) -> int:
-    """Returns how many turns may move out of a session's main record. The newest turns must stay."""
+def _count_movable_turns(session: Session) -> int:
+    """Returns how many of the oldest turns may move out of a session's main record. The newest turns must stay in
+    it."""
     kept = size = 0
     for turn in reversed(session.recent[-NEWEST:]):
         size += turn.ByteSize()
@@ -443,5 +445,5 @@ def _spare(session: Session, size: int, least: int) -> bool:
     a separate chunk."""
     if size < min(NEWEST_BYTES, SPARE_BYTES):
         return len(session.recent) - NEWEST >= least
-    spare = _movable(session)
+    spare = _count_movable_turns(session)
     return spare >= least or sum(turn.ByteSize() for turn in session.recent[:spare]) >= SPARE_BYTES

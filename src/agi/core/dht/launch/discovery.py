@@ -67,8 +67,9 @@ class Notice(msgspec.Struct):
     is_open: bool = False
 
     def job_identity(self) -> str:
-        """Returns the path of the client certificate that the launch created for itself, as this host finds it, or an
-        empty string. The user's AGI_DHT_IDENTITY is ignored, because it may be meant for another cluster."""
+        """Returns the path of the client certificate that the launch created for its own programs, or an empty string.
+        The path is valid on this host. The user's AGI_DHT_IDENTITY is ignored, because it may be meant for another
+        cluster."""
         return identity_for(self.connect.split(","), {})
 
 
@@ -118,9 +119,10 @@ class LaunchClaim:
             self._lock = self._lock.pop_all()
 
     def check_reuse(self, options: Mapping[str, str]) -> list[str]:
-        """Returns those of this launch's `options` that the cluster that was found is not known to have.
+        """Checks whether this launch may reuse the running cluster in `found`. Returns the names of the `options` that
+        the cluster is not known to share.
 
-        Raises ConfigError if that cluster would keep the data elsewhere, or protect it less, than this launch asks.
+        Raises ConfigError if the cluster stores its data elsewhere than this launch asks, or with less protection.
         """
         found = self.found
         assert found is not None
@@ -192,8 +194,9 @@ def _notice_in_data_directory(data: str) -> Notice | None:
 
 
 def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
-    """Returns whether the cluster of an earlier launch's notice still runs. It is gone only if nothing listens at its
-    addresses, or something else does. Raises NotReady if that is still unclear after `wait_s`."""
+    """Returns whether the cluster that an earlier launch's notice advertises is still running. It is gone only if
+    nothing listens at its addresses, or if something else does. Raises NotReady if that is still unclear after
+    `wait_s`."""
     until = time.monotonic() + wait_s
     set_open_nodes(notice.connect if notice.is_open else "")
     while True:
@@ -201,7 +204,7 @@ def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
         client = SyncDHTClient(identity=identity or None)
         try:
             client.connect(notice.connect, timeout=PROBE_TIMEOUT_S)
-            return not (notice.cluster and _is_another(client, notice.cluster))
+            return not (notice.cluster and _is_other_cluster(client, notice.cluster))
         except (HelloRefused, InvalidAddress, ProtocolMismatch):
             return False
         except DHTError as error:
@@ -235,7 +238,7 @@ def _is_listening(address: str) -> bool:
     return True
 
 
-def _is_another(client: SyncDHTClient, cluster: str) -> bool:
+def _is_other_cluster(client: SyncDHTClient, cluster: str) -> bool:
     try:
         return bool(client.topology()["cluster"] != cluster)
     except DHTError:  # The nodes are busy, which does not make the notice stale.

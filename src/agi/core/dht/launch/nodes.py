@@ -227,8 +227,8 @@ class LaunchedNodes:
 def _start(command: list[str], stdout: int, environment: dict[str, str]) -> subprocess.Popen[bytes]:
     """Runs a command that starts nodes. Raises ConfigError.
 
-    A separate session shields it from Ctrl-C, on which `srun` would kill the nodes. It ignores a batch system's
-    warnings, on which `ssh` would exit.
+    The command runs in its own session, because Ctrl-C would make `srun` kill the nodes. It ignores a batch system's
+    warning signals, which would make `ssh` exit.
     """
     try:
         with ignoring_warnings():

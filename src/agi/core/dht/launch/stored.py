@@ -24,7 +24,7 @@ DIRECTORIES_READ = 3
 
 
 class StoredCluster:
-    """What the nodes' directories below `--path` say about their cluster.
+    """The cluster whose data is stored in the nodes' directories below `--path`.
 
     Attributes:
         name: the cluster's name, or "" if there is no data yet.
@@ -65,8 +65,9 @@ class StoredCluster:
         return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
 
     def check_hosts(self, places: Sequence[MemberPlace]) -> str:
-        """Returns a warning if one of several hosts may get two replicas of a key, and otherwise "". Replicas are
-        placed by the racks that the nodes had when they joined, which are the hosts of that launch."""
+        """Returns a warning if this placement of the nodes may put two replicas of a key on one host, and otherwise "".
+        A launch on a single host gets no warning. Replicas are placed by rack, and a node's rack is the host on which
+        it first joined."""
         if self._topology is None:
             return ""
         racks = {each.node_id: each.rack for each in self._topology.members}

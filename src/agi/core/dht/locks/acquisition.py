@@ -37,7 +37,7 @@ class ObservedLock(NamedTuple):
 
     Attributes:
         since: when this process first saw this version, by its own clock.
-        asked: whether `since` has been moved back by the time for which the coordinator has known this version.
+        asked: whether `since` has been backdated to when the coordinator first saw this version.
     """
 
     version: int
@@ -77,7 +77,7 @@ class LockStore(Protocol):
         """Reads a lock's record linearizably."""
 
     def remember(self, key: str, seen: ObservedLock) -> None:
-        """Sets what `read_record` returns while the version is unchanged."""
+        """Caches an observation, which `read_record` then returns for as long as the record's version is unchanged."""
 
     async def write_record(self, key: str, value: bytes, ttl_ms: int, version: int, timeout: float) -> int:
         """Writes a record at the key's coordinator if the key has this version, and returns the new version."""
@@ -87,7 +87,8 @@ class LockStore(Protocol):
 
 
 async def write_free(store: LockStore, key: str, token: int, version: int, timeout: float) -> int:
-    """Releases a lock. Only a free lock may expire (L1). Tokens still increase afterwards, as all versions do (R8)."""
+    """Releases a lock by writing a record without a holder. Only such a record may expire (L1). Fencing tokens still
+    increase after it has expired, as all versions do (R8)."""
     return await store.write_record(key, pack_lock(LockRecord("", 0, token)), KEPT_MS, version, timeout)
 
 
@@ -110,8 +111,9 @@ class Acquisition:
         self.attempt: tuple[int, float] | None = None
 
     async def compete(self, timeout: float | None, *, wait: bool, free_at: int = 0) -> Grant | None:
-        """Returns the lock, or None if another holder has it or is next. With `wait`, transient errors are retried
-        until the timeout; otherwise they are raised. `free_at` is a version at which the lock is probably free."""
+        """Tries to acquire the lock. Returns the grant, or None if another holder has the lock or is next. With `wait`,
+        transient errors are retried until the timeout; otherwise they are raised. `free_at` is a version at which the
+        lock is probably free."""
         until = None if timeout is None else self._clock.monotonic() + timeout
         if not wait:
             until = self._clock.monotonic() + 2 * STEP_S_MAX  # Allow time to resolve an unknown outcome.
