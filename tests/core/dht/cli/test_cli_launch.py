@@ -18,7 +18,7 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht import ConnectFailed, IdentityRefused
+from agi.core.dht import AccessDenied, ConnectFailed, IdentityRefused
 from agi.core.dht.cli import subprocesses
 from agi.core.dht.errors import FolderMismatch
 
@@ -99,6 +99,22 @@ def test_clients_without_certificates_are_refused(helpers: Any, tmp_path: Path) 
     launched = start(helpers, tmp_path, "--certs", "certs", "--", "sh", "-c", script)
     said, notes = launched.communicate(timeout=WAIT_S)
     assert launched.returncode == IdentityRefused.exit_code and said.endswith("\nv"), notes
+
+
+@pytest.mark.heavy
+def test_certs_user_issues_identities_for_the_cluster_of_a_launch(helpers: Any, tmp_path: Path) -> None:
+    dht = shlex.join(helpers.command())
+    steps = (
+        "certs user alice --role reader --certs certs",
+        "certs user admin --role admin --certs certs --overwrite",
+        "put k v --identity certs/admin.pem",
+        "get k --identity certs/alice.pem",
+        "put k w --identity certs/alice.pem",
+    )
+    script = " && ".join(f"{dht} {step}" for step in steps)
+    launched = start(helpers, tmp_path, "--certs", "certs", "--", "sh", "-c", script)
+    said, notes = launched.communicate(timeout=WAIT_S)
+    assert launched.returncode == AccessDenied.exit_code and said.endswith("\nv"), notes
 
 
 @pytest.mark.long

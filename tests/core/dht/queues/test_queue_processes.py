@@ -43,6 +43,14 @@ async def main():
     await asyncio.gather(client.queue("jobs").work(run, grace=0.3), client.queue("empty").work(run))
 asyncio.run(main())
 """
+SIGNALS_ITS_THREAD = """
+def run(job):
+    begin()
+    time.sleep(0.5)  # The main thread is then waiting, and no longer runs handlers by chance.
+    signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
+    time.sleep(600)
+SyncDHTClient.open(sys.argv[1]).queue("jobs", tries=1).work(run, concurrency=2, grace=0.1)
+"""
 HOLDS_THE_GIL = """
 queue = SyncDHTClient.open(sys.argv[1]).queue("jobs", lease=2)
 queue.work(lambda job: (begin(), ctypes.PyDLL(None).sleep(60)), time_limit={limit})
@@ -132,6 +140,15 @@ def test_sigterm_requeues_jobs_without_using_an_attempt(patch: str, program: str
     with worker_with_a_job(program, patch) as (worker, client):
         worker.terminate()
         assert (worker.communicate(timeout=WAIT_S)[0], worker.returncode) == (printed, code)
+        job = client.queue("jobs").take(timeout=0)
+        assert job is not None and job.tries == 0
+
+
+@pytest.mark.heavy
+@pytest.mark.posix
+def test_a_blocking_worker_wakes_for_a_sigterm_that_another_thread_receives() -> None:
+    with worker_with_a_job(SIGNALS_ITS_THREAD) as (worker, client):
+        assert worker.wait(WAIT_S) == -signal.SIGTERM
         job = client.queue("jobs").take(timeout=0)
         assert job is not None and job.tries == 0
 
