@@ -283,17 +283,25 @@ them, and so do all replicas for keys that were written conditionally or in tran
 
 ### A full disk
 
-A delete is itself a write, so each node reserves a third of the size of its data, at most {size(reserve.BYTES_MAX)}, in the file
-`reserve` of its data directory. On a disk with less than {size(reserve.LOW_BYTES)} free, it reserves at least {size(reserve.STEP_BYTES)}, plus room to remove
-every record: {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times its key, up to {size(reserve.LOW_BYTES)} for all records. That may be most of a small disk. When the disk or a quota is full,
-the node releases this space, and keeps half of it for writes that free space. It reclaims the deleted data, also after a
-restart, and accepts new data once there is room for the whole reserve and {size(reserve.SPARE_BYTES)} more.
+A delete is itself a write, so each node keeps space for deletes in the file `reserve` of its data directory. When the disk
+or a quota is full, the node releases this space, and keeps at least half of it for writes that free space. It reclaims the deleted
+data, also after a restart, and accepts new data once there is room for the whole reserve and up to {size(reserve.SPARE_BYTES)} more.
+
+The reserve is the largest of these, and may be most of a small disk or quota:
+
+| room to | size |
+|---|---|
+| compact the newest tables | a third of the data, at most {size(reserve.BYTES_MAX)} |
+| replay the log | a margin, plus the size of the tables up to 24 MiB |
+| remove every record | a margin, plus {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times the key for each record, up to {size(reserve.REMOVAL_BYTES)} or a third of the tables, whichever is more |
+
+The margin grows with the data from {size(reserve.FIRST_BYTES)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
+the node keeps its log short instead of reserving room for it.
 
 Values of up to 8 KiB are stored in tables, whose space returns only when a compaction has room to copy the remaining records. A store of
-under 200 MiB may therefore have to lose most of its data first. One that consists mainly of keys may run out of room for tombstones
-under a quota, or if removing them takes more than {size(reserve.LOW_BYTES)}. It then refuses deletes until it gets more space.
+under 200 MiB may therefore have to lose most of its data first.
 
-A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.SHARE * reserve.STEP_BYTES)} of data and the disk filled up without
+A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.FIRST_BYTES)} of data and the disk filled up without
 warning. Other programs may also take the released space. The node then refuses deletes, too, until there is room for its
 log and {size(reserve.RESUME_SPARE_BYTES)} more.
 

@@ -447,6 +447,21 @@ def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
 @pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
 @each_write
 def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Path) -> None:
+    fill_and_empty_a_disk(write, small_disk, is_low=True)
+
+
+@pytest.mark.heavy
+@pytest.mark.root
+@pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
+@pytest.mark.parametrize("write", [Shop.put, Shop.incr, Shop.add_job_in_transaction], ids=lambda write: write.__name__)
+def test_a_full_quota_can_be_emptied_after_a_restart(
+    write: Write, small_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(system, "disk_space", lambda _: (1 << 40, 1 << 41, None))  # It does not show a quota.
+    fill_and_empty_a_disk(write, small_disk, is_low=False)
+
+
+def fill_and_empty_a_disk(write: Write, small_disk: Path, *, is_low: bool) -> None:
     # The smaller values are stored in tables, and the larger ones in value files.
     size = 7000 if write in (Shop.put, Shop.transact, Shop.add_job, Shop.add_delayed_job) else 60_000
 
@@ -457,7 +472,8 @@ def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Pa
 
         cluster = Cluster(1, settings=SETTINGS, store=lambda _: RocksStore(small_disk / "data", token_bytes("xxh3")))
         async with cluster:
-            await until((small_disk / "data" / "reserve").exists)  # A thread creates it, which may start late.
+            if is_low:
+                await until((small_disk / "data" / "reserve").exists)  # A thread creates it, which may start late.
             await fill_and_empty(cluster, size, write, 0.3, restart)
 
     asyncio.run(run())

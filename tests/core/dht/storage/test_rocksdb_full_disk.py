@@ -20,13 +20,13 @@ from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb import store as rocksdb
-from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES
+from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
 @pytest.fixture
-def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
-    """A disk on which a small store has no reserve, as if it had filled up without warning."""
+def sudden_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A disk that fills up without warning."""
     monkeypatch.setattr(reserve, "LOW_BYTES", 0)
     disk = tmp_path / "disk"
     disk.mkdir()
@@ -37,6 +37,13 @@ def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
         yield disk
     finally:
         run("umount", "-l", disk)
+
+
+@pytest.fixture
+def small_disk(sudden_disk: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A disk on which a store has no reserve."""
+    monkeypatch.setattr(reserve, "FIRST_BYTES", 1 << 30)
+    return sudden_disk
 
 
 def leave(disk: Path, pages: int) -> None:
@@ -355,14 +362,14 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("hurried")
 @pytest.mark.parametrize("size", [4000, 50_000])
 async def test_deletions_make_room_on_a_disk_full_of_values(
-    small_disk: Path, size: int, monkeypatch: pytest.MonkeyPatch
+    sudden_disk: Path, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes a restart while the store is low on space."""
     kept: dict[bytes, bytes] = {}
     restore = reserve.Reserve.restore  # Closing deletes RocksDB's old logs, which may free enough space.
-    monkeypatch.setattr(reserve.Reserve, "restore", lambda *_: False)
-    assert run("mount", "-o", "remount,size=96m", small_disk).returncode == 0
-    async with opened(small_disk / "a", WalSync.GROUP) as store:
+    monkeypatch.setattr(reserve.Reserve, "restore", lambda *_: 0)
+    assert run("mount", "-o", "remount,size=96m", sudden_disk).returncode == 0
+    async with opened(sudden_disk / "a", WalSync.GROUP) as store:
         with pytest.raises(StorageFull):
             while True:
                 part = {b"%d" % number: b"" for number in range(len(kept), len(kept) + 200_000 // size)}
@@ -374,7 +381,7 @@ async def test_deletions_make_room_on_a_disk_full_of_values(
         assert "only deletions are accepted until there is disk space" in store.stuck()
         with pytest.raises(StorageFull):
             store.check_room(1)
-    async with opened(small_disk / "a", WalSync.GROUP) as store:
+    async with opened(sudden_disk / "a", WalSync.GROUP) as store:
         assert store.short
         monkeypatch.setattr(reserve.Reserve, "restore", restore)
         for key in list(kept)[::2]:
@@ -429,6 +436,23 @@ async def test_an_idle_store_frees_the_large_values_that_it_has_handed_over(
         await until(lambda: store._large.files.size < 0.9 * before, "the first file is collected")
 
 
+def limit_allocation(monkeypatch: pytest.MonkeyPatch, quota: int) -> None:
+    allocate = reserve.system.allocate
+
+    def limited(handle: int, offset: int, length: int) -> None:
+        allocate(handle, offset, max(1, min(length, quota - offset)))
+        if offset + length > quota:
+            raise OSError(errno.EDQUOT, "Disk quota exceeded")
+
+    monkeypatch.setattr(reserve.system, "allocate", limited)
+
+
+def test_a_reserve_grows_as_far_as_a_quota_allows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limit_allocation(monkeypatch, 11 << 20)
+    assert not reserve.Reserve(tmp_path).fit(100 << 20)
+    assert (tmp_path / "reserve").stat().st_size == 11 << 20
+
+
 @pytest.mark.linux
 def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     held = reserve.Reserve(tmp_path)
@@ -438,16 +462,12 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
     assert held.in_use
     assert not held.release()
 
-    def refused(handle: int, offset: int, length: int) -> None:
-        os.ftruncate(handle, offset + length // 2)
-        raise OSError(errno.EDQUOT, "Disk quota exceeded")
-
     with monkeypatch.context() as patched:
-        patched.setattr(os, "posix_fallocate", refused)
-        with pytest.raises(OSError, match="quota"):
-            held.restore(100 << 20)
+        limit_allocation(patched, 37 << 20)
+        assert held.restore(32 << 20, 40 << 20) == 37 << 20
     assert held.in_use
-    assert held.restore(100 << 20)
+    assert held.restore(32 << 20, 40 << 20) == 40 << 20
+    assert (tmp_path / "reserve").stat().st_size == 32 << 20
     assert not held.in_use
     held.fit(0)
     assert not (tmp_path / "reserve").exists()
@@ -473,12 +493,79 @@ def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records(
     for _ in range(8):  # Each call takes at most half of the free space.
         held.fit(1 << 20, removal_mb << 20)
     assert taken_mb() == reserve_mb
-    held.release()
-    assert held.restore(1 << 20, removal_mb << 20) == (16 + removal_mb <= disk_mb)
+
+
+@pytest.mark.parametrize(
+    ("data_mb", "records", "reserve_mb"),
+    [(1, 10_000, 0), (8, 10, 4), (8, 50_000, 13), (3000, 10, 256), (3000, 30e6, 1008)],
+)
+def test_the_reserve_follows_the_data_however_much_space_is_free(data_mb: int, records: int, reserve_mb: int) -> None:
+    removal_bytes = reserve.removal_bytes_of(records, 16, data_mb << 20)
+    assert reserve.wanted_bytes(data_mb << 20, removal_bytes) == reserve_mb << 20
+
+
+@pytest.mark.heavy
+@pytest.mark.root
+@as_root
+@pytest.mark.usefixtures("hurried")
+@pytest.mark.parametrize(("key_bytes", "value_bytes"), [(16, 4000), (200, 8), (16, 50_000)])
+async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
+    key_bytes: int, value_bytes: int, sudden_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve.system, "disk_space", lambda _: (1 << 40, 1 << 41, None))
+    monkeypatch.setattr(reserve, "STEP_BYTES", 8 << 20)
+    rng, groups = random.Random(1), list[list[bytes]]()
+
+    async def write(store: RocksStore, batch: RecordBatch) -> None:
+        await until(lambda: not store.is_making_room, "writes may continue")
+        store.check_room(len(batch.inserts))
+        await store.apply(batch)
+
+    async with opened(sudden_disk / "a", WalSync.GROUP) as store:
+        with pytest.raises(StorageFull):
+            while True:
+                keys = [rng.randbytes(key_bytes) for _ in range(100_000 // (key_bytes + value_bytes))]
+                await write(store, inserts({key: rec(key, rng.randbytes(value_bytes)) for key in keys}))
+                groups.append(keys)
+    async with opened(sudden_disk / "a", WalSync.GROUP) as store:
+        deletions = [RecordBatch({key: rec(key, b"", hlc=9, flags=1) for key in keys}) for keys in groups]
+        for batch in (*deletions, *(RecordBatch(purges=keys) for keys in groups)):
+            await until(lambda: not store.is_making_room, "writes may continue")
+            await taken(store, batch)
+        await until(lambda: not store.stuck(), "it takes values again")
+        assert await all_by_key(store, 100) == []
+
+
+@pytest.mark.root
+@as_root
+async def test_a_refusal_can_be_sent_before_the_store_blocks_to_reopen(
+    sudden_disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rocksdb, "RESUME_BUSY_S", 600)
+    async with opened(sudden_disk / "a") as store:
+        await fill(store)
+        for _ in range(10):
+            await asyncio.sleep(0)
+        assert store.is_recovering
+
+
+async def test_tables_that_a_low_disk_cannot_compact_never_stall_writes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
+    async with opened(tmp_path) as store:
+        engine = store._open_engine()
+        engine.pause_compactions(True)  # The tables pile up, as they do if a compaction has no room.
+        for number in range(STOP_FILES):
+            store.write(inserts({b"%d" % number: rec(b"%d" % number)}))
+            assert await flush(store) == ""
+        await store._keeper.check()
+        engine.pause_compactions(False)
+    assert "Stopping writes" not in (tmp_path / "LOG").read_text()
 
 
 async def test_finished_rounds_leave_no_tables_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reserve.Reserve, "restore", lambda *_, compacts: False)
+    monkeypatch.setattr(reserve.Reserve, "restore", lambda *_: 0)
     async with opened(tmp_path):
         pass
     (tmp_path / "reserve").touch()  # As a full disk leaves it.
@@ -496,9 +583,9 @@ def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monke
         raise OSError(errno.ENOSPC, "No space left on device")
 
     held = reserve.Reserve(tmp_path)
-    with monkeypatch.context() as patched, pytest.raises(OSError, match="No space"):
+    with monkeypatch.context() as patched:
         patched.setattr(reserve.system, "sync_file", refuse)
-        held.fit(30 << 20)
+        assert not held.fit(30 << 20)
     assert not held.in_use
     assert held.fit(30 << 20)
 
@@ -514,7 +601,7 @@ async def test_a_store_accepts_values_at_once_if_it_is_opened_with_space_again(t
 async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("agi.core.dht.storage.reserve.STEP_BYTES", 4096)
+    monkeypatch.setattr(reserve, "FIRST_BYTES", 4096)
     async with opened(tmp_path) as store:
         store.write(inserts({b"k": rec(b"k", bytes(100_000))}))
         await store.tidy()
@@ -523,16 +610,32 @@ async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
 
 @pytest.mark.parametrize("size", [4000, 100_000])
 async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    step, path = 1 << 20, tmp_path / "reserve"
-    monkeypatch.setattr(reserve, "STEP_BYTES", step)
+    path = tmp_path / "reserve"
     for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     async with opened(tmp_path) as store:
         await until(lambda: store._keeper._fitted >= 0, "the first check")
-        for key in (b"%d" % number for number in range(7 * step // size)):
+        for key in (b"%d" % number for number in range(7_000_000 // size)):
             store.write(inserts({key: rec(key, bytes(size))}))
-        assert path.stat().st_size == step, "it exists before any background task has run"
-        await until(lambda: path.stat().st_size >= 2 * step, "the reserve grows")
+        replay_bytes = wal_check.wal_bytes(tmp_path)
+        assert path.stat().st_size > replay_bytes, "it has grown before any background task has run"
+
+
+async def test_the_reserve_of_a_store_that_overwrites_its_keys_shrinks_only_once_it_is_idle(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def idle(_: object) -> None:
+        pass
+
+    monkeypatch.setattr(reserve_keeper.ReserveKeeper, "run", idle)
+    monkeypatch.setattr(reserve, "LOW_BYTES", 0)
+    async with opened(tmp_path) as store:
+        for number in range(1200):
+            store.write(RecordBatch({b"k": rec(b"k", bytes(4000), hlc=number + 1)}, [] if number else [b"k"]))
+        assert await flush(store) == ""
+        for exists in (True, False):
+            await store._keeper.check()
+            assert (tmp_path / "reserve").exists() == exists
 
 
 @pytest.mark.parametrize("is_low", [False, True])

@@ -2,13 +2,15 @@
 
 A deletion is itself a write, and so is every step that frees its space. The store therefore keeps a file whose only
 purpose is to occupy space. When the disk fills up, the store truncates the file and accepts only deletions until it can
-restore the file in full. Checking the free space would not work instead, because that ignores most quotas.
+restore the file in full. Checking the free space would not work instead, because that ignores most quotas. For the same
+reason, the file's size follows from what it takes to empty the store, however much space seems to be free.
 
 An empty file means that the reserve is in use, so this state survives a restart.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import random
 import threading
@@ -21,17 +23,24 @@ SHARE, BYTES_MAX = 3, 256 * MIB
 """The disk space reserved for deletions on a full disk is the data size divided by SHARE, up to BYTES_MAX. RocksDB
 needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
-"""That share is rounded down to a multiple of this, so a small store reserves nothing."""
+"""That share is rounded down to a multiple of this. It is also the most that a reserve has on top of what emptying the
+store takes, for the WAL of the deletions and for the writes since the last resize."""
+FIRST_BYTES, MARGIN_SHARE = 2 * MIB, 4
+"""A store with less data than FIRST_BYTES reserves nothing. The margin of a larger one is FIRST_BYTES plus the data
+size divided by MARGIN_SHARE, up to STEP_BYTES."""
 LOW_BYTES = 128 * MIB
-"""A disk with less free space than this may soon be full, so even a small store reserves STEP_BYTES on it, plus
-what it takes to remove all records, up to this size. A small store is compacted as a whole, for which there is
-no room while most of its bytes are live, and a small record stays live as its tombstone."""
+"""A disk with less free space than this may soon be full, so even an empty store reserves the whole margin on it."""
+REMOVAL_BYTES = 384 * MIB
+"""The room for removing records is limited to this, or to the size of the tables divided by SHARE if that is more. It
+is enough to compact the tables that piled up while the disk was filling, after which deletions return space as they
+go. A smaller store has no room to compact while most of its bytes are live, and a small record stays live as its
+tombstone."""
 TOMBSTONE_BYTES, KEY_COPIES = 128, 5
 """What removing a record takes: a tombstone of about this size, and this many copies of the key. A burst of conditional
 deletes logs each key three times and flushes it twice. Once the log is gone, purging needs two more copies."""
 SPARE_BYTES = 8 * MIB
 """After the disk was full, the store accepts new values again once it can recreate its space-reserving file and still
-have this many bytes free."""
+have this many bytes free, or the size of the file if that is less."""
 RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
 """The free bytes and inodes required to reopen after a full disk, in addition to the unflushed part of the WAL."""
 
@@ -85,78 +94,104 @@ class Reserve:
             log.unlink()
         return bool(logs)
 
-    def fit(self, data_bytes: int, removal_bytes: int = 0) -> bool:
+    def fit(self, data_bytes: int, emptying_bytes: int = 0, *, may_shrink: bool = True) -> bool:
         """Resizes the placeholder file that reserves disk space to `wanted_bytes`, but using at most half of the free
-        space. A file that has been emptied for a full disk is left to `restore`.
+        space, and no more than a quota allows. A file that has been emptied for a full disk is left to `restore`.
 
-        Returns whether it reached the target size. May run in any thread. Raises OSError, leaving the size unchanged.
+        Returns whether it reached the target size. May run in any thread. Raises OSError.
         """
         with self._lock:
             if self.in_use:
                 return False
             try:
-                return self._resize(data_bytes, removal_bytes)
+                return self._resize(data_bytes, emptying_bytes, may_shrink)
             finally:
                 if self.in_use:  # The first allocation has failed, which must not look like a release.
                     self._path.unlink()
 
-    def _resize(self, data_bytes: int, removal_bytes: int) -> bool:
+    def _resize(self, data_bytes: int, emptying_bytes: int, may_shrink: bool) -> bool:
         size = self._path.stat().st_size if self._path.exists() else 0
         free = self.free_bytes()
         is_low, available = size + free < LOW_BYTES, size + free // 2
-        target = wanted_bytes(data_bytes, removal_bytes, is_low=is_low)
-        wanted = min(target, available) // STEP_BYTES * STEP_BYTES
-        if is_low and wanted:  # A small disk has no room for a whole further step.
-            wanted = max(wanted, min(wanted_bytes(0, removal_bytes, is_low=True), available // MIB * MIB))
+        target = wanted_bytes(data_bytes, emptying_bytes, is_low=is_low)
+        wanted = target if target <= available else available // MIB * MIB
+        if wanted < min(target, STEP_BYTES):  # The disk is too small to spare a useful reserve.
+            wanted = size
         if wanted > size:
-            self._grow(size, wanted)
-        elif wanted == 0:
+            return self._grow(size, wanted) == target
+        if may_shrink and wanted == 0:
             self._path.unlink(missing_ok=True)
-        elif wanted <= size // 2:
+        elif may_shrink and wanted <= size // 2:
             os.truncate(self._path, wanted)
         return wanted == target
 
-    def restore(self, data_bytes: int, removal_bytes: int = 0, *, compacts: bool = False) -> bool:
-        """Reserves disk space again after a full disk, by regrowing the emptied placeholder file. Returns False if
-        there is not enough free space yet. With `compacts`, as much again must stay free for a pending compaction.
+    def restore(self, wanted: int, needed: int) -> int:
+        """Regrows the emptied placeholder file to `wanted` bytes, if the disk has room for `needed` bytes.
 
-        May run in any thread. Raises OSError, leaving the file empty.
+        Returns the room that it found, up to `needed`. It finds out by allocating it, which alone shows a quota, so
+        other writes may fail meanwhile. May run in any thread. Raises OSError, leaving the file empty.
         """
-        wanted = wanted_bytes(data_bytes, removal_bytes, is_low=True)
-        if self.free_bytes() < wanted * (2 if compacts else 1) + SPARE_BYTES:
-            return False
         with self._lock:
-            self._grow(0, wanted)
-        return True
+            room = 0
+            try:
+                room = self._grow(0, needed)
+            finally:
+                os.truncate(self._path, wanted if room == needed else 0)
+            return room
 
-    def _grow(self, size: int, wanted: int) -> None:
+    def _grow(self, size: int, wanted: int) -> int:
+        """Extends the file as far towards `wanted` as the disk allows, to within 1 MiB. Returns its new size."""
         handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | system.O_PLAIN, 0o644)
         try:
-            try:
-                system.allocate(handle, size, wanted - size)
-                system.sync_file(handle)  # Some file systems report a lack of space only now.
-                if system.allocated_bytes(handle) < wanted:  # The file system did not allocate the blocks.
-                    block = random.randbytes(MIB)  # Random, in case the file system compresses.
-                    for offset in range(0, wanted, MIB):
-                        system.write_at(handle, block, offset)
-                    system.sync_file(handle)
-            except OSError:
-                os.ftruncate(handle, size)
-                raise
+            piece = STEP_BYTES * 4
+            while size < wanted:
+                piece = min(piece, wanted - size)
+                if _extend(handle, size, piece):
+                    size += piece
+                elif not (piece := piece // 2 // MIB * MIB):
+                    break
+            return size
         finally:
             os.close(handle)
 
 
-def removal_bytes_of(records: int, key_bytes: float) -> int:
-    """Returns the disk space that it takes to delete and purge this many records, whose keys have this average size."""
-    return int(records * (TOMBSTONE_BYTES + KEY_COPIES * key_bytes))
+def _extend(handle: int, size: int, more: int) -> bool:
+    """Allocates `more` bytes at the end of a file of this size. Returns False if there is no room for them. Raises
+    OSError. The size is unchanged in both cases."""
+    try:
+        system.allocate(handle, size, more)
+        system.sync_file(handle)  # Some file systems report a lack of space only now.
+        if system.allocated_bytes(handle) < size + more:  # The file system did not allocate the blocks.
+            block = random.randbytes(MIB)  # Random, in case the file system compresses.
+            for offset in range(size, size + more, MIB):
+                system.write_at(handle, block, offset)
+            system.sync_file(handle)
+    except OSError as error:
+        os.ftruncate(handle, size)
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+            raise
+        return False
+    return True
 
 
-def wanted_bytes(data_bytes: int, removal_bytes: int = 0, *, is_low: bool = False) -> int:
-    """Returns the size of the reserve for this much data, whose removal takes `removal_bytes`. `is_low` says whether
-    the disk has less than LOW_BYTES."""
+def removal_bytes_of(records: int, key_bytes: float, table_bytes: int) -> int:
+    """Returns the disk space that it takes to delete and purge this many records, given the average size of their keys
+    and the size of the tables that contain them."""
+    return min(int(records * (TOMBSTONE_BYTES + KEY_COPIES * key_bytes)), max(REMOVAL_BYTES, table_bytes // SHARE))
+
+
+def wanted_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bool = False) -> int:
+    """Returns the size of the reserve for this much data.
+
+    Args:
+        emptying_bytes: the free space that it takes to reopen the store and remove all of its records.
+        is_low: whether the disk has less than LOW_BYTES.
+    """
+    if data_bytes < FIRST_BYTES and not is_low:
+        return 0
     share = min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
-    return max(share, STEP_BYTES + min(removal_bytes // MIB * MIB, LOW_BYTES)) if is_low else share
+    margin = STEP_BYTES if is_low else min(FIRST_BYTES + data_bytes // MARGIN_SHARE // MIB * MIB, STEP_BYTES)
+    return max(share, margin + emptying_bytes // MIB * MIB)
 
 
 def has_room(directory: Path, log_bytes: int) -> bool:

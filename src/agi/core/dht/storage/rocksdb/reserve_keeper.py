@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 import structlog
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage import reserve as sizes
-from agi.core.dht.storage.base import RecordStore
+from agi.core.dht.storage.base import Count, RecordStore
 from agi.core.dht.storage.reserve import Reserve, has_room
 from agi.core.dht.storage.rocksdb import wal_check
 from agi.core.dht.storage.rocksdb.compaction import Compactor, key_bytes_of
@@ -29,6 +31,15 @@ CHECK_BYTES = 1 << 20
 LOG_BYTES = 2 << 20
 """While the disk is low on space, a longer WAL is flushed. The smallest reserve could otherwise not hold its replay,
 and the WAL of the deletions themselves would fill it."""
+STALE_SHARE = 16
+"""The reserve is resized early, and the average key size measured again, once the data has changed by 1/STALE_SHARE."""
+
+
+class _Quota(NamedTuple):
+    """A limit on the size of a full store's files that the file system's free space does not show."""
+
+    size: int
+    measured_at: float
 
 
 class ReserveKeeper:
@@ -36,10 +47,7 @@ class ReserveKeeper:
 
     Args:
         writable_engine: raises StorageError while the store is rejecting writes.
-
-    Attributes:
-        is_flush_overdue: whether writes have outrun the flushes on a disk that is low on space. They must then wait,
-            because a store whose WAL exceeds the free space cannot be reopened.
+        count: returns the number of records.
     """
 
     def __init__(
@@ -47,31 +55,46 @@ class ReserveKeeper:
         store: RecordStore,
         reserve: Reserve,
         writable_engine: Callable[[], Engine],
+        count: Callable[[Engine], Count],
         compactor: Compactor,
         collector: ValueFileCollector,
     ) -> None:
-        self._store, self._reserve, self._writable_engine = store, reserve, writable_engine
+        self._store, self._reserve, self._writable_engine, self._count = store, reserve, writable_engine, count
         self._compactor, self._collector = compactor, collector
         self._lock = asyncio.Lock()
         self._fitted = -1
         """The data size for which the reserve was last sized in full."""
-        self._unchecked = 0
-        self._is_low = False
-        self.is_flush_overdue = False
+        self._written = self._checked = self._resized = 0
+        """The bytes that the store has written so far, at the last check for them, and at the last resize."""
+        self._key_bytes = 0.0, 0
+        """The average size of a key, and up to which value of `_written` it is valid."""
+        self._is_low = self._is_flush_overdue = self._is_restoring = False
         self._grown = asyncio.Event()
         self._used_when_full: int | None = None
         """The size of the store's files when it began to use its reserve."""
+        self._quota: _Quota | None = None
+
+    @property
+    def holds_writes(self) -> bool:
+        """Whether writes must wait. Either they have outrun the flushes on a disk that is low on space, where a store
+        with a long WAL could not be reopened, or an attempt to restore the reserve has taken all free space."""
+        return self._is_flush_overdue or self._is_restoring
+
+    def free_bytes(self, engine: Engine) -> int:
+        """Returns the space that the store can still use, on its disk and within a known quota. Raises OSError."""
+        free = self._reserve.free_bytes()
+        return free if self._quota is None else min(free, self._quota.size - self._file_bytes(engine))
 
     def spare_bytes(self, engine: Engine) -> int:
         """Returns how much of the released reserve is left for writes that free nothing. They may use half of it.
 
-        It takes the lower of two estimates. The disk's free space shows what earlier runs and other programs have
-        taken, but ignores quotas. The growth of the store's files covers that case.
+        It takes the lower of two estimates. The free space shows what earlier runs and other programs have taken, but
+        a quota may not have been measured yet. The growth of the store's files covers that case.
         """
         try:
             data_bytes = self._data_bytes(engine)
             used, half = self._file_bytes(engine), sizes.wanted_bytes(data_bytes, is_low=True) // 2
-            free = self._reserve.free_bytes()
+            free = self.free_bytes(engine)
         except OSError:
             return 0
         if self._used_when_full is None:
@@ -79,24 +102,27 @@ class ReserveKeeper:
         return min(free - half, self._used_when_full + half - used)
 
     def wrote(self, engine: Engine, size: int) -> None:
-        """Notes a write. The reserve's first step is allocated at once, since a store that fills its disk without one
-        cannot even delete. Further steps are left to the background task."""
-        self._unchecked += size
-        if self._unchecked < CHECK_BYTES:
+        """Notes a write. The background task resizes the reserve, unless a small store has outgrown its margin. That
+        cannot wait, because the store might not even reopen if it filled its disk now."""
+        self._written += size
+        if self._written - self._checked < CHECK_BYTES:
             return
-        self._unchecked, first = 0, sizes.SHARE * sizes.STEP_BYTES
+        self._checked = self._written
         if self._is_low or self._store.short is not None:
             self._grown.set()
             with contextlib.suppress(OSError):
-                self.is_flush_overdue = wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES + CHECK_BYTES
-        if self._lock.locked() or self._store.short is not None or sizes.wanted_bytes(self._fitted) == sizes.BYTES_MAX:
+                self._is_flush_overdue = wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES + CHECK_BYTES
+        if self._store.short is not None:
             return
         try:
-            if self._reserve.exists:
-                if sizes.wanted_bytes(self._data_bytes(engine)) > sizes.wanted_bytes(self._fitted) >= 0:
-                    self._grown.set()
-            elif self._data_bytes(engine) >= first:
-                self._fitted = first if self._reserve.fit(first) else -1
+            data_bytes, fitted = self._data_bytes(engine), max(self._fitted, 0)
+            if data_bytes < sizes.FIRST_BYTES or data_bytes - fitted < fitted // STALE_SHARE:
+                return
+            covered = 0 if fitted < sizes.FIRST_BYTES else fitted + fitted // sizes.MARGIN_SHARE + CHECK_BYTES
+            if covered < data_bytes < 2 * WRITE_BUFFERS_BYTES and not self._is_low:
+                self._fitted = data_bytes if self._reserve.fit(data_bytes, self._emptying_bytes(engine)) else -1
+            else:
+                self._grown.set()
         except Exception as error:  # noqa: BLE001  # as in `check`
             _log.debug("reserve_not_kept", error=str(error))
 
@@ -104,7 +130,7 @@ class ReserveKeeper:
         """Checks the reserve periodically until cancelled, and first at once, because the run may be short."""
         wait_s, state = 0.0, 0
         while True:
-            self.is_flush_overdue &= self._grown.is_set()  # Writes wait for one check, even if its flush fails.
+            self._is_flush_overdue &= self._grown.is_set()  # Writes wait for one check, even if its flush fails.
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._grown.wait()
@@ -139,26 +165,67 @@ class ReserveKeeper:
     async def _adjust(self, engine: Engine) -> None:
         store, short = self._store, self._store.short
         self._is_low = await in_thread(self._reserve.is_low)
+        if self._writable() is engine:
+            engine.adjust_stalls(may_lack_room=self._is_low or short is not None)
         if (self._is_low or short is not None) and wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES:
             await self._compactor.flush()
             if short is not None:
-                with contextlib.suppress(StorageError):  # The reserve may be restored all the same.
+                with contextlib.suppress(StorageError):  # A failed compaction must not prevent restoring the reserve.
                     await self._compactor.merge_promises()
-        records = (await store.count()).records
         if self._writable() is not engine or store.short is not short:
             return  # The disk has filled up meanwhile.
-        size, removal = self._data_bytes(engine), 0
-        if self._is_low or short is not None:
-            removal = sizes.removal_bytes_of(records, key_bytes_of(engine))
         if short is None:
-            if size != self._fitted or self._is_low:
-                self._fitted = size if await in_thread(partial(self._reserve.fit, size, removal)) else -1
-            return
-        compacts = not self._compactor.settled(engine) or engine.compacting
-        if await in_thread(partial(self._reserve.restore, size, removal, compacts=compacts)) and store.short is short:
-            store.short = self._used_when_full = None
+            await self._resize(engine)
+        elif await self._restore(engine) and store.short is short:
+            store.short = self._used_when_full = self._quota = None
+            self._fitted = -1
             # Automatic compactions were off while the store was full.
             engine.pause_compactions(engine.compactions_paused)
+
+    async def _resize(self, engine: Engine) -> None:
+        size, was_idle, self._resized = self._data_bytes(engine), self._resized == self._written, self._written
+        if size == self._fitted and not self._is_low:
+            return
+        # A store that keeps overwriting its keys shrinks at every flush, and would need the space again at once.
+        may_shrink = was_idle or self._is_low or size < self._fitted - WRITE_BUFFERS_BYTES
+        if await in_thread(partial(self._reserve.fit, size, self._emptying_bytes(engine), may_shrink=may_shrink)):
+            self._fitted = size if may_shrink else max(size, self._fitted)
+        else:
+            self._fitted = -1
+
+    async def _restore(self, engine: Engine) -> bool:
+        """Restores the released reserve if there is room for it. If only the attempt shows that there is not, it has
+        measured a quota."""
+        data_bytes = max(self._data_bytes(engine), sizes.FIRST_BYTES)  # An empty file would mean that it is in use.
+        wanted = sizes.wanted_bytes(data_bytes, self._emptying_bytes(engine), is_low=self._is_low)
+        needed = wanted + min(wanted, sizes.SPARE_BYTES)
+        if not self._compactor.settled(engine) or engine.compacting:
+            needed += min(wanted, sizes.BYTES_MAX)
+        is_measured = self._quota is not None and time.monotonic() < self._quota.measured_at + FAILED_S
+        if (self.free_bytes(engine) if is_measured else self._reserve.free_bytes()) < needed:
+            return False
+        async with self._compactor.held:  # A compaction would run out of space, and distort the measurement.
+            if self._writable() is not engine:
+                return False
+            used, self._is_restoring = self._file_bytes(engine), True
+            try:
+                room = await in_thread(partial(self._reserve.restore, wanted, needed))
+            finally:
+                self._is_restoring = False
+        if room < needed:
+            self._quota = _Quota(used + room, time.monotonic())
+        return room == needed
+
+    def _emptying_bytes(self, engine: Engine) -> int:
+        """Returns the free space that it takes to reopen the store and remove all of its records. Reopening replays
+        the WAL into new tables and then frees it, so the removal can use the same space."""
+        numbers = engine.numbers()
+        table_bytes = numbers["sst_bytes"] + numbers["memtable_bytes"]
+        if self._written >= self._key_bytes[1] or self._store.short is not None:  # This reads from every table.
+            self._key_bytes = key_bytes_of(engine), self._written + table_bytes // STALE_SHARE
+        removal_bytes = sizes.removal_bytes_of(self._count(engine).records, self._key_bytes[0], table_bytes)
+        replay_bytes = 0 if self._is_low else min(table_bytes, WRITE_BUFFERS_BYTES)  # A low disk has a short WAL.
+        return max(removal_bytes, replay_bytes)
 
     def _file_bytes(self, engine: Engine) -> int:
         logged = wal_check.wal_bytes(self._reserve.directory)
