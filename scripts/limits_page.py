@@ -278,8 +278,8 @@ past its reserve. A job that is completed in a transaction leaves about 450 byte
 A worker waits for room if a job's result, progress and error exceed 3 KiB. A job with a delay or an idempotency key that
 a transaction committed just before the store filled up waits in the outbox until there is space.
 
-A full node does not keep the others from collecting tombstones. It keeps its own until it has had room to catch up with
-them, and so do all replicas for keys that were written conditionally or in transactions.
+A full node stops no garbage collection. Reads that depend on it for a value that it has missed, such as those at `ALL`,
+fail until it has had room and a repair.
 
 ### A full disk
 

@@ -181,8 +181,8 @@ class Restorer:
         """Returns an earlier local record that no other replica need have, or b"". One that garbage collection has
         passed may be the predecessor of a reclaimed tombstone."""
         replica, record = self._node.replica, self._node.store.salvage(key)
-        closed = replica.watermarks.at(replica.token_of(key)).closed
-        return record if record is not None and watermark_position(hlc_of(record)) > closed else b""
+        _, closed, reclaimed = replica.watermarks.at(replica.token_of(key))
+        return record if record is not None and watermark_position(hlc_of(record)) > max(closed, reclaimed) else b""
 
     def _others(self, key: bytes) -> list[str]:
         assert self._node.ring is not None

@@ -6,11 +6,12 @@ A collection round raises three watermarks of a token range on each of its repli
                 is refused as if a higher one had been promised
     closed      after all replicas had sealed, this one fetched every record up to this version from the others. A
                 repair at or below it for a key that this replica lacks is dropped, because that key was reclaimed
-    reclaimed   all replicas have closed, and tombstones and expired records up to this version are removed
+    reclaimed   all replicas have the tombstones and expired records up to this version, so those are removed
 
 A register is compared with the watermarks by the milliseconds of its ballot.
 
-A watermark never decreases while the node replicates the range, and reclaimed <= closed <= sealed.
+A watermark never decreases while the node replicates the range, and reclaimed <= closed <= sealed. Only a replica that
+was too full to close has closed < reclaimed (G6). A key that it lacks may have been either missed or reclaimed.
 
 >>> marks = Watermarks().raised([(0, 99)], Watermark(30, 20, 10)).raised([(50, 149)], Watermark(40, 5, 0))
 >>> [(first, last, *watermark) for first, last, watermark in marks.spans]
@@ -49,6 +50,10 @@ class Watermark(NamedTuple):
     def over(self, other: Watermark) -> Watermark:
         """Returns the higher of the two versions for each step."""
         return Watermark(*map(max, self, other))
+
+    @property
+    def is_ordered(self) -> bool:
+        return max(self.closed, self.reclaimed) <= self.sealed
 
 
 NONE = Watermark()
@@ -100,6 +105,15 @@ class Watermarks:
                 index += 1
         return Watermarks(found)
 
+    def for_peers(self) -> Watermarks:
+        """Returns a copy that has reclaimed no further than it has closed, which every release can decode (G6)."""
+        return Watermarks(
+            [
+                (first, last, Watermark(sealed, closed, min(closed, reclaimed)))
+                for first, last, (sealed, closed, reclaimed) in self.spans
+            ]
+        )
+
     def raised(self, spans: Iterable[Span], to: Watermark) -> Watermarks:
         """Returns a copy in which the watermarks of these token ranges are at least `to`."""
         return self._merged([(first, last, to) for first, last in spans])
@@ -139,8 +153,8 @@ class Watermarks:
     def check_follows(self, old: Watermarks) -> None:
         """Checks that these watermarks may replace `old`: none falls, and each range's steps are in order (G1)."""
         for _, _, watermark in self.spans:
-            if not watermark.reclaimed <= watermark.closed <= watermark.sealed:
-                violated("G1", f"a token range must be sealed, closed and reclaimed in that order; got {watermark}")
+            if not watermark.is_ordered:
+                violated("G1", f"a token range must be sealed before it is closed or reclaimed; got {watermark}")
         # A watermark can only begin to fall where an old range starts, or where a new one starts or ends.
         tokens = [first for first, _, _ in (*old.spans, *self.spans)] + [last + 1 for _, last, _ in self.spans]
         for token in tokens:
@@ -160,7 +174,7 @@ def unpack(data: bytes) -> Watermarks:
     spans = [(first, last, Watermark(*fields)) for first, last, *fields in _ROW.iter_unpack(data)]
     before = -1
     for first, last, watermark in spans:
-        if not before < first <= last or not watermark.reclaimed <= watermark.closed <= watermark.sealed:
+        if not before < first <= last or not watermark.is_ordered:
             raise StorageCorrupt(
                 "the encoded tombstone garbage collection watermarks are corrupt: they are out of order"
             )

@@ -129,6 +129,8 @@ class Hello(Message):
     """The sender answers SpaceCheck (S2)."""
     reads_links: bool = False
     """The sender can decode the linked records of a one-round commit (X25). Clients set it too."""
+    reclaims_when_full: bool = False
+    """The sender can collect garbage although it is too full to close (G6)."""
 
 
 class Refused(Message):

@@ -68,6 +68,8 @@ class StoredWatermarks:
                 raise StaleEpoch(
                     "tombstone garbage collection was interrupted by a membership change; a later round will retry"
                 )
+            if to.reclaimed > to.closed:  # A scan may purge at once, and no stored `closed` protects those keys (G6).
+                await node.ledger.watermarks.store(node.replica.watermarks.raised(spans, to))
             self._advance_to(node.replica.watermarks.raised(spans, to))
             if settle:
                 # Writes that were accepted before are now in the store, so exchanges see them.
