@@ -135,7 +135,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Schedules per queue | {periodic.SCHEDULES_MAX} | `InvalidRequest` |
 | Length of a schedule's name | {periodic.SCHEDULE_NAME_BYTES_MAX} bytes | `InvalidKey` |
 | Size of a schedule's job | {size(periodic.SCHEDULED_BYTES_MAX)} | `InvalidRequest` |
-| Interval of a schedule | {periodic.EVERY_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
+| Interval of a schedule | {periodic.INTERVAL_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
 | Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |

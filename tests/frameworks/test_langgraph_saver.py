@@ -311,7 +311,7 @@ async def test_a_step_costs_the_same_for_each_task(at_once: int, monkeypatch) ->
 
 async def test_the_history_of_delta_channels_is_that_of_the_default_walk(monkeypatch) -> None:
     """The thread has forks, ids out of order, snapshots, and writes of all sizes."""
-    monkeypatch.setattr(checkpoints, "ANCESTORS_FIRST", 2)
+    monkeypatch.setattr(checkpoints, "FIRST_SCAN_ANCESTORS", 2)
     rng = random.Random(3)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(timeout=60)

@@ -126,7 +126,7 @@ def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) 
 
 def test_the_keys_of_delayed_jobs_sort_by_place() -> None:
     places = [0, 15, 16, 4095, 4096, 70_000, queue_keys.ENTRY_PLACES, 127 * queue_keys.ENTRY_PLACES]
-    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(additions._sortable, places)))
+    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(additions._sortable_place, places)))
 
 
 @pytest.mark.parametrize("first", ["runs", "succeeds", "fails"])

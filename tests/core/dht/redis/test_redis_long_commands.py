@@ -105,7 +105,7 @@ def test_removing_scattered_members_leaves_few_segments(count: int) -> None:
 async def test_scattered_changes_keep_the_manifest_small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunks, "LARGE_BYTES", 1000)
     monkeypatch.setattr(chunked_list, "INLINE_BYTES", 1000)
-    monkeypatch.setattr(stream_pending, "MERGED_MIN", 20)
+    monkeypatch.setattr(stream_pending, "MERGE_ENTRIES_MIN", 20)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         for _ in range(3):

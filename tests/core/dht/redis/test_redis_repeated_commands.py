@@ -74,7 +74,7 @@ def test_commands_on_an_edited_string_reply_as_on_a_stored_one() -> None:
     ],
 )
 def test_random_members_are_the_current_ones(monkeypatch: pytest.MonkeyPatch, add: str, remove: str, draw: str) -> None:
-    monkeypatch.setattr(hashes, "POOLED_MIN", 0)
+    monkeypatch.setattr(hashes, "POOL_MEMBERS_MIN", 0)
     loaded, rng = LoadedKeys(1, "", {"k": Item()}), random.Random(1)
     for _ in range(500):
         member, value = rng.randrange(6), " v" * add.startswith("H")
@@ -90,7 +90,7 @@ def test_lpos_with_early_exit_matches_a_full_search(monkeypatch: pytest.MonkeyPa
     ]
     commands += ["LINSERT k AFTER a x", "LINSERT k AFTER y x", "LREM k -3 a", "LREM k 2 a", "LREM k 0 b", "LREM k 99 a"]
     for size in (1, len(members) + 1):
-        monkeypatch.setattr(lists, "FIRST_SEARCHED", size)
+        monkeypatch.setattr(lists, "FIRST_SEARCH_MEMBERS", size)
         loaded = LoadedKeys(1, "", {"k": Item(members.copy())})
         results.append([run(loaded, command) for command in (*commands, "LRANGE k 0 -1")])
     assert results[0] == results[1]

@@ -64,7 +64,7 @@ async def test_an_idle_index_makes_room(cluster: Cluster, monkeypatch: pytest.Mo
     client = await cluster.client()
     first, second = await filled(client, "a:", 22), await filled(client, "b:", 10)
     assert len(await second.search(VECTOR)) == 10
-    monkeypatch.setattr(manager, "ACTIVE_S", 0.2)
+    monkeypatch.setattr(manager, "INDEX_IDLE_S", 0.2)
     await asyncio.sleep(0.25)
     assert len(await first.search(VECTOR)) == 10
 

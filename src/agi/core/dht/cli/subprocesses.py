@@ -28,9 +28,9 @@ POLL_S = 0.05
 """How often to check whether the child command has been suspended, or must be terminated because its lock was lost."""
 KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL."""
-NOTE_S = 2.0
+WAIT_NOTICE_S = 2.0
 """After this long, the user is told that the rest of the command's process group is still running."""
-WITNESS_S = 5.0
+WITNESS_EXIT_S = 5.0
 """How long the `_WITNESS` process may take to exit before it is killed."""
 LINGER_S = 10.0
 """How long the rest of a group may outlive a leader that failed by itself. Its workers could wait for it forever."""
@@ -112,7 +112,7 @@ def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callab
     anything.
     """
     group.interrupted = False
-    note_at, end_at = time.monotonic() + NOTE_S, time.monotonic() + max(LINGER_S, grace_s)
+    note_at, end_at = time.monotonic() + WAIT_NOTICE_S, time.monotonic() + max(LINGER_S, grace_s)
     ended = False
     while group.is_running():
         if not allowed():
@@ -323,7 +323,7 @@ class _Terminal:
         if witness is not None:
             witness.send_signal(signal.SIGCONT)
             try:
-                witness.communicate(timeout=WITNESS_S)
+                witness.communicate(timeout=WITNESS_EXIT_S)
             except subprocess.TimeoutExpired:
                 witness.kill()
             if witness.wait():

@@ -140,7 +140,7 @@ class AdditionSteps(CommandSteps):
         marks = await self.mark_retries(jobs, due_ms, delay_s) if jobs[0].tries else []
         prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
         items = {
-            f"{prefix}{_sortable(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
+            f"{prefix}{_sortable_place(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
             for place, job in enumerate(jobs, first_place)
         }
         with (
@@ -192,7 +192,7 @@ def _unavailable_as_unknown() -> Iterator[None]:
         raise OutcomeUnknown(f"the job may have been added, but a later step failed: {error.message}") from error
 
 
-def _sortable(place: int) -> str:
+def _sortable_place(place: int) -> str:
     """Formats a delayed job's sequence number (its place) for its key, so that keys sort by it. Small numbers have the
     form that older clients write."""
     return f"{place:03x}" if place < 1 << 12 else f"g{place:010x}"

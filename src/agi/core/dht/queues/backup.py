@@ -84,7 +84,7 @@ class NewJobs:
         return merged(value, self.head, name)
 
 
-def is_left_behind(entry: Entry, dumped: Collection[bytes], within: str) -> bool:
+def is_missing_from_dump(entry: Entry, dumped: Collection[bytes], within: str) -> bool:
     """Returns whether an entry is the record of a waiting or running job that is missing from the dumped queue. Once
     restored, such a record would wait forever. This happens if the job was submitted or finished during the dump.
 

@@ -48,7 +48,7 @@ EXCUSES_KEPT_S = 7 * 24 * 3600.0
 INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
 record."""
-KNOWN_CHUNKS = 8
+CACHED_CHUNKS_MAX = 8
 """How many chunks of jobs are cached."""
 
 dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
@@ -254,7 +254,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         if read is None or (read.done() and (read.cancelled() or read.exception() or read.result() is None)):
             read = self._chunks[chunk] = asyncio.ensure_future(self._read(chunk))
             read.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its readers may be gone.
-            while len(self._chunks) > KNOWN_CHUNKS:
+            while len(self._chunks) > CACHED_CHUNKS_MAX:
                 self._chunks.popitem(last=False)
         if not read.done():
             await asyncio.wait([read])  # From Python 3.14, `shield` logs an error that a cancelled reader has missed.

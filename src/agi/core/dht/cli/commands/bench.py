@@ -41,7 +41,7 @@ from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 CONNECT_TIMEOUT_S = 10.0
 ROUNDS_MAX = 1000
-OWN_NODES = "--nodes", "--storage", "--set"
+CLUSTER_OPTIONS = "--nodes", "--storage", "--set"
 """The options that make the benchmark start a temporary cluster of its own."""
 
 
@@ -107,8 +107,8 @@ def bench(
         agi-dht bench --connect localhost:7000 --value-bytes 1024 --json
     """
     if options.given("--connect"):
-        options.warn_unused(*OWN_NODES, when="with --connect, which measures a running cluster")
-    elif connect is None or options.given(*OWN_NODES):
+        options.warn_unused(*CLUSTER_OPTIONS, when="with --connect, which measures a running cluster")
+    elif connect is None or options.given(*CLUSTER_OPTIONS):
         if not any(key.removeprefix("dht.") == "security.certs" for key in pairs_of(settings)):
             options.warn_unused("--identity", when="on a temporary cluster without --set security.certs")
             os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.

@@ -13,7 +13,7 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.api.repair import states_of
+from agi.core.dht.client.api.repair import poll_states
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
@@ -121,7 +121,7 @@ class _Run:
 
     async def _step(self, row: _Row, step: str) -> None:
         name = row.node_id
-        async with aclosing(states_of(self._session, name, "compact", step.encode(), "compact_state")) as states:
+        async with aclosing(poll_states(self._session, name, "compact", step.encode(), "compact_state")) as states:
             async for state in states:
                 if state["step"] != step:
                     raise Overloaded("the node has restarted, or another compaction is running")

@@ -42,7 +42,11 @@ GRACE_S = 10.0
 WARNINGS = (signal.SIGTERM, *system.WARNINGS)
 """The signals that ask the program to save its state. It may need its workers for that, which have no handlers."""
 NOT_FOUND = 127
-PER_NODE = {"network.port": "use --port", "node.per_host": "use --per-host", "node.id": "a launch names its nodes"}
+PER_NODE_SETTINGS = {
+    "network.port": "use --port",
+    "node.per_host": "use --per-host",
+    "node.id": "a launch names its nodes",
+}
 """The settings that a launch must choose for each node, and what to do instead."""
 
 
@@ -353,9 +357,9 @@ def _absolute(directory: str | None) -> str:
 
 
 def _check_per_node(chosen: Mapping[str, str], port: int, per_host: int) -> None:
-    """Raises ConfigError if --set overrides a setting that the launch must choose for each node (PER_NODE)."""
+    """Raises ConfigError if --set overrides a setting that the launch must choose for each node (PER_NODE_SETTINGS)."""
     same = {"node.per_host": "1", "network.port": str(port) if port and per_host == 1 else None}
-    for key, advice in PER_NODE.items():
+    for key, advice in PER_NODE_SETTINGS.items():
         if key in chosen and chosen[key] != same.get(key):
             raise ConfigError(f"--set {key} cannot apply to all nodes: {advice}")
 

@@ -27,7 +27,7 @@ from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_
 from agi.core.dht.cli.transfer.prefixing import prefixed
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import with_own_parts
-from agi.core.dht.cli.transfer.submitted_jobs import merged_with_queues, with_entries_last
+from agi.core.dht.cli.transfer.submitted_jobs import merged_with_queues, with_queue_entries_last
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.parts import is_part
@@ -400,7 +400,7 @@ def _store(
         if not report.stopped:
             yield from missing.held(client.get_many)
 
-    for item in with_entries_last(in_order(), flush):
+    for item in with_queue_entries_last(in_order(), flush):
         if report.stopped:
             return report
         if item.skipped:

@@ -26,7 +26,7 @@ FOR_PEOPLE = {
         "node", "address", "state", "keys", "bytes", "storage", "hints", "repaired", "tombstones", "epoch", "boot",
     )
 }  # fmt: skip
-DIRECTORIES_FROM = 130
+WIDE_TERMINAL_COLUMNS = 130
 """The minimum terminal width for showing the data directory column."""
 
 
@@ -98,7 +98,7 @@ def show(state: ClusterState) -> None:
     """Prints a summary and the columns that fit on a terminal, or every column otherwise."""
     people = sys.stdout.isatty()
     columns = FOR_PEOPLE if people else COLUMNS
-    if output.width() >= DIRECTORIES_FROM and (people or any(node.get("data_folder") for node in state.nodes)):
+    if output.width() >= WIDE_TERMINAL_COLUMNS and (people or any(node.get("data_folder") for node in state.nodes)):
         columns = columns | {"data directory": "data_folder"}
     rows = [state.cells(node, people=people) for node in state.nodes]
     if people and all(row.get("hints", "0") == "0" for row in rows):

@@ -55,7 +55,7 @@ def _merged_settings(item: LoadItem, stored: bytes | None) -> LoadItem:
     return item
 
 
-def with_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]) -> Iterator[LoadItem]:
+def with_queue_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]) -> Iterator[LoadItem]:
     """Yields the items to import, but holds back the delayed jobs and outbox entries of submitted jobs until `flush`
     has stored all other items. Otherwise a worker could take such a job before its record is stored, and would discard
     it (J2)."""

@@ -68,7 +68,7 @@ GROUP = 16
 """The number of chunks that a writer collects before it stores them."""
 STEP_BYTES = 8 << 20
 """How much is copied to or from a file at a time."""
-CANCELLED_S = 1.0
+CANCEL_CLEANUP_S = 1.0
 """How long a cancelled writer tries to delete its chunks, before it leaves them to garbage collection."""
 
 
@@ -458,7 +458,7 @@ class ValueWriter(Unsendable):
         if isinstance(error, GeneratorExit):  # The event loop is gone.
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CANCELLED_S if isinstance(error, asyncio.CancelledError) else None):
+            async with asyncio.timeout(CANCEL_CLEANUP_S if isinstance(error, asyncio.CancelledError) else None):
                 await self._stop_renewing()
                 if self._work:
                     await self._store.discard(list(large.ChunkNames(self.key, self._head)), self._work)

@@ -20,7 +20,14 @@ from agi.core.dht.parts import SHARED, claims_on, declared, is_inner, is_part, p
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
-from agi.core.dht.queues.backup import EntryStore, QueueDump, is_left_behind, is_transient, queue_of, result_key_of
+from agi.core.dht.queues.backup import (
+    EntryStore,
+    QueueDump,
+    is_missing_from_dump,
+    is_transient,
+    queue_of,
+    result_key_of,
+)
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
@@ -271,7 +278,7 @@ class PartsStore:
                 if is_transient(entry.key) or (cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key)):
                     cursor.entries.popleft()
                     continue
-                if is_left_behind(entry, cursor.submitted, cursor.prefix):
+                if is_missing_from_dump(entry, cursor.submitted, cursor.prefix):
                     if not named:
                         found = await self._finished_since(cursor, cursor.entries.popleft())
                     break
@@ -313,7 +320,7 @@ class PartsStore:
         has finished since, and otherwise an empty list."""
         store = self._queue_store(cursor)
         entry = (await store.get_entries([record.key]))[record.key]
-        if entry is None or is_left_behind(entry, (), cursor.prefix):
+        if entry is None or is_missing_from_dump(entry, (), cursor.prefix):
             return []
         if (key := result_key_of(entry)) is not None:  # It may be newer than the page that the scan has read.
             cursor.entries.extendleft(filter(None, (await store.get_entries([key])).values()))

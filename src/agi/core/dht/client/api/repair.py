@@ -51,13 +51,13 @@ async def _repair(
     key: bytes,
     on_progress: Callable[[str, dict[str, Any]], object] | None,
 ) -> RepairReport:
-    async for state in states_of(session, name, what, key, "repair_state"):
+    async for state in poll_states(session, name, what, key, "repair_state"):
         if on_progress is not None:
             on_progress(name, state)
     return cast("RepairReport", state)
 
 
-async def states_of(
+async def poll_states(
     session: ClientSession, name: str, what: str, key: bytes, poll: str
 ) -> AsyncGenerator[dict[str, Any]]:
     """Starts a long job on a node with the query `what`, polls it with the query `poll`, and yields each state until

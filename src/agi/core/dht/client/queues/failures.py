@@ -18,11 +18,11 @@ from agi.core.dht.runtime.tasks import resolve
 
 RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 """The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
-SIGNAL_S = 0.25
+SIGNAL_WAIT_S = 0.25
 """How long to wait after a job fails, in case a shutdown begins and excuses the failure. A signal that is sent to all
 processes may kill a job's child process first."""
 WAITING_PER_TASK = 4
-"""How many failures may be waiting for SIGNAL_S at a time, per unit of concurrency. One more ends the oldest wait."""
+"""How many failures may wait for a signal at a time, per unit of concurrency. One more ends the oldest wait."""
 COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
 
@@ -36,7 +36,7 @@ class Failures:
         broken: called with the error if a failure cannot be recorded.
 
     Attributes:
-        pending: the tasks that are making this decision, each within SIGNAL_S and COUNT_TIMEOUT_S.
+        pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and COUNT_TIMEOUT_S.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Failures:
         self._waits: deque[asyncio.Future[None]] = deque()
         """The futures that end the waits of the latest failures."""
 
-    def end_waits(self) -> None:
+    def end_signal_waits(self) -> None:
         """Stops waiting for a shutdown signal that could excuse the recent failures, so that they use up an attempt."""
         while self._waits:
             resolve(self._waits.popleft(), None)
@@ -86,7 +86,7 @@ class Failures:
         return delivery.worker.finish(self._fail(delivery, error))
 
     async def _excuse_or_charge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
-        await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_S, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
         if (
             not is_due.done()
             and self._shutdown.done()

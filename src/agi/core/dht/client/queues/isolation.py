@@ -19,7 +19,7 @@ from agi.core.dht.queues.leases import SPARED_CRASHES
 
 ISOLATE_S = 5.0
 """A suspect does not wait for a job that has run this long. After this long, it also stops holding up other jobs."""
-SHARE_S = 1.0
+SHARE_WAIT_S = 1.0
 """How long a new `work` call waits for an earlier one to mark its running jobs as shared."""
 
 
@@ -85,7 +85,7 @@ class Isolation:
             [other] = others.values()
             with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
                 marked = asyncio.run_coroutine_threadsafe(other.share(), other.loop)
-                await asyncio.wait([asyncio.wrap_future(marked)], timeout=SHARE_S)
+                await asyncio.wait([asyncio.wrap_future(marked)], timeout=SHARE_WAIT_S)
 
     def leave(self, call: WorkCall) -> None:
         with contextlib.suppress(ValueError):  # This is a forked process.

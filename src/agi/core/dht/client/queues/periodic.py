@@ -22,7 +22,7 @@ SCHEDULES_MAX = 256
 SCHEDULE_NAME_BYTES_MAX = 64
 SCHEDULED_BYTES_MAX = 1024 * 1024
 """The largest body of a periodic job. Each tick writes the body twice, in one transaction."""
-EVERY_S_MIN = 0.1
+INTERVAL_S_MIN = 0.1
 """The shortest interval of a periodic job."""
 
 
@@ -49,7 +49,7 @@ def new_schedule(
         raise InvalidRequest(f"overlap must be True or False; got {overlap!r:.40}")
     if len(checked := submitted_body(body)) > SCHEDULED_BYTES_MAX:
         raise InvalidRequest(f"a schedule's body must be at most {SCHEDULED_BYTES_MAX} bytes; got {len(checked)}")
-    every_s = None if every is None else seconds_of("every", every, least=EVERY_S_MIN)
+    every_s = None if every is None else seconds_of("every", every, least=INTERVAL_S_MIN)
     zone = "UTC" if timezone is None else timezone
     return Schedule(
         _checked_name(name), checked, every_s, cron, zone, priority_of(priority), overlap, result_ttl_of(ttl)

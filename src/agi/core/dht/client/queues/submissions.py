@@ -27,7 +27,7 @@ SUBMITTED_BYTES_MAX = BYTES_MAX - 16 * 1024
 """The largest body of a submitted job. It leaves room in the transaction for the job's record."""
 BATCH_JOBS, BATCH_BYTES = 30, 512 * 1024
 """What one transaction of `submit_many` holds."""
-OPENED_MAX = 1024
+OPENED_LANES_MAX = 1024
 """How many lanes a client remembers having opened."""
 
 
@@ -95,7 +95,7 @@ class Submitter:
         head = self.lanes.lane(priority).keys.head
         if now >= opened.get(head, now):
             await self.lanes.open(priority)
-            if len(opened) >= OPENED_MAX:
+            if len(opened) >= OPENED_LANES_MAX:
                 opened.clear()
             opened[head] = now + POLL_S
 

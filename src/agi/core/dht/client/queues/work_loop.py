@@ -86,7 +86,7 @@ class WorkLoop:
         self.stopping = True
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             if by_job:
-                self._loop.call_soon_threadsafe(self._failures.end_waits)
+                self._loop.call_soon_threadsafe(self._failures.end_signal_waits)
             self._loop.call_soon_threadsafe(self._stop, self._grace_s if grace_s is None else grace_s)
 
     def _stop(self, grace_s: float) -> None:

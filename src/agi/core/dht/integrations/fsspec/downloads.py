@@ -61,7 +61,7 @@ class Download:
             old = None
         try:
             if old is not None:
-                if _must_stay(old, draft.stat()) or not os.access(self._target, os.W_OK):
+                if _must_overwrite(old, draft.stat()) or not os.access(self._target, os.W_OK):
                     return False
                 draft.chmod(stat.S_IMODE(old.st_mode))
             draft.replace(self._target)
@@ -72,10 +72,8 @@ class Download:
         return True
 
     def _overwrite(self, content: IO[bytes]) -> None:
-        """Copies the content into the existing target.
-
-        It is truncated last, so that its readers notice nothing if the content is the same.
-        """
+        """Copies the content into the existing target file. The file is truncated only afterwards, so that its readers
+        notice nothing if the content is unchanged."""
         content.seek(0)
         with self._target.open("r+b") as target:
             shutil.copyfileobj(content, target)
@@ -89,9 +87,9 @@ class Download:
             self._draft.unlink(missing_ok=True)
 
 
-def _must_stay(old: os.stat_result, new: os.stat_result) -> bool:
-    """Returns whether a file would lose its owner or links if it were replaced, or is a temporary file whose creator
-    will read the download through an open descriptor."""
+def _must_overwrite(old: os.stat_result, new: os.stat_result) -> bool:
+    """Returns whether an existing file must be overwritten in place rather than replaced. It must if it would lose its
+    owner or hard links, or may be a temporary file whose creator reads the download through an open descriptor."""
     if not old.st_size or old.st_nlink > 1 or (old.st_uid, old.st_gid) != (new.st_uid, new.st_gid):
         return True
     for entry in Path("/dev/fd").glob("*"):

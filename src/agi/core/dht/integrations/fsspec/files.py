@@ -42,11 +42,12 @@ _pinned: set[object] = set()
 
 
 class ReadingFile(AbstractBufferedFile):
-    """One version of a file. A read raises OSError (ESTALE) if it needs content that has been deleted since.
+    """A file opened for reading, which stays at one version. A read raises OSError (ESTALE) if it needs content that
+    has been deleted since.
 
     Args:
         details: the file's `info`.
-        entry: its stored value. None leaves it to the first read to fetch that.
+        entry: its stored value. With None, the first read fetches it.
     """
 
     DEFAULT_BLOCK_SIZE = CHUNK_BYTES
@@ -137,7 +138,7 @@ def _exit_error() -> BaseException | None:
 
 
 def _is_failure(kind: type[BaseException] | None) -> bool:
-    """Returns whether a block that ends with this exception has failed. GeneratorExit only asks it to finish."""
+    """Returns whether this type of exception means that a `with` block has failed. GeneratorExit does not."""
     return kind is not None and not issubclass(kind, GeneratorExit)
 
 
@@ -157,8 +158,9 @@ def _holders(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
 
 
 class _AfterExitHandlers:
-    """Stores the files that were never closed, because the client no longer works when the interpreter collects them.
-    A daemon thread that is still running counts as a killed writer."""
+    """Stores the files that were never closed, when this object is finalized after the exit handlers. Waiting for the
+    files' own finalizers would be too late, because the client no longer works then. The files of a daemon thread that
+    is still running are dropped, as if it had been killed."""
 
     def __del__(self) -> None:
         for file in list(_unfinished):
@@ -262,7 +264,7 @@ class WritingFile(io.BufferedIOBase):
     _is_stored = False
     _is_collected = False
     """Whether the garbage collector is closing it, which can happen in any thread."""
-    _is_overtaken = False
+    _is_superseded = False
     """Whether another file has been stored at its path since it was opened."""
     _may_be_wrapped = False
     _is_in_block = False
@@ -294,7 +296,8 @@ class WritingFile(io.BufferedIOBase):
         raise TypeError("a file that is open for writing cannot be pickled: send its URL or file system instead")
 
     def compress(self, compressor: Callable[..., Any]) -> None:
-        """Compresses all further writes. A compressor around the file would never close it, and so store nothing."""
+        """Compresses all further writes. This is done inside the file because a compressor that wrapped it would never
+        close it, so nothing would be stored."""
         self._compressor = compressor(self._compressed, mode="w")
 
     def writable(self) -> bool:
@@ -363,7 +366,7 @@ class WritingFile(io.BufferedIOBase):
         return size
 
     def close(self) -> None:
-        """Stores the file, unless a `with` block is closing it because it has failed. Raises OSError."""
+        """Stores the file, unless it is being closed because a `with` block has failed. Raises OSError."""
         if self.closed:
             return
         if self._is_in_block and (self._is_collected or sys.exception() not in (None, self._handled_error)):
@@ -385,8 +388,8 @@ class WritingFile(io.BufferedIOBase):
         self.discard() if _is_failure(kind) else self._finish()
 
     def commit(self) -> None:
-        """Stores the file and closes it. Raises OSError, and FileExistsError if the mode is "x" and another writer was
-        first. Does nothing if the file has been stored."""
+        """Stores the file and closes it. Raises OSError, which is FileExistsError if the mode is "x" and another writer
+        created the file first. Does nothing if the file has been stored."""
         if self._is_stored:
             return
         if self._is_ended:
@@ -406,7 +409,7 @@ class WritingFile(io.BufferedIOBase):
             self._upload.commit()
             self._is_stored = True
             for other in list(_unfinished):
-                other._is_overtaken |= other._store is self._store and other.path == self.path
+                other._is_superseded |= other._store is self._store and other.path == self.path
         finally:
             self.discard()
 
@@ -438,12 +441,13 @@ class WritingFile(io.BufferedIOBase):
     def _store_abandoned(self, prepare: Callable[[io.IOBase], None] = lambda file: None) -> None:
         """Stores a file that was never closed. No caller could receive an error, so it is logged.
 
-        A library that fails while it saves may abandon its file. That must erase neither the old content nor a retry.
+        A library may abandon its file when saving fails. Such a file therefore never replaces a later save, and an
+        empty one never replaces the old content.
         """
         try:
             if not self.autocommit:
                 _log.warning("dht://%s is unchanged, because it was never committed", self.path)
-            elif self._is_overtaken:
+            elif self._is_superseded:
                 _log.warning(
                     "dht://%s was never closed, and is dropped because a later file has replaced it", self.path
                 )

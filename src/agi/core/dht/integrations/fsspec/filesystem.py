@@ -47,7 +47,7 @@ with needs("fsspec"):
 BATCH_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
 _COMMON_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
-_HINTS = {
+_TUNING_KEYWORDS = {
     "batch_size", "block_size", "cache_options", "cache_type", "callback", "concurrency", "expand_info",
     "max_concurrency", "max_gap", "refresh", "size", "sizes",
 }  # fmt: skip
@@ -65,8 +65,8 @@ _current_get: ContextVar[dict[str, str] | None] = ContextVar("current get", defa
 
 
 class _Environment:
-    """The settings that select a cluster, and the directory that they are relative to. They are part of the key under
-    which fsspec caches a file system."""
+    """A descriptor that returns the environment variables that select a cluster, and the working directory to which
+    they are relative. They are part of the key under which fsspec caches a file system."""
 
     def __get__(self, *_: object) -> tuple[str | None, ...]:
         directory = None
@@ -83,9 +83,9 @@ class _Caller:
     has_started: bool = False
 
 
-class _Rooted:
-    """A view of a file system whose expanded paths start with a slash. fsspec's `copy` and `get` take a name without
-    one for its own parent, and so would drop a top-level name from their targets."""
+class _RootedView:
+    """A view of a file system whose expanded paths start with a slash. fsspec's `copy` and `get` treat a path that
+    contains no slash as its own parent, and so would drop a top-level name from their targets."""
 
     def __init__(self, fs: DHTFileSystem) -> None:
         self._fs = fs
@@ -217,14 +217,15 @@ class DHTFileSystem(AsyncFileSystem):
     # --- listing
 
     async def _info(self, path: str, **hints: Any) -> dict[str, Any]:
-        _check_hints("info", hints, "detail")
+        _check_keywords("info", hints, "detail")
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.info(path))
 
     async def _isfile(self, path: str) -> bool:
         """Returns whether the path is a file.
 
-        The inherited checks of this kind would report a missing file if the cluster is unreachable.
+        Unlike the inherited method, it raises an error if the cluster is unreachable, instead of reporting the file as
+        missing.
         """
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.summary(path)) is not None
@@ -234,7 +235,7 @@ class DHTFileSystem(AsyncFileSystem):
         return await self._store.run(path, self._store.is_directory(path))
 
     async def _ls(self, path: str, detail: bool = True, **hints: Any) -> list[Any]:
-        _check_hints("ls", hints)
+        _check_keywords("ls", hints)
         path = self._strip_protocol(path)
         found = await self._store.run(path, self._store.listing(path, 1))
         if not found and (info := await self._info(path))["type"] == "file":
@@ -244,7 +245,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _find(
         self, path: str, maxdepth: int | None = None, withdirs: bool = False, detail: bool = False, **hints: Any
     ) -> Any:
-        _check_hints("find", hints, "prefix", "on_error", "topdown")
+        _check_keywords("find", hints, "prefix", "on_error", "topdown")
         if maxdepth is not None and maxdepth < 1:
             raise ValueError(f"maxdepth must be at least 1; got {maxdepth}")
         path = self._strip_protocol(path)
@@ -289,7 +290,7 @@ class DHTFileSystem(AsyncFileSystem):
     # --- directories and deletion
 
     async def _mkdir(self, path: str, create_parents: bool = True, *, exist_ok: bool = False, **hints: Any) -> None:
-        _check_hints("mkdir", hints, "mode")  # universal_pathlib always passes POSIX permissions.
+        _check_keywords("mkdir", hints, "mode")  # universal_pathlib always passes POSIX permissions.
         if not create_parents and not await self._isdir(self._parent(path)):
             raise failure(errno.ENOENT, self._parent(path))
         await self._makedirs(path, exist_ok)
@@ -310,11 +311,11 @@ class DHTFileSystem(AsyncFileSystem):
         self._store.wait(path, self._store.remove_directory(path))
 
     async def _rm_file(self, path: str, **hints: Any) -> None:
-        _check_hints("rm_file", hints)
+        _check_keywords("rm_file", hints)
         await self._remove([self._strip_protocol(path)], recursive=False)
 
     async def _rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None, **hints: Any) -> None:
-        _check_hints("rm", hints)
+        _check_keywords("rm", hints)
         await self._remove(await self._expand_path(path, recursive=recursive, maxdepth=maxdepth), recursive=recursive)
 
     async def _remove(self, paths: list[str], *, recursive: bool) -> None:
@@ -343,7 +344,7 @@ class DHTFileSystem(AsyncFileSystem):
 
         Refuses targets that overlap the sources or each other.
         """
-        _check_hints("mv", options)
+        _check_keywords("mv", options)
         if self._strip_protocol(path1) != self._strip_protocol(path2):
             pairs = sync(self.loop, self._plan_move, path1, path2, recursive, maxdepth)
             sync(self.loop, self._move, pairs, recursive=recursive)
@@ -405,21 +406,21 @@ class DHTFileSystem(AsyncFileSystem):
     # --- whole files
 
     async def _cat_file(self, path: str, start: int | None = None, end: int | None = None, **hints: Any) -> bytes:
-        _check_hints("cat_file", hints)
+        _check_keywords("cat_file", hints)
         path = self._strip_protocol(path)
         return await self._store.run(path, self._store.content(path, start, end))
 
     async def _pipe_file(
         self, path: str, value: bytes, mode: str = "overwrite", *, ttl_seconds: _Ttl = None, **hints: Any
     ) -> None:
-        _check_hints("pipe", hints)
+        _check_keywords("pipe", hints)
         path = self._strip_protocol(path)
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
 
     async def _copy(self, path1: Any, path2: Any, *arguments: Any, **options: Any) -> None:
         if isinstance(path2, str) and not self._strip_protocol(path2):  # fsspec would create the directory "dht:".
             path2 = "/"
-        await AsyncFileSystem._copy(_Rooted(self), path1, path2, *arguments, **options)
+        await AsyncFileSystem._copy(_RootedView(self), path1, path2, *arguments, **options)
 
     async def _cp_file(
         self,
@@ -434,7 +435,7 @@ class DHTFileSystem(AsyncFileSystem):
 
         With `_plan`, it only appends the two paths to that list, which shows what `copy` would do.
         """
-        _check_hints("copy", hints)
+        _check_keywords("copy", hints)
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         if _plan is not None:
             _plan.append((source, target))
@@ -465,7 +466,7 @@ class DHTFileSystem(AsyncFileSystem):
         ttl_seconds: _Ttl = None,
         **hints: Any,
     ) -> None:
-        _check_hints("put", hints)
+        _check_keywords("put", hints)
 
         async def blocks() -> AsyncIterator[bytes]:
             while data := await in_thread(file.read, STEP_BYTES):
@@ -482,12 +483,12 @@ class DHTFileSystem(AsyncFileSystem):
     async def _get(self, *arguments: Any, **options: Any) -> Any:
         token = _current_get.set({})
         try:
-            return await AsyncFileSystem._get(_Rooted(self), *arguments, **options)
+            return await AsyncFileSystem._get(_RootedView(self), *arguments, **options)
         finally:
             _current_get.reset(token)
 
     async def _get_file(self, rpath: str, lpath: Any, *, callback: Any = DEFAULT_CALLBACK, **hints: Any) -> None:
-        _check_hints("get", hints)
+        _check_keywords("get", hints)
         path = self._strip_protocol(rpath)
         try:
             entry = await self._store.run(path, self._store.file(path))
@@ -595,7 +596,7 @@ class DHTFileSystem(AsyncFileSystem):
         ttl_seconds: _Ttl = None,
         **hints: Any,
     ) -> ReadingFile | WritingFile:
-        _check_hints("open", hints)
+        _check_keywords("open", hints)
         path, mode = self._strip_protocol(path), mode.replace("b+", "+b")
         if mode not in _MODES:
             raise ValueError(f"mode must be one of {', '.join(_MODES)}; got {mode!r}")
@@ -627,9 +628,11 @@ class DHTFileSystem(AsyncFileSystem):
         return file
 
 
-def _check_hints(call: str, given: dict[str, Any], *harmless: str) -> None:
+def _check_keywords(call: str, given: dict[str, Any], *harmless: str) -> None:
     """Raises InvalidRequest for a keyword that could change the result, such as `version_id`, unless it is None."""
-    refuse_arguments({name for name, value in given.items() if value is not None} - _HINTS - set(harmless), call)
+    refuse_arguments(
+        {name for name, value in given.items() if value is not None} - _TUNING_KEYWORDS - set(harmless), call
+    )
 
 
 def _refuse_overlaps(pairs: list[tuple[str, str]]) -> None:

@@ -48,7 +48,7 @@ Expiry: TypeAlias = float | datetime | None
 PAGE_KEYS_MIN = 8
 """The smallest page of a listing, which is all that it reads of a large subdirectory."""
 DELETE_KEYS = 1000
-_CODES = (
+_ERRNO_BY_ERROR = (
     (AccessDenied, errno.EACCES),
     (ReadOnly, errno.EROFS),
     (StorageFull, errno.ENOSPC),
@@ -96,7 +96,7 @@ def _as_os_errors(path: str) -> Iterator[None]:
         yield
     except DHTError as error:
         cause = next(iter(error.failed.values())) if isinstance(error, BatchError) else error
-        code = next((code for kind, code in _CODES if isinstance(cause, kind)), errno.EIO)
+        code = next((code for kind, code in _ERRNO_BY_ERROR if isinstance(cause, kind)), errno.EIO)
         raise failure(code, path, cause.message) from error
 
 
@@ -125,7 +125,7 @@ class FileStore(KeepsValues):
         return await self._look_up(path, lambda core, key, limit: core.read_entry(key, None, limit))
 
     async def summary(self, path: str) -> Entry | None:
-        """Like `entry`, but the value is good only for `size_of`, and the content is not read."""
+        """Like `entry`, but does not read the content. Only `size_of` can use the entry's value."""
         return await self._look_up(path, ClientCore.read_summary)
 
     async def _look_up(
@@ -137,7 +137,7 @@ class FileStore(KeepsValues):
         try:
             return await call(lambda client, limit: read(core_of(client), key, limit))
         except AccessDenied:
-            if await self._is_longest(path):
+            if await self._can_only_be_file(path):
                 raise
             # A role for a directory does not cover a file of the same name. Any other role is denied here too.
             await call(lambda client, limit: read(core_of(client), f"{key}/", limit))
@@ -156,10 +156,8 @@ class FileStore(KeepsValues):
         return await self._read(path, entry, lambda reader: reader.read_into(buffer, start))
 
     async def _read(self, path: str, entry: Entry, call: Callable[[ValueReader], Awaitable[T]]) -> T:
-        """Passes a reader of one version of a file to `call`.
-
-        The reader is new each time, because a forked process has another client.
-        """
+        """Calls `call` with a reader of one version of a file. Each call gets a new reader, because a forked process
+        has a different client."""
 
         async def attempt(client: DHTClient, timeout: float | None) -> T:
             try:
@@ -238,12 +236,12 @@ class FileStore(KeepsValues):
             return directory_info(path)
         raise failure(errno.ENOENT, path)
 
-    async def _is_longest(self, path: str) -> bool:
-        """Returns whether the path's key leaves no room for a slash, so that it can only name a file."""
+    async def _can_only_be_file(self, path: str) -> bool:
+        """Returns whether the path's key is too long for a slash to be appended, so that it cannot be a directory."""
         return len((await self._keys.start() + path).encode(errors="replace")) == KEY_BYTES_MAX
 
     async def is_directory(self, path: str) -> bool:
-        if await self._is_longest(path):
+        if await self._can_only_be_file(path):
             return False
         return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
@@ -255,7 +253,7 @@ class FileStore(KeepsValues):
             await self.write(f"{path}/", b"", ttl_seconds, None)
 
     async def remove_directory(self, path: str) -> None:
-        if not await self._is_longest(path):
+        if not await self._can_only_be_file(path):
             async for name in self._keys.iterate_keys(f"{path}/" if path else "", page_size=2):
                 if name != f"{path}/":
                     raise failure(errno.ENOTEMPTY, path)
@@ -266,7 +264,7 @@ class FileStore(KeepsValues):
     async def listing(self, path: str, depth: int | None, stem: str = "") -> list[dict[str, Any]]:
         """Returns the files and directories below a directory, at most `depth` levels down, whose names start with
         `stem`."""
-        if await self._is_longest(path):
+        if await self._can_only_be_file(path):
             return []
         directories, files = await self._scan(f"{path}/" if path else "", stem, depth)
         return sorted([*map(directory_info, directories), *files], key=itemgetter("name"))

@@ -36,7 +36,7 @@ Version: TypeAlias = str | int | float
 BATCH_SIZE = 16
 """How many checkpoints are read per request when listing them."""
 PAGE = 128
-ANCESTORS_FIRST = 64
+FIRST_SCAN_ANCESTORS = 64
 """How many ancestors the first scan for the history of delta channels reads. Later scans read more."""
 PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
@@ -324,7 +324,7 @@ class Steps:
         wanted: dict[str, frozenset[str]] = {}
         known: dict[str, bytes] = {}
         id: str | None = place.id
-        count = ANCESTORS_FIRST
+        count = FIRST_SCAN_ANCESTORS
         while id and missing and id not in wanted:
             if under + id not in known:  # Ancestors are usually the preceding keys, so one scan reads many.
                 pages = self._keys.iterate_stored(under, end=f"{under}{id}\0", page_size=count, reverse=True)

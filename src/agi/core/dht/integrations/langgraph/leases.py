@@ -36,7 +36,7 @@ from agi.core.dht.types import Entry
 log = logging.getLogger("agi.core.dht.integrations")
 
 DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
-FRESH = 1.47
+FRESH_TTLS = 1.47
 """A renewal skips keys that have this many TTLs left, so it continues where an interrupted renewal stopped."""
 URGENT, URGENT_S = 0.05, 600.0
 """Saving a checkpoint waits for the renewal if the lease ends within URGENT TTLs or URGENT_S, whichever is shorter."""
@@ -187,7 +187,9 @@ class Leases:
         _, counted = await read_markers(keys, thread, f"{thread}r")
         if counted is None:
             raise _ThreadGone
-        fresh_ms = counted.updated_at + 1000 * FRESH * ttl_s  # Only the nodes' clocks can tell which keys are fresh.
+        fresh_ms = (
+            counted.updated_at + 1000 * FRESH_TTLS * ttl_s
+        )  # Only the nodes' clocks can tell which keys are fresh.
         if lease.floor:
             await self._tidy(keys, thread, lease)
         async for page in keys.iterate_stored(thread):

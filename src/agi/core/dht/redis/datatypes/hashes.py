@@ -21,7 +21,7 @@ from agi.core.dht.redis.model.item import (
 from agi.core.dht.redis.model.large_collections import SAMPLER, LargeCollection, preload
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
 
-POOLED_MIN = 2048
+POOL_MEMBERS_MIN = 2048
 """Below this size, random members are drawn from a copy of the collection. That covers every collection that is stored
 as one value."""
 PICKED_MAX = 1_000_000
@@ -129,7 +129,7 @@ def picked(item: Item, kind: type, count: int) -> list[bytes]:
 
     if isinstance(value, LargeCollection):
         return value.sample(draw)
-    if item.pool is None and len(value) > POOLED_MIN:
+    if item.pool is None and len(value) > POOL_MEMBERS_MIN:
         item.pool = MemberPool(value)
     members = list(value) if item.pool is None else item.pool.members
     return [members[rank] for rank in draw(SAMPLER)]

@@ -13,7 +13,7 @@ from agi.core.dht.protocol.formats.chunked_list import PIECE
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.datatypes.sorted_sets import Entry, entries_reply, ranked, select_range
 from agi.core.dht.redis.datatypes.strings import TOO_LONG
-from agi.core.dht.redis.model.budget import LIST_MEMBER, spend
+from agi.core.dht.redis.model.budget import LIST_MEMBER_COST, spend
 from agi.core.dht.redis.model.chunked_list import CHUNKS_BYTES_MAX, ChunksMissing, Sequence
 from agi.core.dht.redis.model.item import INT_MAX, Item, Until, floating, integer, options
 from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
@@ -269,7 +269,7 @@ def _small_forms(values: list[Any], members: Collection[bytes] | None = None) ->
         except ChunksMissing as error:
             missing += error.ids
         else:
-            spend(len(found[-1]) * LIST_MEMBER)
+            spend(len(found[-1]) * LIST_MEMBER_COST)
     if missing:
         raise ChunksMissing(missing)
     return found

@@ -19,7 +19,7 @@ from agi.core.dht.redis.datatypes.streams import FIRST, ID_BYTES, LAST, found_in
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Sequence
 from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup
 
-MERGED_MIN = 256
+MERGE_ENTRIES_MIN = 256
 """More entries than this are merged into a pending list in one pass, because each single insertion adds segments."""
 TAIL_MAX = 1024
 """A delivery copies the last segment of a pending list, so a new segment is started at this many entries."""
@@ -138,7 +138,7 @@ def _copied(runs: list[Segment]) -> list[Segment]:
 def _insert(entries: Sequence, members: list[bytes]) -> None:
     """Inserts entries, sorted by id, into a consumer's list of unacknowledged entries and keeps that list sorted.
     Entries that end up adjacent are inserted in one operation."""
-    if len(members) > MERGED_MIN and entries.runs and members[0] < newest_of(entries.runs[-1]):
+    if len(members) > MERGE_ENTRIES_MIN and entries.runs and members[0] < newest_of(entries.runs[-1]):
         span = slice(place_of(entries, members[0]), place_of(entries, members[-1]))
         entries[span] = sorted(entries[span] + members)
         return

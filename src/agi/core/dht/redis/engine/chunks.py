@@ -39,7 +39,7 @@ _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
 T = TypeVar("T")
 ATTEMPTS_MAX, STORE_ATTEMPTS = 50, 3
-FREE_S = 2.0
+FREE_WAIT_S = 2.0
 """How long DEL and flushes wait for the space of a collection to be freed. The rest is freed after the reply."""
 PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
@@ -198,9 +198,9 @@ class ChunkStore:
         self._freeing[name] = self._tasks[task]
 
     async def freed(self, names: Iterable[str]) -> None:
-        """Waits up to FREE_S for the background deletion that `free` last started for each of these keys."""
+        """Waits up to FREE_WAIT_S for the background deletion that `free` last started for each of these keys."""
         if tasks := [task for name in names if (task := self._freeing.get(name)) is not None]:
-            await asyncio.wait(tasks, timeout=FREE_S)
+            await asyncio.wait(tasks, timeout=FREE_WAIT_S)
 
     def must_move(self, name: str, value: Any) -> bool:
         """Returns whether members of a list or stream should move into chunks. No other value is ever rewritten in the

@@ -15,9 +15,9 @@ from typing import TypeVar
 T = TypeVar("T")
 ENTRIES = 20_000
 """The budget of a command or transaction, equal to about 0.1 s of work."""
-LIST_MEMBER = 1 / 16
+LIST_MEMBER_COST = 1 / 16
 """The cost of reading a member of a list or stream. An entry of a tree and an argument each cost 1."""
-SLICE = 2048
+SLICE_ITEMS = 2048
 """How many keys or commands `in_slices` yields at a time."""
 
 
@@ -56,7 +56,7 @@ def spend(cost: float) -> None:
 async def in_slices(items: Iterable[T]) -> AsyncIterator[list[T]]:
     """Yields the keys or commands of a large transaction in slices, and lets other clients run in between."""
     left = iter(items)
-    while some := [*islice(left, SLICE)]:
+    while some := [*islice(left, SLICE_ITEMS)]:
         yield some
-        if len(some) == SLICE:
+        if len(some) == SLICE_ITEMS:
             await asyncio.sleep(0)

@@ -24,7 +24,7 @@ from agi.core.dht.protocol.formats.chunked_list import (
     members_of,
     put_in_place,
 )
-from agi.core.dht.redis.model.budget import LIST_MEMBER, spend
+from agi.core.dht.redis.model.budget import LIST_MEMBER_COST, spend
 from agi.core.dht.redis.resp.replies import RedisError
 
 CHUNKS_BYTES_MAX = 64 * 1024 * 1024
@@ -163,7 +163,7 @@ class Sequence:
     def __getitem__(self, places: slice) -> list[bytes]:
         """Returns a slice of the members. Raises ChunksMissing."""
         begin, end, _ = places.indices(len(self))
-        spend(max(0, end - begin) * LIST_MEMBER)
+        spend(max(0, end - begin) * LIST_MEMBER_COST)
         before, parts = 0, []
         for run in self.runs:
             low, high = max(0, begin - before), min(run.count, end - before)
