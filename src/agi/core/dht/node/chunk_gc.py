@@ -128,7 +128,7 @@ class ChunkCollector(Sweep):
             raise failure
 
     async def _collect(self, chunks: list[bytes], found: int) -> None:
-        """Records a value's orphaned chunks, and deletes them once the grace period has passed.
+        """Remembers a value's orphaned chunks, and deletes them once the grace period has passed.
 
         `found` is the version of the value's key, or 0 if it is unknown.
         """
@@ -140,8 +140,8 @@ class ChunkCollector(Sweep):
                 await self._delete_older(list(filter(self._node.leads, chunks)), version)
 
     async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
-        """Returns the orphans among `values`, each of which is the list of one value's chunk keys. An orphan has no
-        running writer and no manifest. Each comes with the version of the key that it belonged to, or 0."""
+        """Returns the values that have neither a running writer nor a manifest. Each of `values` is a list of chunk
+        keys, and is returned with the version of the user key that it belonged to, or 0."""
         assert CHUNKS.kept_by is not None
         owners = {
             CHUNKS.kept_by(chunk): (key, chunks)
@@ -162,7 +162,8 @@ class ChunkCollector(Sweep):
         return orphans
 
     async def _delete_older(self, chunks: list[bytes], version: int) -> None:
-        """Deletes those of these chunks that were stored before this version of their key."""
+        """Deletes the orphaned chunks that are older than `version`, a version of the user key that they
+        belonged to."""
         is_certain = False
         for first in range(0, len(chunks), DELETE_KEYS):
             some, now_ms = chunks[first : first + DELETE_KEYS], self._node.clock.wall_ms()

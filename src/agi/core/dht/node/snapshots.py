@@ -41,7 +41,7 @@ PART_BYTES = 2 * 1024 * 1024
 
 
 def _rank_of(label: bytes) -> int:
-    """Returns the rank (`SnapshotInfo.rank`) in a snapshot's label, or 0 if the label is damaged."""
+    """Returns the sort key (`SnapshotInfo.rank`) of the snapshot with this label, or 0 if the label is damaged."""
     try:
         return json_decoder(SnapshotInfo)(label).rank
     except UNREADABLE:

@@ -29,7 +29,7 @@ class Candidates:
         self.add_missing(packed)
 
     def get(self, name: bytes) -> tuple[Any, ...] | None:
-        """Returns the fields that follow this name."""
+        """Returns the other fields of the entry with this name, or None if there is no such entry."""
         bucket = self._buckets.get(_bucket_of(name), b"")
         at = bucket.find(name)
         return None if at < 0 or at % self._entry.size else self._entry.unpack_from(bucket, at)[1:]
@@ -40,7 +40,7 @@ class Candidates:
         bucket[at : at + self._entry.size] = self._entry.pack(name, *fields)
 
     def add_missing(self, packed: bytes) -> None:
-        """Adds those of these entries whose names are new. Raises struct.error."""
+        """Adds the entries in `packed` whose names are not in the table yet. Raises struct.error."""
         for name, *fields in self._entry.iter_unpack(packed):
             if self.get(name) is None:
                 self.put(name, *fields)
@@ -55,7 +55,8 @@ def _bucket_of(name: bytes) -> int:
 
 
 class Sweep:
-    """The base class of a collector. `entry` is the format of its candidates."""
+    """The base class of the orphan collectors: a resumable scan of the store that remembers candidates for deletion.
+    `entry` is the format in which a candidate is packed."""
 
     def __init__(self, node: NodeComponents, entry: struct.Struct) -> None:
         self._node, self._entry = node, entry
@@ -67,8 +68,9 @@ class Sweep:
     async def _scan(
         self, prefix: bytes, page_keys: int, check: Callable[[list[bytes]], Awaitable[None]]
     ) -> DHTError | None:
-        """Passes the remaining keys under a prefix to `check`. Returns its first DHTError instead of raising it, so
-        that one unreadable value does not shield the orphans on later pages. Raises any other error."""
+        """Passes the keys under a prefix to `check`, page by page, from the sweep's position on. Returns the first
+        DHTError of `check` instead of raising it, so that one unreadable value does not hide the orphans on later
+        pages. Raises any other error."""
         failure: DHTError | None = None
         while True:
             self._begin_page()

@@ -62,8 +62,8 @@ class AuditWitnesses:
                 unwitnessed = None
 
     def signed_head(self) -> SignedHead:
-        """Returns the hash of the audit log's latest synced line. With a certificate, also signs and logs it. Raises
-        StorageError."""
+        """Returns the audit log's chain head: the hash of its latest synced line. If the node has a certificate, the
+        head is also signed and logged. Raises StorageError."""
         log = self._auditor.log
         head = SignedHead(self._node.node_id, log.name, *log.synced)
         if self._identity is not None:

@@ -276,7 +276,7 @@ class Gateway:
     async def write_plain(
         self, write: messages.Put | messages.Delete, call: ServiceCall
     ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
-        """Runs a quorum write under an id that deduplicates retries at this node."""
+        """Runs a plain (non-consensus) put or delete. Its write id lets this node deduplicate retries."""
         if getattr(call.request, "retry", False):
             raise InvalidRequest("retry is only for writes with a condition or a fence: omit it from a plain write")
         client, write.id = self._write_id(call)

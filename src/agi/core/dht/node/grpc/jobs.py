@@ -86,7 +86,8 @@ def _new_record(request: pb.SubmitJobRequest) -> JobRecord:
 
 
 async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobResponse:
-    """Raises InvalidRequest if the result is too large, Overloaded, Unavailable."""
+    """Returns a job's state and result, waiting up to `wait_ms` for it to finish. Raises InvalidRequest if the result
+    is too large, Overloaded, Unavailable."""
     request: pb.GetJobRequest = call.request
     gateway.node.ready_coordinator()
     keys, wait_s = QueueKeys(request.queue), min(request.wait_ms, call.timeout_ms) / 1000
@@ -139,7 +140,8 @@ async def _follow(
 
 
 async def _whole(gateway: Gateway, call: ServiceCall, key: str, stored: bytes) -> bytes:
-    """Returns a result that has a key of its own, and so may be stored in chunks. Raises NotFound if it has expired."""
+    """Returns the job result under `key`, reading its chunks if `stored` is a manifest. Raises NotFound if it has
+    expired."""
     if (size := large.size_of(stored)) > RESULT_MIB_MAX << 20:
         raise InvalidRequest(
             f"a result must be at most {RESULT_MIB_MAX} MiB to fit in a response; got {size} bytes: set omit_result, "
@@ -152,7 +154,7 @@ async def _whole(gateway: Gateway, call: ServiceCall, key: str, stored: bytes) -
 
 
 async def cancel(gateway: Gateway, message: Update, call: ServiceCall) -> pb.CancelJobResponse:
-    """Raises InvalidRequest, Unavailable, OutcomeUnknown."""
+    """Cancels a submitted job. Raises InvalidRequest, Unavailable, OutcomeUnknown."""
     request: pb.CancelJobRequest = call.request
     gateway.node.ready_coordinator()
     records = JobRecords(CallStore(gateway.node, call), QueueKeys(request.queue))

@@ -187,7 +187,7 @@ class _NodeLockStore:
 
 
 class _RepeatableAcquisition(Acquisition):
-    """An acquisition that the caller may retry at other nodes, so the lock may already belong to its holder."""
+    """An attempt to acquire a lock that may be a retry of a call to another node, so the caller may already hold it."""
 
     def _earlier_grant(self, seen: ObservedLock) -> Grant | None:
         if seen.record.holder != self._holder:
@@ -290,9 +290,8 @@ class LockCall:
         return min(STEP_S_MAX, self._call.timeout_ms / 1000)
 
     def _lease(self, grant: Grant, lease_ms: int) -> pb.LockLease:
-        """Builds the response for a granted lock. The caller measures `held_ms` on its own clock, from before it sent
-        the call. `held_ms` therefore includes the time spent waiting, which is also reduced by the margin for clock
-        drift."""
+        """Builds the response for a granted lock. The caller counts `held_ms` on its own clock from when it sent the
+        call, so `held_ms` is the time spent waiting plus the lease, each reduced by the margin for clock drift."""
         held_s = (grant.sent - self._began) * (1 - MARGIN) + holder_s(lease_ms)
         return pb.LockLease(fence=pb.Fence(lock=self._name, token=grant.token), held_ms=int(held_s * 1000))
 

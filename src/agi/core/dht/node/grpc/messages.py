@@ -226,8 +226,9 @@ def is_idempotent(request: Any) -> bool:
 def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
     """Returns the error to report for a failed write, and whether it is retryable.
 
-    Every error except OutcomeUnknown promises that nothing was written. An error therefore becomes OutcomeUnknown if
-    an earlier step `wrote`, or if the node cannot serve a `resent` write, whose earlier attempts may have succeeded.
+    Every error except OutcomeUnknown promises that nothing was written. An error therefore becomes OutcomeUnknown if an
+    earlier step of the call wrote something (`wrote`), or if the node cannot serve a possible retry (`resent`), whose
+    earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
         return error, repeatable and error.to_wire() != HIDDEN_OUTCOME

@@ -199,12 +199,13 @@ class Claim:
     async def _outwait_first_attempt(
         self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]
     ) -> dict[bytes, OpResult]:
-        """Waits until the first attempt can no longer start its operations without checking for a retry (MOVE_AFTER_S).
-        Returns the results of the operations that it has executed, by id.
+        """Waits until the request's first attempt can no longer start its operations without checking for a retry
+        (MOVE_AFTER_S). Returns the results of the operations that the first attempt has executed, by id.
 
-        A probe has an operation's id and a false condition, so it returns either the recorded result or a conflict with
-        the key's version. After a conflict, even a recorded one, the operation can only take effect above that version.
-        Raising `since` therefore keeps the writes that arrive during the wait from hiding its outcome.
+        Meanwhile it polls with probes: writes that have an operation's id and a false condition. A probe returns either
+        the operation's recorded result or a conflict with the key's version. After a conflict, even a recorded one, the
+        operation can only take effect above that version. So `op.since` is raised to that version, which keeps other
+        writes during the wait from hiding the operation's outcome.
         """
         node, results = self._node, dict[bytes, OpResult]()
         age_ms = node.clock.wall_ms() - physical_ms(self.receipt.since) - node.config.versions.max_clock_skew_ms

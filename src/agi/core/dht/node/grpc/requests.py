@@ -85,8 +85,9 @@ def scan(request: pb.ScanRequest, call: ServiceCall) -> messages.Scan:
 
 
 def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get | messages.Put:
-    """Converts a request to create or describe a vector collection to a write or read of the key that stores its
-    definition. A caller who may not write it can still compare `dims` with an existing collection.
+    """Returns the native message that stands for creating or describing a vector collection: a write or a read of the
+    key that stores its definition. A caller who may not write that key gets a read, and so can still compare `dims`
+    with an existing collection.
 
     The result is used only to check permissions. node/grpc/search.py executes the request.
     """

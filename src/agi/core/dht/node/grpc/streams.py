@@ -277,7 +277,8 @@ class Upload:
         return left_s
 
     async def _keep_work_record(self) -> int:
-        """Renews the work record if that is due, and returns its version. Raises Unavailable if it is gone."""
+        """Renews, if due, the work record that protects the upload's chunks from garbage collection. Returns the
+        record's version. Raises Unavailable if the record is gone."""
         record, now = await _record(self._node, self._call, self._work), self._node.clock.boottime()
         if record is not None and now < self._renew_at:
             return hlc_of(record)

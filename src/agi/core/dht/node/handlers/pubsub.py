@@ -33,7 +33,8 @@ _NOTHING = msgspec.msgpack.encode({})
 
 
 class PortFeed:
-    """Writes messages to the local Redis port's pipe, and drops them if it falls behind despite the flow control."""
+    """Writes pub/sub messages to the Redis sidecar's pipe. Drops them if the sidecar falls behind despite
+    flow control."""
 
     def __init__(self, pipe: asyncio.StreamWriter, frame: Callable[[bytes], bytes]) -> None:
         self.pipe, self._frame = pipe, frame

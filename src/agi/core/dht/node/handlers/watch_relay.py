@@ -66,7 +66,8 @@ class _PolledEvents(Events):
         self.at, self.most = 0.0, manager.intervals.ready_max
 
     def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
-        """Also tracks the key's expiry, because a deletion and an expiry look alike afterwards."""
+        """Records a change and tracks the key's expiry time, without which an expiry would later look like
+        a deletion."""
         name = key.decode(errors="replace")
         before = self._expiries.pop(name, 0)
         if value is not None:

@@ -124,7 +124,8 @@ def _others_in_directories(config: Config) -> list[_Candidate]:
 
 
 async def _others_on_server(config: Config) -> list[_Candidate]:
-    """Like `_others_in_directories`, for the Redis backend."""
+    """Returns the namespaces on the Redis server in which cluster members used this port. It is the Redis backend's
+    counterpart of `_others_in_directories`."""
     found = []
     prefix = _keys(config, "")
     for name, read, used in await other_namespaces(

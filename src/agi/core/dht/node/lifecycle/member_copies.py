@@ -50,8 +50,8 @@ def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
 
 
 async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
-    """Raises FolderUnusable if the directory is a snapshot, the retired data of a removed member, or a copy whose
-    member is running on another directory."""
+    """Raises FolderUnusable if the directory is a snapshot, the retired data of a removed member, or a copy of a
+    running member's data directory."""
     refuse_snapshot(directory, topology)
     if (owner := topology.by_id.get(node_id)) is None:
         return

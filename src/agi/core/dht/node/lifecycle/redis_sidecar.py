@@ -78,8 +78,8 @@ class RedisSidecar:
         self._is_draining = False
 
     async def supervise(self, opens_at: float) -> None:
-        """Runs the sidecar until it is drained or this is cancelled, restarting it whenever it exits. Clients wait at
-        least until the event loop's time is `opens_at`."""
+        """Runs the sidecar, restarting it whenever it exits, until `drain` is called or the task is cancelled. Clients
+        are held back at least until the event loop's time reaches `opens_at`."""
         loop = asyncio.get_running_loop()
         backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
         while not self._is_draining:
