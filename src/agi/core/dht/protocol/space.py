@@ -83,8 +83,8 @@ class Demand(NamedTuple):
         return self.growth > SLACK_BYTES
 
     def without(self, stored: Demand) -> Demand:
-        """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole adds
-        data, so does the rest, so that both are admitted by the same rule."""
+        """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole
+        transaction adds data, the remainder also counts as adding data, so that both are admitted by the same rule."""
         growth = max(self.growth - max(stored.growth, 0), SLACK_BYTES + 1) if self.adds else self.growth
         return Demand(growth, self.size - stored.size)
 
@@ -163,7 +163,8 @@ def _drops_collection(definition: bytes) -> bool:
 
 
 def _moves_jobs(kind: bytes, value: bytes) -> bool:
-    """Whether a queue's key of this kind stores jobs that are about to be deleted elsewhere (Q3)."""
+    """Whether a write to a queue's key only moves jobs from other keys, which are deleted next (Q3). `kind` is the part
+    of the key that says what it stores."""
     if kind == b"job-later":
         try:
             return is_moved(value) or job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.

@@ -53,8 +53,8 @@ class CleanupIndex:
             self.cells[cell] = due_ms
 
     def due(self, now_ms: int, gap: int = 0) -> list[tuple[int, int]]:
-        """Returns the token ranges that must be scanned at this time, in order. If many cells are due, a range may
-        include up to `gap` cells in a row that are not."""
+        """Returns the token ranges that are due for a scan at `now_ms`, in order. If many cells are due, neighbouring
+        ranges are joined across up to `gap` cells that are not due."""
         due = sorted([cell for cell, due_ms in self.cells.items() if due_ms <= now_ms])
         if len(due) <= RUN_CELLS:
             gap = 0  # A few separate scans cost less than reading the cells between them.

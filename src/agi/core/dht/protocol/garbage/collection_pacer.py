@@ -30,8 +30,8 @@ SLOWED_KEYS_PER_S = 500
 
 
 def slowed_keys(ops: list[Op]) -> int:
-    """Returns how many keys a batch may add to the store, or 0 if it must not be delayed. A lock's holder must hear of
-    its renewal in time, and a write that is conditional on a version adds no key."""
+    """Returns how many keys a batch may add to the store, which determines its delay. Writes that are conditional on a
+    version add none. A batch that touches a lock counts as 0, because a lease renewal must be answered in time."""
     if any(op.key.startswith(LOCK_PREFIX) for op in ops):
         return 0
     adding = (
@@ -102,7 +102,7 @@ class CollectionPacer:
 
     @property
     def share(self) -> float:
-        """The time that collection may claim per second of other work."""
+        """How many seconds garbage collection may run for each second of other work."""
         if self.is_behind:
             return 8.0
         if self.hurries:
@@ -126,8 +126,8 @@ class CollectionPacer:
         return delay_s
 
     def _has_grown(self, share: float, credit: float) -> bool:
-        """Whether the records added since the cycle began that may become garbage exceed `share` of the store's size at
-        that time. Each record removed meanwhile raises the threshold by `credit`."""
+        """Whether the store has gained more potential garbage during this cycle than `share` times its initial record
+        count. Each record removed meanwhile raises that threshold by `credit`."""
         start = self._at_cycle_start
         if start is None:
             return False

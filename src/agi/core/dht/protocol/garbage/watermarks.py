@@ -48,7 +48,7 @@ class Watermark(NamedTuple):
     reclaimed: int = 0
 
     def over(self, other: Watermark) -> Watermark:
-        """Returns the higher of the two versions for each step."""
+        """Returns the field-by-field maximum of the two watermarks."""
         return Watermark(*map(max, self, other))
 
     @property
@@ -106,7 +106,7 @@ class Watermarks:
         return Watermarks(found)
 
     def for_peers(self) -> Watermarks:
-        """Returns a copy that has reclaimed no further than it has closed, which every release can decode (G6)."""
+        """Returns a copy in which `reclaimed` is capped at `closed`, so that every release can decode it (G6)."""
         return Watermarks(
             [
                 (first, last, Watermark(sealed, closed, min(closed, reclaimed)))
@@ -151,7 +151,8 @@ class Watermarks:
         return Watermarks(merged)
 
     def check_follows(self, old: Watermarks) -> None:
-        """Checks that these watermarks may replace `old`: none falls, and each range's steps are in order (G1)."""
+        """Raises InvariantViolation if any watermark is lower than in `old`, or if a token range is closed or reclaimed
+        further than it is sealed (G1)."""
         for _, _, watermark in self.spans:
             if not watermark.is_ordered:
                 violated("G1", f"a token range must be sealed before it is closed or reclaimed; got {watermark}")

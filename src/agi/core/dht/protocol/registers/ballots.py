@@ -68,9 +68,9 @@ class Ballots:
         return ballot(self.ms, self._proposer)
 
     def overwrite(self, key: bytes, stored: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
-        """Returns the ballot with which the sole acceptor of a key replaces its record `stored`, given its highest
-        promise (X12). If the record's round is this proposer's and still the highest, that round continues.
-        Raises StorageCorrupt."""
+        """Returns the ballot for overwriting the record `stored` of a key that has only one acceptor (X12). `promise`
+        is that acceptor's highest promise. If this proposer wrote the record and no higher round was promised since,
+        the ballot continues the record's round. Raises StorageCorrupt."""
         if is_register(stored):
             round_ = round_of(stored)
             is_mine = int.from_bytes(round_[8:], "big") == self._proposer
@@ -85,5 +85,5 @@ class Ballots:
         return following
 
     def _is_spent(self, key: bytes) -> bool:
-        """Whether a new round of this key needs a later millisecond than `ms`."""
+        """Whether the millisecond `ms` is used up for this key, so that its next round needs a later one."""
         return self._keys is None or key in self._keys or len(self._keys) >= SHARED_KEYS_MAX

@@ -37,7 +37,8 @@ _decode = msgspec.msgpack.Decoder(
 
 
 class WholeTransaction(NamedTuple):
-    """The version that a transaction read of each key, starting with its anchor, and a COMMIT for each written key."""
+    """A transaction's read set and writes. `versions` has the version that it read of each key, anchor first, and
+    `writes` a COMMIT operation for each written key."""
 
     versions: dict[bytes, int]
     writes: dict[bytes, Op]

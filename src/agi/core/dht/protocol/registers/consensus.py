@@ -176,8 +176,8 @@ def accept_refusal(record: bytes, promise: bytes, stored: bytes | None) -> bytes
 
 
 def whole_refusals(refusals: dict[int, bytes], groups: Sequence[int]) -> dict[int, bytes]:
-    """Extends an Accept's refusals, by index, to all records of the same transaction (X12). `groups` are the numbers of
-    records of its consecutive transactions."""
+    """Returns an Accept's refusals, extended so that each transaction's records are refused all or none (X12).
+    `refusals` maps record indexes to ballots, and `groups` has the record count of each transaction, in order."""
     first = 0
     for size in groups if refusals else ():
         indexes = range(first, first + size)
@@ -251,8 +251,8 @@ class Undo(NamedTuple):
 
 
 class CommitLink(NamedTuple):
-    """Ties a key's state to the other `keys` of the one-round commit `name` (X19). `undo` is None if the transaction
-    has only read the key."""
+    """The link in a linked record: it identifies a one-round commit (`name`) and lists its other `keys` (X19). `undo`
+    is the content to restore if the transaction aborts, or None if it only read this key."""
 
     name: bytes
     keys: list[bytes]
@@ -417,9 +417,12 @@ def has_expired(record: bytes, now_ms: int) -> bool:
 
 
 def reclaimable_from(record: bytes) -> int | None:
-    """Returns the lowest watermark at which a deleted or expiring key's consensus record may be garbage-collected: it
-    must cover the ballot, all versions, the expiry time, and the time for which a fencing token is kept (R8, L5).
-    Returns None if the record has to stay, for its value, a made-up token or a transaction. Raises StorageCorrupt."""
+    """Returns the lowest watermark at which the consensus record of a deleted or expiring key may be garbage-collected.
+
+    The watermark must cover the ballot, all versions, the expiry time, and the time for which a fencing token is kept
+    (R8, L5). Returns None if the record must stay, because it has a permanent or fenced value, has a fencing token that
+    no lock issued, or is needed by a transaction. Raises StorageCorrupt.
+    """
     if not record[FLAGS] & REGISTER:
         return None
     body = _body_of(record)
@@ -453,8 +456,8 @@ def long_expired(key: bytes, record: bytes) -> bytes:
 
 
 def fenced_until_ms(record: bytes) -> int | None:
-    """Returns until when a tombstone under consensus stays for its fencing token (L5): 0 if it has none or is needed
-    for a transaction, and None if it stays permanently. Raises StorageCorrupt."""
+    """Returns until when a consensus tombstone must be kept because of its fencing token (L5), or None for forever.
+    Returns 0 if it has no token, or is kept for a transaction anyway. Raises StorageCorrupt."""
     has_body = len(record) > HEADER
     if not has_body or record[FLAGS] & (REGISTER | TOMBSTONE | HELD) != REGISTER | TOMBSTONE:
         return 0
@@ -463,8 +466,9 @@ def fenced_until_ms(record: bytes) -> int | None:
 
 
 def unvoted(record: bytes) -> bytes:
-    """Returns the record with the UNVOTED flag set, which tells a reader not to return the value without a new round.
-    The replica has since promised a higher Paxos ballot, or does not vouch for the record's link (X23)."""
+    """Returns the record with the UNVOTED flag, which tells a reader to run a new round before it returns the value.
+    A replica sets it after promising a higher Paxos ballot, and on a linked record that it does not remember accepting
+    together with the transaction's other records (X23)."""
     return record[:FLAGS] + bytes((record[FLAGS] | UNVOTED,)) + record[FLAGS + 1 :]
 
 
@@ -517,8 +521,8 @@ def validate(op: Op) -> None:
 
 
 def highest_version(op: Op, state: State) -> int:
-    """Returns the version that the operation's new version must exceed (R3). The history counts too, because intents
-    and refusals take a version without giving it to the key."""
+    """Returns the version that the operation's new version must exceed (R3). This includes the versions in the key's
+    history, because intents and refusals use up a version without changing the key's own."""
     newest_in_history = abs(state.done[-1].version) if state.done else 0
     return max(state.version, state.abort_marker, op.since, newest_in_history)
 
@@ -689,7 +693,7 @@ class Round:
         return not self._is_split and self.found is not None and not self.found[FLAGS] & UNVOTED
 
     def has_sole_acceptor(self, replica: str) -> bool:
-        """Whether no other replica votes in this round. That is never so during a transition."""
+        """Whether `replica` is the only acceptor in this round. Always False while the key has two replica sets."""
         return len(self._sets) == 1 and tuple(self._sets[0]) == (replica,)
 
     def promised(self, replica: str, record: bytes | None) -> bool:

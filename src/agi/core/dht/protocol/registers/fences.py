@@ -46,20 +46,20 @@ KeyFence: TypeAlias = tuple[bytes, int] | ReadFence
 
 
 def is_issued(token: int) -> bool:
-    """Whether a token may be the version of a lock's record. Applications may also make up tokens, such as those of
-    another lock service. No record vouches for these, so keys keep them permanently."""
+    """Whether a fencing token could have been issued by one of this store's locks, as the version of its record. Other
+    tokens, such as those of another lock service, cannot be checked against a record, so keys keep them forever."""
     return token in _ISSUED
 
 
 def kept_until_ms(token: int) -> int | None:
-    """Returns the time that a garbage collection round must have passed to remove a tombstone with this token, or None
-    if it stays."""
+    """Returns the time until which garbage collection must keep a tombstone with this fencing token, or None for
+    forever."""
     return physical_ms(token) + KEPT_MS if is_issued(token) else None
 
 
 def may_be_forgotten(token: int, now_ms: int) -> bool:
-    """Whether a key may have forgotten a higher token than this one. Half of KEPT_MS is a margin for the clocks of a
-    restored store, which has no watermarks."""
+    """Whether a fencing token is so old that a tombstone with a higher one may have been garbage-collected. The limit
+    is only half of KEPT_MS, as a margin for the clocks of a restored store, which has no watermarks."""
     return is_issued(token) and physical_ms(token) + KEPT_MS // 2 <= now_ms
 
 

@@ -45,7 +45,7 @@ their commit records."""
 
 
 class InDoubt:
-    """The result of an operation that must wait until the outcome of its key's link is known."""
+    """The result of an operation that must wait, because its key belongs to a one-round commit of unknown outcome."""
 
     __slots__ = ("link",)
 
@@ -65,7 +65,8 @@ def with_link(before: State, after: State, name: bytes, other_keys: list[bytes])
 
 
 def confirmed(state: State, *, needs_record: bool) -> State:
-    """Removes the link of a committed transaction. It needs a commit record unless another key has chosen one (X21)."""
+    """Returns the state without the link of a committed transaction. With `needs_record`, a commit record replaces the
+    link, which is required unless another key of the transaction already has one (X21)."""
     link = state.link
     assert link is not None
     if not needs_record:
@@ -87,7 +88,7 @@ def rolled_back(state: State) -> State:
 
 
 def trace_of(name: bytes, state: State) -> int:
-    """Returns the result of a PROBE for the transaction `name`."""
+    """Returns what a key's state shows of the transaction `name`: HAS_LINK, HAS_COMMIT_RECORD or NO_TRACE."""
     if state.link is not None and state.link.name == name:
         return HAS_LINK
     return HAS_COMMIT_RECORD if any(record.name == name for record in state.commit_records) else NO_TRACE
@@ -105,8 +106,9 @@ def keys_to_probe_again(traces: Mapping[bytes, int]) -> list[bytes]:
 
 
 def has_committed(traces: Collection[int]) -> bool:
-    """Whether a transaction has committed, given the latest traces at all of its keys but the one in doubt (X22).
-    False only justifies a rollback of that key, which does nothing if its link has gone in the meantime."""
+    """Whether a transaction has committed, given the latest PROBE results of its keys other than the one in doubt
+    (X22). False proves no abort: it only permits a rollback of the key in doubt, which does nothing if the link has
+    gone."""
     return HAS_COMMIT_RECORD in traces or NO_TRACE not in traces
 
 
@@ -125,7 +127,7 @@ class KnownCommits:
         return name in self._linked
 
     def add(self, name: bytes, keys: list[bytes]) -> None:
-        """Notes that every one of a transaction's keys has chosen its linked record."""
+        """Notes that a transaction has committed, which means that its linked record was chosen at each of its keys."""
         self._linked.setdefault(name, (len(keys), [*keys]))
 
     def discard(self, name: bytes) -> None:

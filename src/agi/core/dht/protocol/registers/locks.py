@@ -41,7 +41,8 @@ class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class Sighting(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """When a coordinator first knew a version of a lock, by the clock with the id `clock` (L2)."""
+    """The time at which a coordinator first saw a version of a lock. `clock` identifies the clock that was
+    read (L2)."""
 
     clock: int
     version: int
@@ -82,8 +83,8 @@ def holder_of(value: bytes | None) -> str:
 
 
 def successor_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
-    """Returns an error if a lock's plain record shows that the token's holder has had a successor (X16). Without a
-    record, the lock may belong to another store."""
+    """Returns FenceRejected if the lock's record shows a later holder than the fencing token's (X16). A missing record
+    passes, because the lock may belong to another store."""
     lock_key, token = fence
     if (latest := _latest_token(record)) > token:
         name = lock_key.decode(errors="replace")
@@ -92,7 +93,8 @@ def successor_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRe
 
 
 def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
-    """Returns an error unless a lock's plain record shows that the token's holder has had no successor (L5)."""
+    """Like `successor_refusal`, but also rejects a token that this store may have issued if the lock's record is
+    missing or shows no holder's token, because a later holder cannot be ruled out then (L5)."""
     lock_key, token = fence
     if not _latest_token(record) and is_issued(token):  # A token that the application made up has no record.
         name = lock_key.decode(errors="replace")
@@ -104,8 +106,8 @@ def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceReject
 
 
 def _latest_token(record: bytes | None) -> int:
-    """Returns the token of the last holder in a lock's plain record, or 0 if it knows of none, as after a withdrawn
-    attempt on an absent lock."""
+    """Returns the fencing token of a lock's latest holder, or 0 if the record shows none. That is so if the lock is
+    absent, or was only written by a withdrawn attempt to acquire it."""
     if record is None or (lock := lock_in(record[HEADER:])) is None or not (lock.holder or lock.token):
         return 0
     return lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.

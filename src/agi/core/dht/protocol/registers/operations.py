@@ -106,7 +106,8 @@ def _is_late(op: Op, now_ms: int) -> bool:
 
 
 def _is_retried_write(op: Op) -> bool:
-    """Whether another coordinator has received this write too, and must find its outcome in the history (R4)."""
+    """Whether this write was first sent to another coordinator, which must be able to find its outcome in the key's
+    history (R4)."""
     return op.retry and op.kind != LOOK
 
 

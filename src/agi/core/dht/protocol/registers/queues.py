@@ -43,7 +43,8 @@ _SINGLE_USE = re.compile(rb"queue:[^:]+:(?:~[a-z]+:)?job-(?:outbox|done):")
 
 
 def is_single_use(key: bytes) -> bool:
-    """Returns whether a key is an outbox entry (Q12) or a completion mark (Q19), which one transaction ever commits."""
+    """Returns whether a key is an outbox entry (Q12) or a completion mark (Q19). At most one transaction ever commits
+    such a key."""
     return _SINGLE_USE.match(key) is not None
 
 
@@ -175,7 +176,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         return [*(taken.run for taken in self.taken), *(requeued.run for requeued in self.again), *self.runs]
 
     def begun_chunks(self) -> set[bytes]:
-        """Returns the chunks from which jobs have been taken (Q5). A load may have put other jobs in front of them."""
+        """Returns the ids of the chunks from which some jobs were already taken (Q5). They need not be at the front of
+        the queue, because loading a dump may have put other jobs before them."""
         chunks = [run for run in self.segments if run.level == PIECE]
         references = Counter(run.id for run in chunks)
         return {run.id for run in chunks if run.start or references[run.id] > 1}
@@ -184,7 +186,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         return any((each.worker, each.claim) == (worker, claim) for each in self.taken)
 
     def was_deleted_since(self, earlier: QueueHead) -> bool:
-        """Returns True only if the queue was certainly deleted: otherwise an id leaves `added` only when it is full."""
+        """Returns True if the queue was certainly deleted after the head record `earlier`. The proof is that an id has
+        left `added` although that list is not full."""
         return len(self.added) < ADDED and not set(earlier.added).issubset(self.added)
 
     def requeue(self, jobs: list[InFlightJob], *, crashed: bool = False, failed: bool = False) -> None:
@@ -193,7 +196,8 @@ class QueueHead(msgspec.Struct, array_like=True):
         self.reported |= {place_of(job.run): job.reported + failed for job in jobs if job.reported or failed}
 
     def is_swept(self, now_ms: int) -> bool:
-        """Returns whether a client has the right to sweep. A later deadline was set by a clock that was ahead."""
+        """Returns whether some client currently has the exclusive right to sweep for due jobs. A deadline more than
+        SWEEP_MS away is ignored, because it was set by a clock that was ahead."""
         return now_ms < self.sweeping_until_ms <= now_ms + SWEEP_MS
 
     def sweep_ms(self, now_ms: int) -> int:
@@ -256,8 +260,8 @@ class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
 
 
 class JobsDue(msgspec.Struct, array_like=True, tag="due"):
-    """Sets the time at which the next delayed job is due. `sweep` is the id of a sweep that has enqueued all due
-    jobs. With `sweeps`, the caller gets a sweep unless one is in progress."""
+    """Sets the time at which the next delayed job is due. `sweep` is the id of the caller's sweep, if that has just
+    enqueued all due jobs. `sweeps` asks for the right to run a sweep, which is granted unless one is in progress."""
 
     ms: int
     sweep: int = 0
@@ -351,7 +355,8 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
 
 
 def adds_inline(command: bytes) -> bool:
-    """Returns whether an encoded command brings new jobs into the store. Those in chunks are stored already."""
+    """Returns whether an encoded command adds new jobs inline, and so needs space. Jobs in chunks are
+    already stored."""
     try:
         asked = _command(command)
     except UNREADABLE:
@@ -514,7 +519,8 @@ def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswe
 
 
 def _is_due_soon(head: QueueHead, now_ms: int) -> bool:
-    """Returns whether a worker that stops waiting must wake another, since it may be the only one with a timer."""
+    """Returns whether a delayed job is due within DUE_SOON_MS. A worker that stops waiting must then wake another,
+    because it may be the only one with a timer for that job."""
     return 0 < head.due_ms <= now_ms + DUE_SOON_MS
 
 

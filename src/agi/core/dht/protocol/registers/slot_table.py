@@ -37,19 +37,21 @@ msgspec.msgpack.Decoder(Slot)  # Resolves its fields before other modules share 
 
 
 def has_seen(table: bytes, slot: Slot) -> bool:
-    """Returns whether this addition was applied, or its producer has given up on it and sent a later one."""
+    """Returns whether the request `slot` must not add its jobs: it was applied already, or its producer has given up on
+    it and sent a later one in the same slot."""
     return (at := _find(table, slot)) >= 0 and slot.sequence <= _ENTRY.unpack_from(table, at)[1]
 
 
 def recorded(table: bytes, slot: Slot, now_ms: int) -> bytes:
-    """Returns the table with this addition as the latest of its slot."""
+    """Returns the table with `slot` recorded as the latest request of its slot."""
     if (at := _find(table, slot)) >= 0:
         table = table[:at] + table[at + _ENTRY.size :]
     return (table + _ENTRY.pack(*slot, now_ms // 1000 % _WRAP_S))[-REMEMBERED * _ENTRY.size :]
 
 
 def without_idle(table: bytes, now_ms: int) -> bytes:
-    """Returns the table without its idle slots. A time far in the future comes from a clock that was ahead."""
+    """Returns the table without the slots unused for IDLE_S. A time far in the future counts as idle too, because it
+    comes from a clock that was ahead."""
     at, now_s = 0, now_ms // 1000 % _WRAP_S
     while at + _ENTRY.size <= len(table) and abs(now_s - _ENTRY.unpack_from(table, at)[2]) > IDLE_S:
         at += _ENTRY.size

@@ -74,14 +74,14 @@ SHOWN = 2
 
 
 def heartbeat_announcing(silence_s: float) -> int:
-    """Returns the heartbeat from which a transaction counts if it may be silent for this long. Nodes up to 0.8.0 take
-    it for that of a bulk transaction."""
+    """Returns the initial heartbeat counter of a transaction that may go `silence_s` without a heartbeat. Nodes up to
+    0.8.0 read such a counter as that of a bulk transaction."""
     # The bits above the lowest 32 are the silence in tenths of a second.
     return math.ceil(10 * min(silence_s, SILENCE_MAX_S)) << 32
 
 
 def announced_s(beat: int) -> float:
-    """Returns the silence that a heartbeat announces, or 0."""
+    """Returns how long a transaction may go without a heartbeat, as encoded in its heartbeat counter, or 0."""
     return min((beat >> 32) / 10, SILENCE_MAX_S)
 
 
@@ -197,7 +197,8 @@ def apply_step(
 
 
 def _unclaimed(before: KeyFence | None, after: KeyFence | None) -> ReadFence | None:
-    """Returns the fence that a rollback must leave, if an intent has made the key belong to a lock."""
+    """Returns the fence to restore on rollback if an intent has tied the key to one lock, otherwise None. It has the
+    intent's token as a mere reader's. `before` and `after` are the key's fences without and with the intent."""
     if after is None or isinstance(after, ReadFence):
         return None
     as_read = raised(before, after, reads=True)
@@ -205,7 +206,8 @@ def _unclaimed(before: KeyFence | None, after: KeyFence | None) -> ReadFence | N
 
 
 def _rolled_back(state: State) -> State:
-    """Returns the state without its intent. The intent's token stays, but not its claim on the key (X16)."""
+    """Returns the state without its intent. The key remembers the intent's fencing token, but the intent no longer ties
+    the key to that lock (X16)."""
     if state.intent is None:
         return state
     return replace(state, intent=None, fence=state.unclaimed or state.fence, unclaimed=None)
@@ -286,7 +288,8 @@ def _resolve(
 
 
 def _forget(step: TransactionStep, state: State) -> tuple[State, OpResult]:
-    """Removes commit records. A client lists several transactions in `keys`, and a node names one."""
+    """Removes the commit records of the transactions in `step.keys` (from a client), or of `step.name`
+    (from a node)."""
     names = step.keys or (step.name,)
     remaining = tuple(record for record in state.commit_records if record.name not in names)
     has_removed = len(remaining) < len(state.commit_records)

@@ -457,8 +457,8 @@ class MerkleTrees:
         return TreeState(trees, self._newest, self.cleanup.cells)
 
     def restore(self, state: TreeState) -> bool:
-        """Puts saved trees into use, if each covers one of the ranges. The store must not have changed since they
-        were saved. Returns whether it did."""
+        """Restores saved trees, provided that each matches one of the current token ranges, and returns whether it did.
+        The store must not have changed since they were saved."""
         wanted = {saved[:2] for saved in state.trees}
         trees = [tree for tree in self.trees if (tree.first, tree.last) in wanted]
         if not trees or len(trees) != len(state.trees):

@@ -45,7 +45,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
 
     @property
     def rank(self) -> int:
-        """Sorts a cluster's snapshots in the order in which they were taken."""
+        """The key that sorts a cluster's snapshots in the order in which they were taken."""
         return self.order_ms or self.taken_ms
 
 
