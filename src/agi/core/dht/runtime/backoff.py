@@ -26,11 +26,11 @@ class Backoff:
         self._factor = factor
 
     def after(self, retries: int) -> float:
-        """Returns the pause that follows this many earlier ones, for a caller that counts them itself."""
+        """Returns the pause after this many retries, for a caller that counts them itself."""
         return self._with_jitter(min(self._max_s, self._first_s * self._factor ** min(retries, _EXPONENT_MAX)))
 
     def next_s(self, limit_s: float = math.inf) -> float:
-        """Returns the next pause. If `limit_s` shortens it, the later ones grow from there."""
+        """Returns the next pause, capped at `limit_s` before jitter. Later pauses grow from the capped value."""
         pause_s = min(self._next_s, self._max_s, limit_s)
         self._next_s = self._factor * pause_s
         return self._with_jitter(pause_s)

@@ -82,8 +82,8 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
 
 
 def check_repeats(command: click.Command, arguments: Sequence[str], name: str) -> None:
-    """Warns if a later option cancels an earlier one. Raises UsageError if the command would then do only a part of
-    its job, as with `delete --prefix a --prefix b`."""
+    """Warns if a repeated option overrides its earlier value. Raises UsageError for options that exclude each other, or
+    if the command would do only a part of its job, as with `delete --prefix a --prefix b`."""
     context = click.Context(command, info_name=name, resilient_parsing=True, **_HELP, **command.context_settings)
     _, rest, order = command.make_parser(context).parse_args(list(arguments))
     seen: dict[str | None, click.Option] = {}

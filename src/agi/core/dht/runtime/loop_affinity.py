@@ -31,8 +31,8 @@ _local_sockets: dict[int, os.stat_result] = {}
 
 
 def keep_from_forks(descriptor: int) -> None:
-    """Makes forked processes let go of a socket. A daemonized child would otherwise keep its parent's connection alive,
-    and a local-mode node would never close its directory."""
+    """Registers a socket that forked children must not keep open. A daemonized child would otherwise keep its parent's
+    connection alive, and a local-mode node would never close its directory."""
     with contextlib.suppress(OSError):  # A Windows handle is no descriptor, and Windows does not fork.
         _local_sockets[descriptor] = os.fstat(descriptor)
 

@@ -13,7 +13,8 @@ V = TypeVar("V")
 
 
 class _Copying(threading.local):
-    """The copy that this thread is making: its mapping, its instruction, and the values that it has yet to look up."""
+    """The state of a `dict(mapping)` or similar copy that this thread is making: the mapping, the bytecode instruction
+    that copies it, and the values that it has yet to look up."""
 
     copy: tuple[object, tuple[FrameType, int] | None, dict[str, Any]] | None = None
 

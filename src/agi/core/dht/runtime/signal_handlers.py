@@ -47,12 +47,12 @@ def hide_from_handlers(variable: ContextVar[T | None]) -> None:
 
 
 def wrap_handlers() -> None:
-    """Wraps the process's present and future signal handlers, so that they run without the hidden variables.
+    """Wraps the process's present and future signal handlers, so that `hide_from_handlers` applies to them.
 
-    Python has no hook for the installation of a handler, and nothing else tells a handler from the code that it
+    Python has no hook for the installation of a handler, and nothing else distinguishes a handler from the code that it
     interrupts. So this replaces the two C functions behind `signal.signal` and `signal.getsignal`, which go on taking
-    and returning the application's own handlers. Only the main thread can wrap the present ones, and only a thread's
-    first call does anything.
+    and returning the application's own handlers. Only the main thread can wrap the installed handlers, and only a
+    thread's first call does anything.
     """
     if hasattr(_this_thread, "has_wrapped"):
         return

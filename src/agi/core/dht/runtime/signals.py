@@ -26,7 +26,7 @@ def exit_on_signals() -> None:
 
 
 def ignore_warnings() -> None:
-    """Ignores a batch system's warnings, which would kill the process just when the job wants to save its state.
+    """Ignores the signals that a batch system sends as warnings, which would kill a job that wants to save its state.
 
     Child processes inherit this, unless uvloop starts them.
     """
@@ -47,8 +47,8 @@ def ignoring_warnings() -> Iterator[None]:
 
 
 def report_warnings() -> None:
-    """Reports a batch system's warnings on stderr instead of dying from them. Unlike `ignore_warnings`, this leaves a
-    program that is started later able to receive them."""
+    """Reports a batch system's warning signals on stderr instead of dying from them. Unlike with `ignore_warnings`,
+    child processes can still receive them."""
 
     def report(number: int, frame: object) -> None:
         with contextlib.suppress(OSError):  # stderr may be closed.

@@ -32,8 +32,8 @@ class TransferWindow:
     async def room(self, size: int, timeout_s: float) -> AsyncIterator[None]:
         """Waits until `size` more bytes fit in the window, and reserves them for the block.
 
-        Raises TimedOut if the wait took over `timeout_s`, and the last transfer failed after at least half of
-        `timeout_s`. The timeouts of the waiting transfers would otherwise add up.
+        Raises TimedOut if the wait took over `timeout_s` and the last transfer stalled, failing only after half of
+        `timeout_s` or more. Otherwise each waiting transfer would run into its own timeout, one after another.
         """
         until = self._now() + timeout_s
         async with self._first:

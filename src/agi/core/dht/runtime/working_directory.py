@@ -33,12 +33,12 @@ def leave() -> None:
 
 
 def absolute(path: str | Path) -> Path:
-    """Returns a path that the user gave as an absolute one, with `~` expanded."""
+    """Makes a user's path absolute, relative to the original working directory, and expands `~`."""
     return Path(_original or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
 
 
 def for_children() -> Path | None:
-    """Returns the `cwd` of a child process, in which it finds the modules that this process found."""
+    """Returns the `cwd` for child processes: the original working directory, so that they find the same modules."""
     return _original if _original is None or os.access(_original, os.X_OK) else Path(os.sep)
 
 
