@@ -37,8 +37,8 @@ class Oversized(InvalidRequest):
 
 
 def read_attempts(what: str) -> Iterator[None]:
-    """Drives the loop of any reader that must start again when its value is replaced. The reader leaves the loop once
-    it has succeeded, or else this raises Unavailable."""
+    """Yields once per attempt to read a value that writers may replace meanwhile. The caller leaves the loop on
+    success. Raises Unavailable after READS_MAX attempts."""
     for _ in range(READS_MAX):
         yield
     raise Unavailable(f"other writers replaced {what} during all {READS_MAX} attempts to read it")
@@ -47,8 +47,8 @@ def read_attempts(what: str) -> Iterator[None]:
 async def reassemble(
     read: ReadRecords, key: str, manifest: bytes, *, limited: bool = False
 ) -> tuple[bytes, bytes | None]:
-    """Returns an empty header, and the value that has this manifest. If the key has changed and the manifest's parts
-    are gone, returns the header and value of its current record instead, or no value if it is absent.
+    """Reads a manifest's parts, and returns (b"", the whole value). If the parts are gone because the key has changed,
+    returns the header and value of its current record instead, or (b"", None) if the key is absent.
 
     Raises Unavailable, and StorageCorrupt if parts are missing although the key has not changed. If `limited` is set,
     raises Oversized for a value over 8 MiB.

@@ -63,7 +63,7 @@ def _head(part: str) -> str | None:
 
 
 def _incarnation_of(part: str) -> str:
-    """Returns a part's key up to and including the colon after the incarnation."""
+    """Returns the key prefix shared by the parts of one incarnation of a session: a part's key without its own id."""
     return part[: part.removesuffix(":i").rfind(":") + 1]
 
 
