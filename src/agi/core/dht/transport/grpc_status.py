@@ -57,7 +57,7 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first mat
 
 
 def error_detail(error: DHTError, *, retryable: bool = False) -> ErrorDetail:
-    """Converts an error to its gRPC message. `retryable` marks it so even if its class is not."""
+    """Converts an error to its gRPC message. `retryable` marks it as retryable regardless of its class."""
     code, message, needed, answered = error.to_wire()
     return ErrorDetail(
         code=code,

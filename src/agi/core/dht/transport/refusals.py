@@ -61,7 +61,7 @@ class Refusals:
             self._heard(reason, left_out, who)
 
     def flush(self, now: float) -> None:
-        """Logs the last suppressed line of each reason whose interval has passed, so that none goes uncounted."""
+        """Logs the last suppressed refusal for each reason whose rate limit has passed, so that all are counted."""
         for reason in [reason for reason in self._owed if now >= self._logged[reason][0] + RETRY_S]:
             count = self._logged[reason][1]
             self._logged[reason] = now, 0

@@ -77,8 +77,8 @@ class PeerSession:
 
     @property
     def sees_transaction_state(self) -> bool:
-        """Whether the process may get the body of a record that a transaction has touched. That may be a link, and it
-        names other keys (X25)."""
+        """Whether the other process may receive the body of a record that a transaction has touched. The body may be
+        that of a linked record, which older versions cannot decode and which reveals other keys (X25)."""
         return self.reads_links and (self.permissions is None or b"" in self.permissions.readable)
 
     @property
