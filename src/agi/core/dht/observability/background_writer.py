@@ -72,8 +72,7 @@ class Writer:
         return written.wait(timeout_s)
 
     def redirect(self, descriptor: int, bytes_max: int = 0) -> None:
-        """Flushes the queued output, and sends later output to another file, of at most `bytes_max` unless that is
-        0."""
+        """Flushes the queued output, and sends later output to another file, limited to `bytes_max` (0: no limit)."""
         self.flush()
         os.dup2(descriptor, self._descriptor, inheritable=False)
         self.file = MovedFile(self._descriptor, bytes_max)

@@ -140,8 +140,8 @@ class ClusterState:
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
     def _count_failures_tolerated(self) -> int:
-        """Returns how many more nodes may fail before some key has no quorum. Unlike in `_tolerated`, a replica counts
-        only the replicas to which it is connected, and a key has a quorum if one of its replicas reaches a majority."""
+        """Returns how many more nodes may fail before some key has no quorum. Unlike `_tolerated`, this allows for
+        broken connections: a key has a quorum only if one of its replicas is connected to a majority of them."""
         up = self.serving()
         reach = {
             node["node_id"]: up
@@ -338,10 +338,8 @@ def _tolerated(topology: Mapping[str, Any], up: frozenset[str]) -> int:
 
 
 def _quorum_ring(topology: Mapping[str, Any]) -> Ring | JointRing:
-    """Returns the ring in which every replica set must have a quorum.
-
-    If nodes have been declared lost, that is only the ring after the membership change.
-    """
+    """Returns the ring by which to check quorums. During a membership change it has both the old and the new replica
+    sets, or only the new ones if nodes have been declared lost."""
     ring = Topology.from_reply(topology).ring()
     return ring.after if topology["lost"] and isinstance(ring, JointRing) else ring
 

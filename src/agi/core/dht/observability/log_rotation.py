@@ -126,7 +126,7 @@ def _drop_lines(file: BinaryIO, start: int, end: int) -> int:
 
 
 def _is_being_trimmed(file: BinaryIO) -> bool:
-    """Locks the file until it is closed, or returns True if another node that logs to it holds the lock."""
+    """Tries to lock the file until it is closed. Returns True if another node that logs to it holds the lock."""
     try:
         system.lock_descriptor(file.fileno())
     except OSError as error:  # A file system without locks must not let the log grow.

@@ -100,8 +100,8 @@ def reopen_file() -> None:
 
 
 def limit_file(bytes_max: int, *, spares_others: bool = False) -> None:
-    """Makes the file to which stderr is redirected lose its oldest lines beyond this size, unless that is 0. With
-    `spares_others`, it loses only lines that this process has written."""
+    """Limits the file behind stderr to `bytes_max` (0 for no limit) by dropping its oldest lines. With `spares_others`,
+    only lines that this process has written are dropped."""
     if _writer is not None and bytes_max:
         _writer.file.spares_others = spares_others
         _writer.file.bytes_max = bytes_max
