@@ -290,7 +290,7 @@ async def _put(store: StorageBackend, entry: DHTEntry) -> None:
 
 
 async def _drop_finished(record: DHTEntry, source: StorageBackend) -> None:
-    """Deletes an intent record whose entry has left the source."""
+    """Deletes a copy's write-ahead record (`_Intent`) if its entry is no longer in the source store."""
     async with asyncio.timeout(STORE_TIMEOUT_S):
         if await source.get(msgpack_decoder(_Intent)(record.value).key) is None:
             await source.delete(record.key)
