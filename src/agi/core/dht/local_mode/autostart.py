@@ -42,7 +42,8 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
     """Returns the addresses that serve the directory's data, each with the disk id that must answer there, if known.
     Blocks while a node starts.
 
-    This is the directory's socket or, if it belongs to a cluster member that is not running, the other members.
+    The result is the directory's Unix socket or, if the directory belongs to a stopped cluster member, the addresses of
+    the other members.
 
     Args:
         again: the client is reconnecting, so a missing directory is an error instead of being created.

@@ -23,7 +23,7 @@ def share(directory: str, name: str) -> None:
 
 
 def share_all(directory: str) -> None:
-    """Calls `share` for each of the store's files, but not for the user's own files in the directory."""
+    """Makes the store's files accessible to the directory's owner and group. Leaves the user's other files alone."""
     with contextlib.suppress(OSError):
         for path in Path(directory).iterdir():
             if retire.is_own(path.name):
