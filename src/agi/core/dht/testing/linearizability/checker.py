@@ -311,8 +311,8 @@ class _Path:
         """How many options have been tried here: first the eligible operations, then those with an unknown outcome."""
 
     def observe(self) -> bool:
-        """Begins a new configuration: linearizes the matching observers, and lists the other eligible operations.
-        Returns False if all completed operations are linearized."""
+        """Begins a new search step: linearizes the eligible reads and refusals that match the state (rule 1), and lists
+        the other eligible operations as choices. Returns False if all completed operations are linearized."""
         events, choices = self._events, []
         node = events.after[events.end]
         while node != events.end and events.is_call[node]:
@@ -330,7 +330,7 @@ class _Path:
         return True
 
     def advance(self) -> bool:
-        """Linearizes the next option that fits. Returns False if none is left."""
+        """Linearizes the next untried operation that is valid in the current state. Returns False if none is left."""
         while self._chosen < len(self._choices):
             op = self._events.owner[self._choices[self._chosen]]
             self._chosen += 1
@@ -358,7 +358,7 @@ class _Path:
         return False
 
     def _take(self, kind: int, op: int) -> int:
-        """Linearizes an operation, by its number in the supply. Returns the number of the value that it writes."""
+        """Appends operation number `op` to the path. Returns the number that identifies the value it writes."""
         options = self._chosen, self._choices, self.first_return
         self._trail.append((kind, op, options, (self.state, self._held, self.base, self.ahead, self.used, self._idle)))
         self._idle = kind == _UNKNOWN
