@@ -42,7 +42,7 @@ def boot_id() -> str:
 def boottime_origin() -> str:
     """Returns an id of the instant from which `boottime` counts, or "" if it is unknown.
 
-    Between processes with the same id, `boottime` never gains on real time.
+    Processes with the same id may compare their readings: the difference never exceeds the real time that passed.
     """
     offsets = Path("/proc/self/timens_offsets")  # A container may have its own time namespace.
     try:
@@ -82,7 +82,7 @@ def signal_group(group: int, number: int) -> None:
 
 
 def only_zombies(group: int) -> bool:
-    """Whether all processes of a group have exited. They stay if nothing reaps them, as in some containers."""
+    """Whether a process group has only zombies left, which remain if nothing reaps them, as in some containers."""
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # The process has just exited.
             state, _, its_group = path.read_bytes().rpartition(b")")[2].split()[:3]

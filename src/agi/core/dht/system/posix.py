@@ -55,7 +55,7 @@ def keep_signal_action(number: int) -> Iterator[None]:
 
 @cache
 def _sigaction() -> tuple[Callable[..., int], Callable[[], object]]:
-    """Returns the C function, which keeps the GIL, and a buffer type that holds any system's `struct sigaction`."""
+    """Returns libc's `sigaction`, called with the GIL held, and a buffer type that fits any `struct sigaction`."""
     import ctypes
 
     return ctypes.PyDLL(None).sigaction, ctypes.c_uint64 * 64
@@ -204,8 +204,8 @@ def _open_descriptors() -> list[int]:
 
 
 def close_inherited() -> None:
-    """Closes all descriptors but the standard streams. Closing a range takes a second with an old C library, which
-    makes one system call per number."""
+    """Closes all descriptors but the standard streams. It lists the open ones, because closing the whole range takes a
+    second with an old C library, which makes one system call per number."""
     for descriptor in _open_descriptors():
         if descriptor > 2:
             os.closerange(descriptor, descriptor + 1)  # This ignores the listing's own, which is already closed.
@@ -470,7 +470,7 @@ async def accept(loop: asyncio.AbstractEventLoop, sock: socket.socket) -> tuple[
 async def peek(
     loop: asyncio.AbstractEventLoop, sock: socket.socket, least: int, most: int, pause_s: Callable[[], float]
 ) -> bytes:
-    """Returns a connection's first bytes without consuming them. There are fewer than `least` if it has closed.
+    """Returns a connection's first bytes without consuming them: at least `least`, unless the connection has closed.
 
     A system that has to poll for them calls `pause_s` for the length of each pause.
     """
