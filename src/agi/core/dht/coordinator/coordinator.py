@@ -76,7 +76,8 @@ class Coordinator:
     def slow_with(
         self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
     ) -> None:
-        """Sets the functions that return by how long to delay the reply to a write, given the longest delay."""
+        """Installs the write throttles. Each takes a write and the longest allowed delay, and returns the reply's
+        delay."""
         self.updates.delay_s, self._requests.delay_s = conditional, plain
 
     def advance(self, now: float) -> None:

@@ -19,7 +19,7 @@ must be far from refusing the transaction (S3)."""
 
 
 class EarlyPrepare:
-    """The `Borrower` of a key whose prepare phase has no operation yet.
+    """Reserves a key (as its `Borrower`) while its prepare phase runs ahead of an expected write.
 
     Args:
         give_back: returns the key to the proposer, which completes the round with whatever is queued by then.
@@ -32,7 +32,7 @@ class EarlyPrepare:
         self._timer = asyncio.get_running_loop().call_later(HOLD_S, give_back)
 
     def promised(self, key: bytes, round_: Round) -> None:
-        """Does nothing, because the round keeps its promises."""
+        """Does nothing, because the `Round` itself stores the promises for the expected write."""
 
     def interrupted(self) -> None:
         self._timer.cancel()

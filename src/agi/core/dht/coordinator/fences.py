@@ -31,7 +31,8 @@ VERDICTS_MAX = 4096
 
 
 class _Verdict(NamedTuple):
-    """The refusal of a token, or None, and when the read of its lock began, by cluster time and `Clock.boottime`."""
+    """The result of checking a fencing token against its lock. `refusal` is None if it is valid. `at_ms` (cluster time)
+    and `at` (`Clock.boottime`) are when the read of the lock began."""
 
     refusal: OpResult | None
     at_ms: int

@@ -88,7 +88,7 @@ class LinkResolver:
     # --- keys in doubt
 
     def park(self, pending: PendingOp, link: CommitLink) -> None:
-        """Parks an operation until the outcome of its key's link is known. The key has chosen that link."""
+        """Parks an operation until the outcome of the transaction in `link`, its key's chosen link, is known."""
         key = pending.op.key
         parked = self._parked.setdefault((key, link.name), [])
         parked.append(pending)
@@ -124,7 +124,8 @@ class LinkResolver:
     # --- committed transactions
 
     def relieve(self, commit_records: Sequence[CommitRecord]) -> None:
-        """Keeps the commit records of a hot key from piling up while the other keys of their transactions are idle."""
+        """Starts cleaning up the transactions of a key that has CROWDED or more commit records. They would otherwise
+        pile up at a hot key while the transactions' other keys are idle."""
         if len(commit_records) >= CROWDED:
             for record in commit_records:
                 if record.name in self.known:

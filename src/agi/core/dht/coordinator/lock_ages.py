@@ -23,13 +23,14 @@ SIGHTINGS_MAX = 4
 
 
 def clock_id(clock: Clock, identity: NodeIdentity) -> int:
-    """Identifies a node's `boottime`. A clock that does not name its origin is trusted only within one process."""
+    """Returns an id for this node's `boottime` clock. If the clock's origin is unknown, each process gets a new id."""
     origin = origin_of(clock) or identity.run_id
     return xxhash.xxh3_64_intdigest(f"{identity.node_id} {identity.disk_id} {origin}".encode(errors="replace"))
 
 
 class LockAges:
-    """Makes and evaluates the sightings of the clock with the id `name`."""
+    """Measures how long this node has known a lock's version, from the timestamps (`Sighting`) in the lock's state.
+    `name` is the id of this node's clock."""
 
     def __init__(self, clock: Clock, name: int) -> None:
         self._clock = clock
@@ -45,7 +46,8 @@ class LockAges:
         return None
 
     def sighted(self, state: State) -> State:
-        """Returns a lock's state with this node's sighting, if the lock is held."""
+        """Returns a held lock's state with the time at which this node first saw its version. A free one is
+        unchanged."""
         if self.age_ms(state) is not None or not holder_of(state.value):
             return state
         others = [each for each in state.sightings if each.clock != self._name and each.version == state.version]

@@ -128,8 +128,9 @@ class LockWaitQueues:
             self._join(request, reply)
 
     def out_of_turn(self, op: Op) -> OpResult | None:
-        """Returns the refusal of an acquisition that would overtake a waiter, or None. The refusal is a conflict at the
-        very version that the operation expects. A retry passes, because its first attempt may have succeeded."""
+        """Returns a refusal if this attempt to acquire a lock would overtake a waiter, otherwise None. The refusal is a
+        VersionConflict that reports the expected version. A retry passes, because its first attempt may have succeeded.
+        """
         line = self._lines.get(op.key)
         if line is None or op.kind != PUT or op.retry or op.condition not in (IF_ABSENT, IF_VERSION):
             return None
@@ -186,8 +187,8 @@ class LockWaitQueues:
         return _decoded(self._known(key))
 
     def _report_age(self, request: LockWait, reply: ReplyTo) -> None:
-        """Replies with how long this node has known the request's version. If that is not cached, a round reads the
-        lock's sightings, and adds this node's."""
+        """Replies with how long this node has known the lock version in the request. If that version is not cached, a
+        consensus round first reads the lock, and records when this node saw it."""
 
         def report(_: OpResult | None = None) -> None:
             state = self._state(request.key)
@@ -222,7 +223,8 @@ class LockWaitQueues:
             self._answer(key, waiter, place, line.version, free=False)
 
     def _update(self, key: bytes, line: _LockQueue, state: State) -> None:
-        """Takes note of a lock's state. A new version ends all admissions, and a free lock begins new ones."""
+        """Applies a lock's new version to its wait queue: all waiters lose their permission to acquire it, and if it is
+        free, the first one gets that permission."""
         if state.version == line.version:
             return
         holder = holder_of(state.value)

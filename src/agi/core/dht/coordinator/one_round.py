@@ -61,8 +61,8 @@ COMMIT_RECORDS_MAX = 16
 
 
 class _Base(NamedTuple):
-    """What a key's new record builds on: its ballot, the key's state, and the transaction whose link that state has
-    dropped, if any."""
+    """The starting point of a key's new record: the ballot to use, the key's current state, and the id of the
+    transaction whose link was dropped from that state, or empty."""
 
     ballot: bytes
     state: State
@@ -208,7 +208,7 @@ class OneRoundCommits:
 
     def _flush(self) -> None:
         """Starts the new commits, and sends those that are ready. Nothing may write to the store in between, because a
-        sole replica has no promises."""
+        commit at a sole replica skips Prepare, so no promise protects what it has read."""
         queued, self._queued = self._queued, []
         by_replicas: dict[tuple[str, ...], list[_Commit]] = {}
         self._unsent_bytes = 0
@@ -232,7 +232,7 @@ class OneRoundCommits:
     # --- promises
 
     def _start(self, commit: _Commit) -> OpResult | None:
-        """Borrows the keys, and finds or requests their bases. Returns a result if the commit ends here."""
+        """Reserves the keys, and finds or requests each one's `_Base`. Returns a result if the commit ends here."""
         proposer, (versions, writes) = self._proposer, commit.transaction
         commit.replicas = self._shared_replicas([*versions])
         is_sole = len(commit.replicas) == 1
@@ -292,8 +292,8 @@ class OneRoundCommits:
             commit.bases[key] = self._base(key, ballot, record)
 
     def _cached_base(self, key: bytes, header: bytes | None, version: int) -> _Base | None:
-        """Returns a key's base if its promise is cached, unless another coordinator seems to have intervened. `header`
-        is this node's own record, and `version` is what the transaction read."""
+        """Returns a key's `_Base` from the cache, or None if it needs a Prepare, as when another coordinator seems to
+        have written it. `header` is that of this node's own record, and `version` is what the transaction read."""
         chosen = self._proposer.promised_record(key)
         if chosen is None or header is None or header[:BALLOT_BYTES] != chosen[:BALLOT_BYTES]:
             return None
@@ -446,7 +446,7 @@ def _ballot_after(record: bytes) -> bytes:
 
 
 def _count_for_frame(commits: list[_Commit]) -> int:
-    """Returns how many of the first commits share a frame. The last one may take it past FRAME_RECORDS_BYTES."""
+    """Returns how many of the first commits go into one frame. The last may take it past FRAME_RECORDS_BYTES."""
     size = 0
     for count, commit in enumerate(commits, 1):
         size += sum(map(len, commit.records)) + sum(map(len, commit.records.values()))

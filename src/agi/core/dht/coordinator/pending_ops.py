@@ -84,7 +84,7 @@ class PendingOps:
 
 
 class Borrower(Protocol):
-    """Has a key's promises in place of the proposer, such as to propose its next record with those of other keys."""
+    """Temporarily takes over a key's Paxos round from the proposer, for example to commit several keys together."""
 
     def promised(self, key: bytes, round_: Round) -> None:
         """Called when the key's prepare phase has a quorum, and for each later promise."""

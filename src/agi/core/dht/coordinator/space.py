@@ -58,7 +58,7 @@ class SpaceChecks:
         return self._full_peers.isdisjoint(replicas) and self._node.replica.has_room(size)
 
     def doubtful_demand(self, op: Op) -> Demand | None:
-        """Returns the operation's demand if it has to be checked, or None if its round may begin."""
+        """Returns the space that an operation needs if its replicas may lack it, or None if it needs no space check."""
         # Another coordinator may have applied a retried operation, which only a round can find out (R4).
         if op.retry or not (growth := growth_bound(op)):
             return None
