@@ -36,7 +36,8 @@ class RunAlone(Exception):
 
 
 class RunAloneWithoutLocks(RunAlone):
-    """The store had no space for the group. Locks would take space too, although the member may be refused (S3)."""
+    """Tells a member to run alone and without locks, because the store had no space for its group. Locks would take
+    space too, for a transaction that may then be refused (S3)."""
 
 
 class GroupMember:
@@ -120,7 +121,7 @@ class GroupQueue:
             self._in_use[key] = self._in_use.get(key, 0) + 1
 
     def free(self, keys: Collection[bytes], resolving: asyncio.Future[None] | None) -> None:
-        """Undoes `use`, as soon as `resolving` has resolved the intents."""
+        """Releases keys that `use` has marked as in use, once the task `resolving` has resolved their intents."""
         if resolving is not None and not resolving.done():
             resolving.add_done_callback(lambda _: self.free(keys, None))
             return
