@@ -17,8 +17,8 @@ _pinned: set[Path] = set()
 
 
 def pin(directory: Path) -> None:
-    """Makes this the working directory. Only a process that does nothing but serve the directory may do so. Raises
-    FolderUnusable."""
+    """Changes into the data directory, so that renaming or replacing its path cannot redirect the store's writes. Only
+    a process that does nothing but serve the directory may do so. Raises FolderUnusable."""
     try:
         working_directory.enter(directory)
     except OSError as error:

@@ -48,8 +48,8 @@ RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
 class Reserve:
     """A placeholder file that reserves disk space in a data directory, so that deletions still work on a full disk.
 
-    The file is resized in a thread, while a write may find the disk full at any moment. A lock orders the two, because
-    a store whose released reserve is removed or refilled would accept new data, and then have no space for deletions.
+    The file is resized in a thread, while a write may find the disk full at any moment. A lock keeps a resize from
+    undoing the release of the reserve: the store would accept new data again, and then have no space for deletions.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -128,8 +128,9 @@ class Reserve:
     def restore(self, wanted: int, needed: int) -> int:
         """Regrows the emptied placeholder file to `wanted` bytes, if the disk has room for `needed` bytes.
 
-        Returns the room that it found, up to `needed`. It finds out by allocating it, which alone shows a quota, so
-        other writes may fail meanwhile. May run in any thread. Raises OSError, leaving the file empty.
+        Returns the room that it found, up to `needed`. It measures by allocating the space, because nothing else
+        reveals a quota, so other writes may fail meanwhile. May run in any thread. Raises OSError, leaving the file
+        empty.
         """
         with self._lock:
             room = 0

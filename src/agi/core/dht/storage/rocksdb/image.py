@@ -25,8 +25,8 @@ PIN_ATTEMPTS = 100
 
 
 class StoreImage:
-    """The pinned files of the store in `directory`, until `close`. Links go into `target`, if that directory exists.
-    All methods block, may run in any thread, and raise OSError.
+    """Keeps the files of the store in `directory` readable until `close`, even if RocksDB deletes them. They are
+    hard-linked into `target` if that directory exists.
 
     Attributes:
         sizes: the size of each file, by name.

@@ -36,7 +36,8 @@ STALE_SHARE = 16
 
 
 class _Quota(NamedTuple):
-    """A limit on the size of a full store's files that the file system's free space does not show."""
+    """A measured disk quota: the total size that the store's files can reach although the file system shows
+    more room."""
 
     size: int
     measured_at: float
@@ -102,8 +103,8 @@ class ReserveKeeper:
         return min(free - half, self._used_when_full + half - used)
 
     def wrote(self, engine: Engine, size: int) -> None:
-        """Notes a write. The background task resizes the reserve, unless a small store has outgrown its margin. That
-        cannot wait, because the store might not even reopen if it filled its disk now."""
+        """Counts a write, and wakes the background task if the reserve needs resizing. A small store that has outgrown
+        its reserve resizes it immediately instead, because it might not even reopen if it filled its disk now."""
         self._written += size
         if self._written - self._checked < CHECK_BYTES:
             return
@@ -194,8 +195,8 @@ class ReserveKeeper:
             self._fitted = -1
 
     async def _restore(self, engine: Engine) -> bool:
-        """Restores the released reserve if there is room for it. If only the attempt shows that there is not, it has
-        measured a quota."""
+        """Restores the released reserve if there is room, and returns whether it did. If the allocation fails although
+        the file system shows enough free space, the limit that it hit is remembered as a quota."""
         data_bytes = max(self._data_bytes(engine), sizes.FIRST_BYTES)  # An empty file would mean that it is in use.
         wanted = sizes.wanted_bytes(data_bytes, self._emptying_bytes(engine), is_low=self._is_low)
         needed = wanted + min(wanted, sizes.SPARE_BYTES)

@@ -268,7 +268,7 @@ def listed(directory: Path) -> dict[int, Path]:
 
 
 def refers_to(reference: bytes, stored: bytes) -> bool:
-    """Whether this is the record whose checksum the reference has."""
+    """Whether the record `stored` matches the checksum in `reference`."""
     return bool(xxhash.xxh3_64_intdigest(stored) == _REFERENCE.unpack(reference)[4])
 
 

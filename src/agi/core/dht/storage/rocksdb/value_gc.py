@@ -116,13 +116,13 @@ class ValueFileCollector:
                 _log.debug("cannot_collect", error=str(error))
 
     async def collect_all(self) -> None:
-        """Collects every file that is worth it in an idle store, without waiting for one. Raises StorageError."""
+        """Collects now every value file that would be collected once the store is idle. Raises StorageError."""
         self._idle = True
         await self._collect_each(sorted(self._files.live), IDLE_SHARE)
 
     async def collect_some(self) -> None:
-        """Inspects a few random files, because a new process does not know which were inspected before. Raises
-        StorageError."""
+        """Collects those of a few random value files that have enough garbage. They are random because a new process
+        does not know which were inspected before. Raises StorageError."""
         numbers = list(self._files.live)
         await self._collect_each(random.SystemRandom().sample(numbers, min(INSPECTED_MAX, len(numbers))), 0)
 
@@ -156,8 +156,8 @@ class ValueFileCollector:
         """Closes and collects the active value file if it has enough garbage: half the target file size, or less on a
         full disk.
 
-        Otherwise an emptied store would keep that file until more large records are written. With `share`, garbage of
-        its size divided by that is enough.
+        Otherwise an emptied store would keep that file until more large records are written. If `share` is not 0, it is
+        enough that 1/`share` of the file is garbage.
         """
         number, size = self._files.newest, self._files.written
         state = self._state()
