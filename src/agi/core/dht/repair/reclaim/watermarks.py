@@ -15,7 +15,8 @@ from agi.core.dht.ring import Partition, Ring
 
 
 class StoredWatermarks:
-    """The watermarks that this node enforces. Each rises in memory, and is durable before it is confirmed (G1)."""
+    """The watermarks that this node enforces. A higher one applies in memory first, and is stored before the node
+    acknowledges it (G1)."""
 
     def __init__(self, node: NodeBase, antientropy: AntiEntropy) -> None:
         self._node = node
