@@ -68,7 +68,8 @@ async def measured(call: Call, callers: int, seconds: float, servers: Sequence[i
     until = start + seconds
 
     async def caller(number: int) -> None:
-        while (began := time.perf_counter()) < until:
+        # A stall may outlast a short measurement, which must still have a call.
+        while (began := time.perf_counter()) < until or not latencies:
             await call(number)
             latencies.append(time.perf_counter() - began)
 
