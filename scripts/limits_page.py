@@ -209,7 +209,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
-| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` and {grpc_jobs.FOLLOWERS_MAX:,} of `GetJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
+| Concurrent gRPC calls | {service.CALLS_MAX:,}, plus {grpc_locks.WAITERS_MAX:,} of `AcquireLock`, {grpc_queues.WAITERS_MAX:,} of `NextJob` and {grpc_jobs.RESULT_WAITERS_MAX:,} of `GetJob` that wait, {streams.STREAMS_MAX} streamed values, and {health.WATCHERS_MAX} health watchers beyond one for each connection | `Overloaded` |
 | Silence of a gRPC `PutStream` or `GetStream` | {streams.IDLE_S:g} s | the stream ends, and nothing is written |
 | HTTP connections | {server.CONNECTIONS_MAX} connections, {size(server.REQUEST_BYTES_MAX)} for a request, {server.IDLE_TIMEOUT_S:g} s of silence | a closed connection. A new one replaces the one that has waited longest for its client. |
 | Wait of a stopping node for its clients | {node.GOODBYE_S:g} s, and at most `network.drain_timeout_ms` | closed links |

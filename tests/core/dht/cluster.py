@@ -443,7 +443,7 @@ class Cluster:
         for node in self.living():
             for peer in node.peers.all.values():
                 peer.wall_ms = None if peer.wall_ms is None else peer.wall_ms + ms
-            node.peers.clocks.bound_own()
+            node.peers.clocks.clamp_own_clock()
 
     def see_ahead(self, i: int, ms: int) -> None:
         """Makes that node see a version this far ahead."""

@@ -91,7 +91,7 @@ async def test_grpc_and_python_holders_exclude_and_fence_each_other() -> None:
 @pytest.mark.parametrize("factor", [2, 3])
 async def test_grpc_and_python_waiters_share_one_wait_queue(factor: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.coordinator.locks.WAKE_S", 30.0)  # A slow waiter must not lose its turn.
-    monkeypatch.setattr(locks, "FORWARD_S", 30.0)
+    monkeypatch.setattr(locks, "FORWARD_TIMEOUT_S", 30.0)
     monkeypatch.setattr(service, "CALLS_MAX", 2)  # Waiters do not count.
     async with three(factor) as (cluster, order, (a, b, c)):
         client, turns = await cluster.client(), list[int]()
@@ -223,13 +223,13 @@ async def test_a_stalled_attempt_does_not_disturb_its_retry(cancelled: bool) -> 
 
 
 async def test_lost_replies_of_the_coordinator_are_resolved_or_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "FORWARD_S", 0.05)
+    monkeypatch.setattr(locks, "FORWARD_TIMEOUT_S", 0.05)
     async with three() as (cluster, order, (a, b, _)):
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, UpdateReply) else None)
         lease = await acquire(b, "x")
         assert (await renew(b, "x")).fence == lease.fence and await release(b, "x")
 
-        monkeypatch.setattr(locks, "FORWARD_S", 30.0)
+        monkeypatch.setattr(locks, "FORWARD_TIMEOUT_S", 30.0)
         call = asyncio.create_task(refused(acquire(b, "y")))
         await until(lambda: all(holder("y").encode() in (record or b"") for record in cluster.held("lock:l")))
         cluster.node(order[1]).stopping = True

@@ -230,7 +230,7 @@ def begun_pieces_move() -> AbstractContextManager[Any]:
 
 def overtaken_chunks_move() -> AbstractContextManager[Any]:
     """Q5: only untouched chunks move to an index. Here others do, once a load has put jobs in front of them."""
-    return mock.patch.object(QueueHead, "begun_chunks", lambda _: set())
+    return mock.patch.object(QueueHead, "partly_taken_chunks", lambda _: set())
 
 
 def whole_run_replaced() -> AbstractContextManager[Any]:

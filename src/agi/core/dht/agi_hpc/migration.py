@@ -222,14 +222,14 @@ class DataMigrator:
                         await client.connect([node.endpoint])
                         target = opened[node.node_id] = ClusterBackend(client)
                     if node.node_id not in is_source:
-                        is_source[node.node_id] = target is source or await _share_data(source, target)
+                        is_source[node.node_id] = target is source or await _are_same_store(source, target)
                     if not is_source[node.node_id]:
                         await _move_one(entry, source, target)
                         moved += 1
         return moved
 
 
-async def _share_data(source: StorageBackend, target: StorageBackend) -> bool:
+async def _are_same_store(source: StorageBackend, target: StorageBackend) -> bool:
     """Whether two objects are handles of one store, such as two clients of a cluster. Moving an entry between them
     would delete its only copy."""
     key = INTENT_PREFIX + secrets.token_hex(16)

@@ -129,7 +129,7 @@ class StoredEntries(StorageBackend):
             await self._open()
 
     @asynccontextmanager
-    async def _changing(self) -> AsyncIterator[None]:
+    async def _write_locked(self) -> AsyncIterator[None]:
         """Holds the store's write lock for the block.
 
         The lock is reentrant, so that a conditional delete can call a subclass's `delete`.
@@ -146,7 +146,7 @@ class StoredEntries(StorageBackend):
                 _LOCKED.reset(token)
 
     async def _delete_unchanged(self, entry: DHTEntry) -> bool:
-        async with self._changing():
+        async with self._write_locked():
             return await super()._delete_unchanged(entry)
 
     async def get(self, key: str) -> DHTEntry | None:
@@ -160,7 +160,7 @@ class StoredEntries(StorageBackend):
         now_ms = self._clock.wall_ms()
         created_ms, updated_ms, expires_ms = complete(entry, now_ms)
         record = pack(key, value, entry.version, updated_ms, created_ms, expires_ms)
-        async with self._changing():
+        async with self._write_locked():
             if expires_ms:  # Each write with a TTL purges two expired entries, so they cannot accumulate.
                 await self._clear(now_ms, 2)
             inserts = [key] if await self._store.get(key) is None else []
@@ -169,7 +169,7 @@ class StoredEntries(StorageBackend):
 
     async def delete(self, key: str) -> bool:
         raw = encode_key(key)
-        async with self._changing():
+        async with self._write_locked():
             record = await self._store.get(raw)
             if record is not None:
                 await self._store.apply(base.RecordBatch(purges=[raw]))
@@ -212,7 +212,7 @@ class StoredEntries(StorageBackend):
         return NewEntry(key.decode(), record[HEADER:], hlc_of(record), ttl_seconds, *times)
 
     async def count(self) -> int:
-        async with self._changing():
+        async with self._write_locked():
             while await self._clear(self._clock.wall_ms(), 1000):
                 pass
         counted = await self._store.count()

@@ -32,6 +32,7 @@ from agi.core.dht.storage.files import file_checksum, is_system_file
 
 FORMAT = 1
 CLOCK_SKEW_S = 3600
+"""A snapshot that is dated further than this in the future was taken with a wrong clock."""
 _PARTIAL = ".partial"
 _CHECKSUM = re.compile(r"[0-9a-f]{32}")
 

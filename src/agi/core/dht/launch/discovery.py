@@ -31,7 +31,7 @@ from agi.core.dht.local_mode.lock_files import starting
 from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
-from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_open_nodes
+from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_plaintext_nodes
 from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
@@ -198,7 +198,7 @@ def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
     nothing listens at its addresses, or if something else does. Raises NotReady if that is still unclear after
     `wait_s`."""
     until = time.monotonic() + wait_s
-    set_open_nodes(notice.connect if notice.is_open else "")
+    set_plaintext_nodes(notice.connect if notice.is_open else "")
     while True:
         identity = notice.identity or notice.job_identity()
         client = SyncDHTClient(identity=identity or None)

@@ -28,10 +28,10 @@ from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, No
 from agi.core.dht.launch.stored import StoredCluster, cluster_name
 from agi.core.dht.local import wait_ready
 from agi.core.dht.runtime.decoders import json_decoder
-from agi.core.dht.runtime.signals import ignoring_warnings
+from agi.core.dht.runtime.signals import ignoring_warning_signals
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
-from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget, set_open_nodes
+from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget, set_plaintext_nodes
 from agi.core.dht.types import parse_address
 
 END_S = 30.0
@@ -109,7 +109,7 @@ class LaunchedNodes:
                 _send(starter, Members(self.cluster, self.members, certificates))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
-            set_open_nodes(self.connect if self._is_open else "")
+            set_plaintext_nodes(self.connect if self._is_open else "")
             ready = wait_ready(self.connect.split(","), names, remaining, self._identity)
             await first_of(ready, self._next(messages))  # `_next` raises if a node exits.
 
@@ -231,7 +231,7 @@ def _start(command: list[str], stdout: int, environment: dict[str, str]) -> subp
     warning signals, which would make `ssh` exit.
     """
     try:
-        with ignoring_warnings():
+        with ignoring_warning_signals():
             return subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=stdout, env=environment, start_new_session=True
             )

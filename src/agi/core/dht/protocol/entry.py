@@ -12,7 +12,7 @@ from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_
 from agi.core.dht.protocol.hlc import physical_ms
 
 
-def _on_pair(function: Callable[..., Any]) -> Any:
+def _delegate_to_pair(function: Callable[..., Any]) -> Any:
     """Returns a tuple method that sees an entry's current key and value, instead of those it was created with."""
     return lambda entry, *arguments: function((entry.key, entry.value), *arguments)
 
@@ -81,7 +81,7 @@ _PAIR_METHODS = {
 }
 
 
-class _Hidden:
+class _HiddenAttribute:
     """Hides an inherited class attribute."""
 
     def __get__(self, instance: object, owner: type) -> NoReturn:
@@ -106,7 +106,7 @@ class ScannedEntry(DHTEntry):
     """
 
     _header: bytes
-    __dataclass_fields__: Any = _Hidden()  # type: ignore[misc]  # a class variable of every dataclass
+    __dataclass_fields__: Any = _HiddenAttribute()  # type: ignore[misc]  # a class variable of every dataclass
     key = _item(0, "key")
     value = _item(1, "value")
     version: Any = cached_property(lambda entry: hlc_of(entry._header))
@@ -120,7 +120,7 @@ class ScannedEntry(DHTEntry):
 
 
 for _name, _function in _PAIR_METHODS.items():
-    setattr(DHTEntry, _name, _on_pair(_function))
+    setattr(DHTEntry, _name, _delegate_to_pair(_function))
     setattr(ScannedEntry, _name, getattr(tuple, _name))
 
 

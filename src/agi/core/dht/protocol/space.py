@@ -90,6 +90,7 @@ class Demand(NamedTuple):
 
 
 FREES = Demand(-1, 0)
+"""The demand of a write that counts as freeing space, whatever its size."""
 
 
 class Space(Protocol):

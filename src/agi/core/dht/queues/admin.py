@@ -327,7 +327,7 @@ async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
     if found.delayed or found.dead:
         if head.finished_ms:
             await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=0)), None)
-        if found.delayed and not head.is_swept(now_ms):
+        if found.delayed and not head.is_being_swept(now_ms):
             await steps.schedule_sweep()
     elif head.sweep_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
         await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, sweeping_until_ms=0)), None)

@@ -21,13 +21,13 @@ from agi.core.dht.errors import UNREADABLE, InvalidRequest
 T = TypeVar("T")
 Encoded: TypeAlias = bytes | bytearray | memoryview | msgspec.Raw
 
-_building = threading.RLock()
-system.at_fork(before=_building.acquire, after_in_parent=_building.release, after_in_child=_building.release)
+_build_lock = threading.RLock()
+system.at_fork(before=_build_lock.acquire, after_in_parent=_build_lock.release, after_in_child=_build_lock.release)
 
 
 def build_decoder(module: Any, kind: Any, **options: Any) -> Callable[[Encoded], Any]:
     """Returns a new decode function for `kind`. `module` is `msgspec.json` or `msgspec.msgpack`."""
-    with _building:
+    with _build_lock:
         decode: Callable[[Encoded], Any] = module.Decoder(kind, **options).decode
     return decode
 
@@ -61,5 +61,5 @@ def decode_request(packed: bytes, kind: type[T]) -> T:
 
 def convert(value: object, kind: type[T]) -> T:
     """Converts built-in types to `kind`."""
-    with _building:
+    with _build_lock:
         return msgspec.convert(value, kind)

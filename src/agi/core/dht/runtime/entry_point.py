@@ -34,13 +34,13 @@ INTERRUPTED_EXIT_CODE = 130
 _EXTRA_ADDRESSES = re.compile(r"Got unexpected extra arguments? \((\S+:\d+,? ?)+\)")
 """Matches click's error for extra arguments that look like node addresses."""
 _HELP: dict[str, Any] = {"help_option_names": ["-h", "--help"], "show_default": True}
-_OVERRIDABLE = frozenset(
+_OVERRIDABLE_OPTIONS = frozenset(
     {"--connect", "--identity", "--consistency", "--certs", "--cluster", "--sort"}
     | {"--port", "--host", "--advertise", "--node-id", "--per-host", "--storage", "--path"}
 )
 """Text options that hold one setting, so that a later value overrides an earlier one, such as that of an alias. Numbers
 do so too."""
-_SELECTORS = frozenset(
+_UNREPEATABLE_OPTIONS = frozenset(
     {"delete --prefix", "search --where", "search --under", "queue --add", "snapshot --delete", "recover --lost"}
 )
 """Options that select what a command acts on. If the last one won, the command would skip or change the wrong data."""
@@ -95,9 +95,9 @@ def check_repeats(command: click.Command, arguments: Sequence[str], name: str) -
         if earlier is not option:
             context.fail(f"{earlier.opts[0]} cannot be combined with {first}")
         is_number = isinstance(option.type, click.types.IntParamType | click.types.FloatParamType)
-        if f"{name.split()[-1]} {first}" in _SELECTORS:
+        if f"{name.split()[-1]} {first}" in _UNREPEATABLE_OPTIONS:
             context.fail(f"{first} may be given only once")
-        if not (option.is_flag or is_number or first in _OVERRIDABLE):
+        if not (option.is_flag or is_number or first in _OVERRIDABLE_OPTIONS):
             click.echo(f"warning: {first} has no effect if it is given again later", err=True)
     if isinstance(command, click.Group) and rest and rest[0] in command.commands:
         check_repeats(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")

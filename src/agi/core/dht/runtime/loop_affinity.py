@@ -30,7 +30,7 @@ _local_sockets: dict[int, os.stat_result] = {}
 """The identity of the socket that each descriptor had when it connected to a local node. It may have closed since."""
 
 
-def keep_from_forks(descriptor: int) -> None:
+def close_in_forks(descriptor: int) -> None:
     """Registers a socket that forked children must not keep open. A daemonized child would otherwise keep its parent's
     connection alive, and a local-mode node would never close its directory."""
     with contextlib.suppress(OSError):  # A Windows handle is no descriptor, and Windows does not fork.

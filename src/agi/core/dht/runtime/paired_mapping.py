@@ -12,14 +12,14 @@ from typing import Any, TypeVar
 V = TypeVar("V")
 
 
-class _Copying(threading.local):
+class _CopyInProgress(threading.local):
     """The state of a `dict(mapping)` or similar copy that this thread is making: the mapping, the bytecode instruction
     that copies it, and the values that it has yet to look up."""
 
     copy: tuple[object, tuple[FrameType, int] | None, dict[str, Any]] | None = None
 
 
-_copying = _Copying()
+_copying = _CopyInProgress()
 
 
 def _instruction() -> tuple[FrameType, int] | None:

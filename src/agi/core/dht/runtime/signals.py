@@ -22,10 +22,10 @@ def exit_on_signals() -> None:
         signal.signal(number, lambda *_: os._exit(0))
     for number in system.HANG_UP:
         signal.signal(number, lambda *_: None)
-    ignore_warnings()
+    ignore_warning_signals()
 
 
-def ignore_warnings() -> None:
+def ignore_warning_signals() -> None:
     """Ignores the signals that a batch system sends as warnings, which would kill a job that wants to save its state.
 
     Child processes inherit this, unless uvloop starts them.
@@ -35,8 +35,8 @@ def ignore_warnings() -> None:
 
 
 @contextlib.contextmanager
-def ignoring_warnings() -> Iterator[None]:
-    """Like `ignore_warnings`, for this block and for the whole life of the processes that it starts."""
+def ignoring_warning_signals() -> Iterator[None]:
+    """Like `ignore_warning_signals`, for this block and for the whole life of the processes that it starts."""
     is_main = threading.current_thread() is threading.main_thread()
     before = {number: signal.signal(number, signal.SIG_IGN) for number in system.WARNINGS if is_main}
     try:
@@ -46,9 +46,9 @@ def ignoring_warnings() -> Iterator[None]:
             signal.signal(number, handler)
 
 
-def report_warnings() -> None:
-    """Reports a batch system's warning signals on stderr instead of dying from them. Unlike with `ignore_warnings`,
-    child processes can still receive them."""
+def report_warning_signals() -> None:
+    """Reports a batch system's warning signals on stderr instead of dying from them. Child processes can still
+    receive them, unlike after `ignore_warning_signals`."""
 
     def report(number: int, frame: object) -> None:
         with contextlib.suppress(OSError):  # stderr may be closed.

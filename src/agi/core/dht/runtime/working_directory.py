@@ -26,7 +26,7 @@ def leave() -> None:
     """Returns to the original working directory, if that is still possible."""
     global _original
     if _original is not None:
-        os.chdir(for_children() or os.sep)
+        os.chdir(child_cwd() or os.sep)
         with contextlib.suppress(OSError):
             if Path.cwd() == _original:
                 _original = None
@@ -37,7 +37,7 @@ def absolute(path: str | Path) -> Path:
     return Path(_original or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
 
 
-def for_children() -> Path | None:
+def child_cwd() -> Path | None:
     """Returns the `cwd` for child processes: the original working directory, so that they find the same modules."""
     return _original if _original is None or os.access(_original, os.X_OK) else Path(os.sep)
 

@@ -184,7 +184,7 @@ class CandidateFinder:
                     stdout=subprocess.DEVNULL,
                     process_group=0,  # Ctrl+C is for the node.
                     env={**HUGE_PAGES, **os.environ, **ONE_THREAD},
-                    cwd=working_directory.for_children(),
+                    cwd=working_directory.child_cwd(),
                 )
             except OSError:
                 self._socket.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.parts.large import hidden_under
+from agi.core.dht.parts.large import hidden_prefixes
 from agi.core.dht.types import encode_key
 from agi.core.dht.watch.inbox import Events
 from agi.core.dht.watch.ranges import of_key, of_prefix
@@ -36,7 +36,7 @@ class WatchCalls(CallGroup):
         """Returns a mapping of all keys with a prefix to their values, which stays up to date while it is open. Open it
         with `async with`; it is fully loaded when the block begins (docs/watch.md). Raises the same errors as
         `watch`."""
-        return LiveCopy(self._core, _prefixed(prefix), CopiedValues(hidden_under(prefix)))
+        return LiveCopy(self._core, _prefixed(prefix), CopiedValues(hidden_prefixes(prefix)))
 
 
 def _prefixed(prefix: object) -> tuple[bytes, bytes]:

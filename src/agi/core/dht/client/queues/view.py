@@ -63,7 +63,7 @@ class QueueView:
 
     def lanes_with_work(self, heads: Heads, now_ms: int) -> list[QueueSteps]:
         """Returns the lanes with a waiting or due job, by priority. Those of equal priority take turns."""
-        busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_swept(now_ms)}
+        busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_being_swept(now_ms)}
         ready = [steps for steps in self.known if steps in busy]
         return sorted(ready, key=lambda steps: _RANKS[steps.keys.priority])
 

@@ -20,7 +20,7 @@ from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import IdentityRefused, LinkClosed, ProtocolMismatch, TransportError
 from agi.core.dht.protocol.access import NODE
 from agi.core.dht.protocol.wire.messages import Goodbye, Hello, Message, Ping, Pong
-from agi.core.dht.runtime.loop_affinity import keep_from_forks
+from agi.core.dht.runtime.loop_affinity import close_in_forks
 from agi.core.dht.security.identity import Identity, peer_principal
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import FrameReader, encode
@@ -108,7 +108,7 @@ class Wire:
             messages = self._decode(await asyncio.get_running_loop().sock_recv(self._socket, RECEIVE_BYTES))
         if not isinstance(messages[0], Hello) or messages[0].run_id != self.node.run_id:
             raise ProtocolMismatch(f"a different process answered for {self.node.node_id}")
-        keep_from_forks(self.fileno())
+        close_in_forks(self.fileno())
 
     def fileno(self) -> int:
         return self._socket.fileno()

@@ -34,7 +34,7 @@ LEVELS = {"access": ACCESS, "writes": WRITES, "all": ALL}
 _LINES = {row.kind: row.audit for row in ROWS if row.audit is not None}
 
 
-def texts_of(keys: Sequence[bytes]) -> list[str]:
+def keys_as_text(keys: Sequence[bytes]) -> list[str]:
     """Decodes keys as text. One joined decode is several times faster than one per key."""
     texts = b"\n".join(keys).decode("utf-8", "backslashreplace").split("\n")
     return texts if len(texts) == len(keys) else [key.decode("utf-8", "backslashreplace") for key in keys]
@@ -144,9 +144,9 @@ class Auditor:
             return True
         trace = trace or f"{session.name}:{message.id}"
         try:
-            self.write(what, session.author, link.peer, texts_of(keys), trace)
+            self.write(what, session.author, link.peer, keys_as_text(keys), trace)
             if type(message) is Update and what != "delete" and (deleted := deleted_by(message)):
-                self.write("delete", session.author, link.peer, texts_of(deleted), trace)
+                self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
         except StorageError as error:
             link.send(refuse(message, error.to_wire()))
             return False
@@ -179,7 +179,7 @@ class Auditor:
         _, what, keys, trace = describe(message) if describe is not None else (ACCESS, type(message).__name__, (), "")
 
         def write(more: int) -> None:
-            self._note(what, who, peer, texts_of(keys), trace, error="AccessDenied", more=more)
+            self._note(what, who, peer, keys_as_text(keys), trace, error="AccessDenied", more=more)
 
         more = self._denials[who].left_out(f"{what} {keys[:1]!r}", self._clock.monotonic(), write)
         if more is not None:

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping
 from operator import attrgetter
 from typing import Any, NamedTuple, get_type_hints
 
-from agi.core.dht.node.auth.audit import texts_of
+from agi.core.dht.node.auth.audit import keys_as_text
 from agi.core.dht.node.grpc import (
     cluster_info,
     jobs,
@@ -20,7 +20,7 @@ from agi.core.dht.node.grpc import (
     watches,
 )
 from agi.core.dht.node.grpc.gateway import Gateway
-from agi.core.dht.node.grpc.messages import ServiceCall, rest_of
+from agi.core.dht.node.grpc.messages import ServiceCall, remaining_range
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.catalog import ALL, WRITES
 from agi.core.dht.protocol.wire import messages
@@ -119,7 +119,7 @@ CALLS = {
     "GetStream": CallRow(requests.get_stream, streams.get_stream, "get", ALL, "get", _key),
     "PutStream": CallRow(requests.update, streams.put_stream, "put", WRITES, "put", _key, uploads=True),
     "Touch": CallRow(requests.update, keys.touch, "update", WRITES, "touch", _key),
-    "Scan": CallRow(requests.scan, keys.scan, "scan", ALL, "scan", lambda asked: texts_of(rest_of(asked))),
+    "Scan": CallRow(requests.scan, keys.scan, "scan", ALL, "scan", lambda asked: keys_as_text(remaining_range(asked))),
     "Collection": CallRow(requests.collection, search.define, "", WRITES, "collection", _collection),
     "PutItems": CallRow(requests.put_items, search.put_items, "put_many", WRITES, "put", _items),
     "Search": CallRow(requests.search, search.search, "search", ALL, "search", _collection),

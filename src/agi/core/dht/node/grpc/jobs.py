@@ -41,7 +41,7 @@ from agi.core.dht.watch.ranges import of_key
 DAY_MS = 86_400_000
 DURATION_MS_MAX = int(1000 * DELAY_S_MAX)
 """The longest delay, and the longest time to keep a result."""
-FOLLOWERS_MAX = 4096
+RESULT_WAITERS_MAX = 4096
 """How many calls may wait for the end of a job at one node."""
 RESULT_MIB_MAX = 16
 """The largest result that fits in a gRPC message."""
@@ -95,7 +95,7 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
     until = asyncio.get_running_loop().time() + wait_s
     try:
         if (record := await records.current(request.id)).is_pending and wait_s:
-            with gateway.long_call("waiting for results", FOLLOWERS_MAX):
+            with gateway.long_call("waiting for results", RESULT_WAITERS_MAX):
                 record = await _follow(gateway, call, records, record, until)
         response = pb.GetJobResponse(
             found=True,

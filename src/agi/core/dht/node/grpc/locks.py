@@ -64,16 +64,17 @@ from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency, lock_key
 
 LEASE_MS = 10_000
+"""The lease of a request that specifies none."""
 WAITERS_MAX = 4096
 """How many AcquireLock calls a node serves at a time. Further ones fail with Overloaded."""
 HOLDER_BYTES_MIN = 16
 """Rejects ids such as "worker-1", which may not be unique. Two callers with the same `holder` would both get the
 lock."""
-FORWARD_S = 1.0
+FORWARD_TIMEOUT_S = 1.0
 """How long a node waits for the key's coordinator to write a record before it tries the next node."""
-AVOID_S = 5.0
+AVOID_COORDINATOR_S = 5.0
 """How long a call avoids a coordinator that was not serving or did not answer."""
-LAST_STEPS_S = 1.0
+LAST_ATTEMPT_S = 1.0
 """A wait ends this long before the call's deadline, so that a last attempt can finish."""
 
 LockRequest: TypeAlias = "pb.AcquireLockRequest | pb.RenewLockRequest | pb.ReleaseLockRequest"
@@ -132,7 +133,7 @@ class _NodeLockStore:
                 result = await self._node.ready_coordinator().proposer.operate(op, timeout)
             else:
                 request = Update(0, math.ceil(timeout * 1000), [op])
-                reply = await self._forward(name, request, min(timeout, FORWARD_S))
+                reply = await self._forward(name, request, min(timeout, FORWARD_TIMEOUT_S))
                 if not isinstance(reply, UpdateReply):
                     raise OutcomeUnknown(f"{name} did not confirm the write of {key}")
                 result = result_of(reply)
@@ -182,7 +183,7 @@ class _NodeLockStore:
         except Overloaded:
             raise
         except (TimeoutError, Unavailable, TransportError):
-            self._avoided[name] = self.clock.monotonic() + AVOID_S
+            self._avoided[name] = self.clock.monotonic() + AVOID_COORDINATOR_S
             return None
 
 
@@ -237,14 +238,14 @@ class LockCall:
         if (left_s := self._call.context.time_remaining()) is None:
             within_s += wait_s
         else:
-            within_s = max(within_s, left_s - LAST_STEPS_S)  # `budget_s` is at most an hour.
-            wait_s = min(wait_s, max(within_s / 2, within_s - LAST_STEPS_S))
+            within_s = max(within_s, left_s - LAST_ATTEMPT_S)  # `budget_s` is at most an hour.
+            wait_s = min(wait_s, max(within_s / 2, within_s - LAST_ATTEMPT_S))
         lease_ms, until = request.lease_ms or LEASE_MS, self._clock.monotonic() + wait_s
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
         try:
-            async with self._bounded(within_s):
+            async with self._within_timeout(within_s):
                 if grant := await acquisition.compete(until - self._clock.monotonic(), wait=wait_s > 0):
-                    return self._lease(grant, lease_ms) if grant.sent > -math.inf else await self._renewed()
+                    return self._lease(grant, lease_ms) if grant.sent > -math.inf else await self._renew_lease()
         except asyncio.CancelledError:
             self._store.leave_queue(self._key, self._holder)
             raise
@@ -256,30 +257,30 @@ class LockCall:
 
     async def renew(self) -> pb.LockLease:
         """Renews the holder's lease. Raises LockLost if the holder no longer has the lock."""
-        async with self._bounded(self._call.budget_s):
-            return await self._renewed()
+        async with self._within_timeout(self._call.budget_s):
+            return await self._renew_lease()
 
     async def release(self) -> pb.ReleaseLockResponse:
         """Releases the lock and cancels the holder's attempts to acquire it. A lock that is already free gets a new
         version, so that an attempt's write that is still in flight fails."""
         was_held = False
         self._store.leave_queue(self._key, self._holder, any_attempt=True)
-        async with self._bounded(self._call.budget_s):
+        async with self._within_timeout(self._call.budget_s):
             seen = first = await self._store.read_record(self._key, self._step_s)
             while seen.record.holder == self._holder or (not seen.record.holder and seen.version == first.version):
                 was_held |= bool(seen.record.holder)
-                async with _or_read_again(seen):
+                async with _reread_on_conflict(seen):
                     await write_free(self._store, self._key, seen.token, seen.version, self._step_s)
                     break
                 seen = await self._store.read_record(self._key, self._step_s)
         return pb.ReleaseLockResponse(was_held=was_held)
 
-    async def _renewed(self) -> pb.LockLease:
+    async def _renew_lease(self) -> pb.LockLease:
         """Renews the lease. This is safe even after it has expired, as long as no other client has taken the lock."""
         while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
             lease_ms, sent = seen.record.lease_ms, self._clock.boottime()
             value = pack_lock(LockRecord(self._holder, lease_ms, seen.token))
-            async with _or_read_again(seen):
+            async with _reread_on_conflict(seen):
                 await self._store.write_record(self._key, value, 0, seen.version, self._step_s)
                 return self._lease(Grant(seen.token, sent), lease_ms)
         why = "is held by another client" if seen.record.holder else "is not held"
@@ -296,7 +297,7 @@ class LockCall:
         return pb.LockLease(fence=pb.Fence(lock=self._name, token=grant.token), held_ms=int(held_s * 1000))
 
     @contextlib.asynccontextmanager
-    async def _bounded(self, seconds: float) -> AsyncIterator[None]:
+    async def _within_timeout(self, seconds: float) -> AsyncIterator[None]:
         """Limits the block to `seconds`. If it times out or raises Unavailable, raises OutcomeUnknown if a write may
         have taken effect, and Unavailable otherwise."""
         try:
@@ -312,7 +313,7 @@ class LockCall:
 
 
 @contextlib.asynccontextmanager
-async def _or_read_again(seen: ObservedLock) -> AsyncIterator[None]:
+async def _reread_on_conflict(seen: ObservedLock) -> AsyncIterator[None]:
     """Suppresses a write's VersionConflict or, after a backoff, its OutcomeUnknown, so that the surrounding loop
     rereads the lock's record."""
     try:

@@ -413,7 +413,7 @@ def cursor_of(following: bytes, low: bytes, high: bytes, *, reverse: bool) -> by
     return _cursor_check(following, low, high, reverse) + following
 
 
-def rest_of(request: pb.ScanRequest) -> tuple[bytes, bytes]:
+def remaining_range(request: pb.ScanRequest) -> tuple[bytes, bytes]:
     """Returns the start and end key of the part of a scan that remains after its cursor, if it has one. Raises
     InvalidRequest if the cursor belongs to another scan."""
     (low, high), cursor, reverse = range_of(request), request.cursor, request.reverse

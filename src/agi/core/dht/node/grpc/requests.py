@@ -15,7 +15,7 @@ from agi.core.dht.node.grpc.messages import (
     is_conditional,
     level_of,
     operation_of,
-    rest_of,
+    remaining_range,
     ttl_ms_of,
 )
 from agi.core.dht.proto import dht_pb2 as pb
@@ -79,7 +79,7 @@ def batch_delete(request: pb.BatchDeleteRequest, call: ServiceCall) -> messages.
 def scan(request: pb.ScanRequest, call: ServiceCall) -> messages.Scan:
     """Converts a gRPC scan request to the native message. It reads values even with `keys_only`, because the response
     includes their timestamps and versions."""
-    low, high = rest_of(request)
+    low, high = remaining_range(request)
     level, limit = level_of(request.consistency) or call.levels.read_consistency, request.limit or SCAN_LIMIT_MAX
     return messages.Scan(call.number, level, call.timeout_ms, low, high, limit, reverse=request.reverse)
 

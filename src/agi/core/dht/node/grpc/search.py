@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, from_wire
-from agi.core.dht.node.auth.audit import texts_of
+from agi.core.dht.node.auth.audit import keys_as_text
 from agi.core.dht.node.grpc.access import audit, authorize
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.keys import batch_put
@@ -167,7 +167,7 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
     async for page in _matching_pages(gateway, message, call):
         keys = page.keys
         authorize(gateway.node, write := Delete(0, level, call.timeout_ms, keys), call)
-        audit(gateway.node, call, WRITES, "delete", partial(texts_of, keys))
+        audit(gateway.node, call, WRITES, "delete", partial(keys_as_text, keys))
         if call.claim is not None:
             call.stage = Stage.WRITTEN
             versions = dict(zip(keys, map(hlc_of, page.records), strict=True))

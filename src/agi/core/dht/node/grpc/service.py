@@ -20,7 +20,7 @@ from grpc_health.v1.health_pb2_grpc import add_HealthServicer_to_server
 from grpc_reflection.v1alpha import reflection
 
 from agi.core.dht.errors import DHTError, InvalidRequest, NotReady, Overloaded
-from agi.core.dht.node.auth.audit import texts_of
+from agi.core.dht.node.auth.audit import keys_as_text
 from agi.core.dht.node.grpc import search, streams
 from agi.core.dht.node.grpc.access import audit, authorize, identify, run_while_allowed
 from agi.core.dht.node.grpc.calls import CALLS, CallRow
@@ -155,7 +155,7 @@ class Service:
         message = row.to_message(call.request, call)
         authorize(node, message, call)
         if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
-            audit(node, call, WRITES, "delete", partial(texts_of, deleted))
+            audit(node, call, WRITES, "delete", partial(keys_as_text, deleted))
         if not row.uploads and (row.level == WRITES or type(message) is messages.Update):
             call.stage = Stage.WRITING
         if node.guard is None:

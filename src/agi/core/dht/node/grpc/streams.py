@@ -57,6 +57,7 @@ OUTLIVE_S = 60.0
 DRAIN_S = 1.0
 """How long the node discards a failed upload's remaining messages before it sends the error."""
 DELETE_KEYS = 1000
+"""How many chunks one request deletes."""
 DELETE_CHUNKS_MAX = 100_000
 """The most chunks of one value that an upload deletes, because a manifest may list any number. Garbage collection
 removes the rest (node/chunk_gc.py)."""

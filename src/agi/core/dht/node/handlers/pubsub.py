@@ -27,7 +27,7 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.pubsub")
 WINDOW_BYTES, BUFFERED_MAX = 1 << 20, 32 << 20
 CONFIRM_S, IGNORED_S = 3.0, 30.0
 """Publishers wait CONFIRM_S for a peer. If it takes longer, they do not wait for it again for IGNORED_S."""
-HELD_MAX = 4096
+HELD_REPLIES_MAX = 4096
 """The most replies that are held back. Each connection to the Redis port waits for one at most."""
 _NOTHING = msgspec.msgpack.encode({})
 
@@ -74,7 +74,7 @@ class PubSubRelay:
                 del self._unconfirmed[name]
                 self._awaited.add(name)
                 node.own(self._confirm(name), "confirm messages")
-        if self._awaited and len(self._held) < HELD_MAX:
+        if self._awaited and len(self._held) < HELD_REPLIES_MAX:
             self._held.append((session, link, request.id))
         else:
             session.answer(link, QueryReply(request.id, _NOTHING))

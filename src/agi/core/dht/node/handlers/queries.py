@@ -58,7 +58,7 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
-KEYS_LISTED = 256
+SURVIVING_KEYS_PER_PAGE = 256
 
 
 class Queries:
@@ -184,7 +184,7 @@ class Queries:
             "room": lambda: node.reclaimer.leftovers.ready_for_change(gains=bool(key)),
             PUBLISHED: self._pubsub.drained,
             "repair_state": node.antientropy.repair_state,
-            "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), KEYS_LISTED),
+            "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), SURVIVING_KEYS_PER_PAGE),
             "compact": lambda: node.compaction.order(key),
             "compact_state": node.compaction.state,
             SNAPSHOT: lambda: self._snapshots.order(key),

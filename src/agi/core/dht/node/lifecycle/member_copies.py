@@ -26,7 +26,7 @@ from agi.core.dht.types import PROTOCOL_VERSION, parse_address
 
 CONNECT_S, CLOSED_S = 1.0, 0.1
 """How long a node may take to accept a connection, and how long a proxy may take to close it if its node is down."""
-_RETIRED = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
+_RETIRED_DIRECTORY = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
 _ADVICE = (
     "To use the cluster, connect to a node's address. To read the copy, run `agi-dht restore-folder` on a copy of each "
     "member's directory, and start them with `agi-dht serve`"
@@ -55,7 +55,7 @@ async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
     refuse_snapshot(directory, topology)
     if (owner := topology.by_id.get(node_id)) is None:
         return
-    if _RETIRED.fullmatch(Path(directory).name):
+    if _RETIRED_DIRECTORY.fullmatch(Path(directory).name):
         raise FolderUnusable(f"{directory} has the data of {owner.node_id} from before its removal. {_ADVICE}")
     if await _is_listening(owner.address) and not await _is_unrelated(owner.address, topology):
         raise FolderUnusable(

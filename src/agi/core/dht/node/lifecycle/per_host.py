@@ -141,7 +141,7 @@ class Supervisor:
         for number in (signal.SIGTERM, signal.SIGINT):
             system.on_signal(loop, number, self._terminate)
         for number in system.HANG_UP:
-            system.on_signal(loop, number, partial(self._hang_up, number))
+            system.on_signal(loop, number, partial(self._on_sighup, number))
         if stop_with_stdin:
             await system.on_end_of_stdin(loop, self.stop)
         await all_of(self._keep_running(index) for index in range(len(self._commands)))
@@ -162,7 +162,7 @@ class Supervisor:
                 process.stdin.write(b"\n")
         self._forward(signal.SIGTERM)
 
-    def _hang_up(self, number: int) -> None:
+    def _on_sighup(self, number: int) -> None:
         reopen_file()
         self._forward(number)
 

@@ -124,7 +124,7 @@ class RedisSidecar:
             stdin=asyncio.subprocess.PIPE,
             pass_fds=descriptors,
             env=environment,
-            cwd=working_directory.for_children(),
+            cwd=working_directory.child_cwd(),
         )
         assert process.stdin is not None
         order = SidecarMessage(

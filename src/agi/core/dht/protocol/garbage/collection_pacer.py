@@ -21,7 +21,7 @@ from agi.core.dht.protocol.registers.consensus import ADD, ADD_IN_WINDOW, COMMIT
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
-GROWTH_LEAST = 100_000
+GROWTH_RECORDS_MIN = 100_000
 """A store must grow by more records than this to get an early round."""
 REMOVALS_PER_WRITE = 4
 """During a cycle, writers may add one further record for this many that were removed."""
@@ -135,5 +135,5 @@ class CollectionPacer:
         inserted = self._latest.records - start.records + removed
         # Inserts without flags never become garbage, and flagged overwrites add no record. Each count is thus a bound.
         possible_garbage = min(inserted, self._latest.flagged - start.flagged)
-        allowed = max(GROWTH_LEAST, share * start.records) + credit * removed
+        allowed = max(GROWTH_RECORDS_MIN, share * start.records) + credit * removed
         return possible_garbage > allowed

@@ -175,7 +175,7 @@ class QueueHead(msgspec.Struct, array_like=True):
         """The segments of all running and waiting jobs."""
         return [*(taken.run for taken in self.taken), *(requeued.run for requeued in self.again), *self.runs]
 
-    def begun_chunks(self) -> set[bytes]:
+    def partly_taken_chunks(self) -> set[bytes]:
         """Returns the ids of the chunks from which some jobs were already taken (Q5). They need not be at the front of
         the queue, because loading a dump may have put other jobs before them."""
         chunks = [run for run in self.segments if run.level == PIECE]
@@ -195,7 +195,7 @@ class QueueHead(msgspec.Struct, array_like=True):
         self.again[:0] = [RequeuedJob(job.run, job.tries + crashed + failed) for job in jobs]
         self.reported |= {place_of(job.run): job.reported + failed for job in jobs if job.reported or failed}
 
-    def is_swept(self, now_ms: int) -> bool:
+    def is_being_swept(self, now_ms: int) -> bool:
         """Returns whether some client currently has the exclusive right to sweep for due jobs. A deadline more than
         SWEEP_MS away is ignored, because it was set by a clock that was ahead."""
         return now_ms < self.sweeping_until_ms <= now_ms + SWEEP_MS
@@ -203,7 +203,7 @@ class QueueHead(msgspec.Struct, array_like=True):
     def sweep_ms(self, now_ms: int) -> int:
         """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Sweeps do not overlap, but the
         current sweeper may crash."""
-        if self.is_swept(now_ms):
+        if self.is_being_swept(now_ms):
             return self.sweeping_until_ms
         return min(self.sweeping_until_ms, now_ms) or self.due_ms
 
@@ -415,7 +415,7 @@ def _plan_move(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -
     inline = sum(run.count for run in head.runs if run.level == MEMBERS)
     if head.moves and head.moves_until_ms > now_ms and inline < 4 * head.moves_jobs:
         return
-    if move := excess(head.runs, head.begun_chunks):
+    if move := excess(head.runs, head.partly_taken_chunks):
         head.moves, head.moves_until_ms, head.moves_jobs = name, now_ms + MOVE_MS, max(inline, INLINE_MEMBERS)
         answer.move, answer.moves = move, name
 
@@ -481,7 +481,7 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     """Takes the first waiting job, and records its worker in the same write (Q1)."""
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
-    if head.again and (place := _first_allowed(head, command.skips)) is not None:
+    if head.again and (place := _first_unskipped_job(head, command.skips)) is not None:
         run, attempts = head.again.pop(place)
         taken = InFlightJob(command.worker, number, run, attempts, now_ms, reported=head.reported.pop(place_of(run), 0))
     elif (first := take_first(head.runs)) is not None:
@@ -493,7 +493,7 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     return taken
 
 
-def _first_allowed(head: QueueHead, skips: int) -> int | None:
+def _first_unskipped_job(head: QueueHead, skips: int) -> int | None:
     crashes = (job.tries - head.reported.get(place_of(job.run), 0) for job in head.again)
     return next((place for place, count in enumerate(crashes) if not 0 < skips <= count), None)
 
@@ -537,7 +537,7 @@ def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) ->
         head.due_ms = command.ms
     if head.due_ms and before != (head.due_ms, head.sweeping_until_ms):
         _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
-    answer.refused = command.sweeps and head.is_swept(now_ms)
+    answer.refused = command.sweeps and head.is_being_swept(now_ms)
     if command.sweeps and not answer.refused:
         _start_sweep(head, now_ms, answer)
 

@@ -19,6 +19,7 @@ REMEMBERED = 8192
 _ENTRY = struct.Struct(">QQI")
 """A slot's id, its last sequence number, and when that was applied, in seconds."""
 _WRAP_S = 1 << 32
+"""An entry stores its time in seconds modulo this."""
 
 
 class Slot(NamedTuple):

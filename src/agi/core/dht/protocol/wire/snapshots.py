@@ -18,8 +18,8 @@ SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read",
 """The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
 MONITORING = frozenset(("status", "stats", "work", "slow", "spans", "prefixes", "waiters", "indexes", "queues"))
 """The queries by which a node reports on itself."""
-_UPKEEP = "repair", "give_up", "repair_state", "compact", "compact_state"
-RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING, *_UPKEEP))
+_MAINTENANCE_QUERIES = "repair", "give_up", "repair_state", "compact", "compact_state"
+RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING, *_MAINTENANCE_QUERIES))
 AT = "@"
 """A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED."""
 PAUSE_MS_MAX = 5000

@@ -46,7 +46,7 @@ from agi.core.dht.redis.resp.replies import (
     number_text,
 )
 from agi.core.dht.runtime.decoders import msgpack_decoder
-from agi.core.dht.runtime.signals import ignore_warnings
+from agi.core.dht.runtime.signals import ignore_warning_signals
 
 TRIAL_STEPS = 20_000_000
 """The Lua instruction limit of a trial run, which treats keys that are not loaded as absent and so may loop forever."""
@@ -602,7 +602,7 @@ def _fetch_keys(names: list[str]) -> dict[str, KeyCopy]:
 def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM):  # The port ignores them too.
         signal.signal(number, signal.SIG_IGN)
-    ignore_warnings()
+    ignore_warning_signals()
     system.close_inherited()  # The port's sockets.
     decode = msgpack_decoder(ScriptRequest)
     run(
