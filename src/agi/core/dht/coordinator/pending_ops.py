@@ -90,10 +90,10 @@ class Borrower(Protocol):
         """Called when the key's prepare phase has a quorum, and for each later promise."""
 
     def interrupted(self) -> None:
-        """Called when the key's promises have failed or become void. The borrower must return it."""
+        """Called when the key's promises have failed or become void. The borrower must give the key back."""
 
     def wanted(self) -> None:
-        """Called when an operation is queued for the key. The borrower may return it."""
+        """Called when an operation is queued for the key. The borrower may give the key back, so that it can run."""
 
 
 class KeyRounds:

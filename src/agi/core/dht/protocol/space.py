@@ -44,7 +44,7 @@ from agi.core.dht.types import LOCK_PREFIX
 
 RECEIPT_PREFIX = b"\xffreceipt:"
 """The start of the reserved keys that store the results of gRPC writes (node/grpc/receipts.py)."""
-DELETE_MARK = b"\0deletes\0"
+DELETE_RECEIPT_MARK = b"\0deletes\0"
 """Occurs in the receipt of a delete."""
 KEY_OVERHEAD = 240
 """The bytes that a key takes besides its name and its value."""
@@ -139,7 +139,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
             return FREES
         if _moves_jobs(kind, new):
             return Demand(-1, size)
-    elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_MARK in new):
+    elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_RECEIPT_MARK in new):
         return FREES  # It belongs to a delete, or records the result of a write that was admitted.
     elif key.startswith(DEFINITIONS) and old is not None and _drops_collection(new):
         return FREES

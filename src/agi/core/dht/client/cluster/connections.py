@@ -365,7 +365,7 @@ class Connections:
         if hello.name != node.node_id:
             link.close()
             raise ProtocolMismatch(f"the node at {address} should be {node.node_id}; got {hello.name}")
-        needs_same_disk = len(self._cluster.nodes) > 1 or self._cluster.is_of_directory
+        needs_same_disk = len(self._cluster.nodes) > 1 or self._cluster.is_local_mode
         if hello.disk_id != node.disk_id and needs_same_disk:  # Another disk lacks the member's writes (I1).
             link.close()
             self._cluster.outdated.set()  # The member may have been replaced.

@@ -21,7 +21,7 @@ RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 SIGNAL_WAIT_S = 0.25
 """How long to wait after a job fails, in case a shutdown begins and excuses the failure. A signal that is sent to all
 processes may kill a job's child process first."""
-WAITING_PER_TASK = 4
+PENDING_FAILURES_PER_TASK = 4
 """How many failures may wait for a signal at a time, per unit of concurrency. One more ends the oldest wait."""
 COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
@@ -68,7 +68,7 @@ class Failures:
         """Starts deciding, in the background, whether a job's failure uses up an attempt. Waits if the worker's jobs
         fail faster than their failures are recorded."""
         self._waits.append(is_due := asyncio.get_running_loop().create_future())
-        if len(self._waits) > WAITING_PER_TASK * self._concurrency:
+        if len(self._waits) > PENDING_FAILURES_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)
         self.pending.add(task := asyncio.create_task(self._excuse_or_charge(delivery, error, is_due)))
         task.add_done_callback(self.pending.discard)

@@ -99,8 +99,8 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
     (COMPLETE), and may match too many of the other items.
 
     Args:
-        lists: also match items whose fields lack the compared value, such as a long list or one whose name is not a
-            string. Version 0.7 cannot evaluate that.
+        lists: also match items whose fields lack the compared value, because that is a long list or its metadata
+            key is not a string. Version 0.7 cannot evaluate that.
     """
     safe = {name: each for name, each in wanted.basic_part().items() if _is_safe(each)}
     rest = {name: each for name, each in wanted.where.items() if name not in safe}

@@ -38,7 +38,7 @@ from agi.core.dht.protocol.registers.consensus import (
     REMOVE,
     name_of,
 )
-from agi.core.dht.protocol.space import DELETE_MARK, RECEIPT_PREFIX
+from agi.core.dht.protocol.space import DELETE_RECEIPT_MARK, RECEIPT_PREFIX
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
@@ -60,7 +60,7 @@ class Receipt(msgspec.Struct, array_like=True):
         since: a lower bound on the versions of all the request's writes.
         response: the type name and the bytes of the response, once the write has succeeded.
         refusal: the error and the key's version, once the write has been definitively refused.
-        mark: DELETE_MARK if the request only deletes, so that a full store accepts the receipt.
+        mark: DELETE_RECEIPT_MARK if the request only deletes, so that a full store accepts the receipt.
     """
 
     digest: bytes
@@ -110,7 +110,9 @@ class Claim:
         self._id = xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode((user, idempotency_key)))
         self._until = node.clock.monotonic() + timeout_ms / 1000
         self.key = RECEIPT_PREFIX + self._id.encode()
-        self.receipt = Receipt(digest, node.hlc.tick(node.clock.wall_ms()), mark=DELETE_MARK if deletes else b"")
+        self.receipt = Receipt(
+            digest, node.hlc.tick(node.clock.wall_ms()), mark=DELETE_RECEIPT_MARK if deletes else b""
+        )
         self.version = 0
         self.resumed = False
         self.began_us = int(node.clock.boottime() * 1e6)

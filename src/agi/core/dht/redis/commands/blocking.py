@@ -44,9 +44,9 @@ def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
         waiter.found_nothing = False
 
 
-async def _check_keys(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
-    """Tries to pop with `take`. Also wakes the clients that are queued behind this one, for the keys on which their
-    wake-up was deferred (`Waiter.late`)."""
+async def _try_pop(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
+    """Tries to pop with `take`. If a key was pushed to while this client was busy (`Waiter.late`), also wakes the
+    clients that are queued behind it on that key."""
     late, waiter.late = waiter.late, set()
     waiters.call_behind(waiter, late - waiter.slow)
     taken, waiter.checking, waiter.found_nothing = None, True, True
@@ -87,7 +87,7 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
             while not session.gone and not session.unblocked:
                 if ready:
                     some = [key for key, name in zip(keys, names, strict=True) if name in ready]
-                    taken = await _check_keys(waiters, waiter, take, some)
+                    taken = await _try_pop(waiters, waiter, take, some)
                     if taken is not NO_LIST:
                         return taken
                 waiter.waits = True
