@@ -72,7 +72,7 @@ MUTANTS = (
         "read repair completes before the read returns",
         bugs.no_read_repair,
         Profile.CHAOS,
-        seed=187,
+        seed=16,
     ),
     Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=56),
     Mutant(
