@@ -444,7 +444,7 @@ MUTANTS = (
                 "W6: a change is durable before it is reported",
                 watches.told_before_sync,
                 Profile.POWER,
-                65,
+                80,
                 "watch",
             ),
             (
