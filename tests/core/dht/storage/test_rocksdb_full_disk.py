@@ -454,6 +454,14 @@ def test_a_reserve_grows_as_far_as_a_quota_allows(tmp_path: Path, monkeypatch: p
 
 
 @pytest.mark.linux
+def test_a_reserve_that_was_copied_as_a_sparse_file_gets_its_blocks_when_it_grows(tmp_path: Path) -> None:
+    with (tmp_path / "reserve").open("wb") as file:
+        file.truncate(24 << 20)
+    assert reserve.Reserve(tmp_path).fit(100 << 20)
+    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 32 << 20
+
+
+@pytest.mark.linux
 def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     held = reserve.Reserve(tmp_path)
     held.fit(100 << 20)

@@ -144,6 +144,8 @@ class Reserve:
         """Extends the file as far towards `wanted` as the disk allows, to within 1 MiB. Returns its new size."""
         handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | system.O_PLAIN, 0o644)
         try:
+            if system.allocated_bytes(handle) < size:  # A copy of the directory may have made the file sparse.
+                size = 0
             piece = STEP_BYTES * 4
             while size < wanted:
                 piece = min(piece, wanted - size)
