@@ -598,6 +598,13 @@ def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monke
     assert held.fit(30 << 20)
 
 
+async def test_a_store_with_a_few_records_keeps_no_reserve(tmp_path: Path) -> None:
+    async with opened(tmp_path) as store:
+        await store.apply(inserts(many(100)))
+        assert await store._keeper.check()
+    assert not (tmp_path / "reserve").exists()
+
+
 async def test_a_store_accepts_values_at_once_if_it_is_opened_with_space_again(tmp_path: Path) -> None:
     async with opened(tmp_path):
         pass

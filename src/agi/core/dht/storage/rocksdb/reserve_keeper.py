@@ -220,8 +220,7 @@ class ReserveKeeper:
     def _emptying_bytes(self, engine: Engine) -> int:
         """Returns the free space that it takes to reopen the store and remove all of its records. Reopening replays
         the WAL into new tables and then frees it, so the removal can use the same space."""
-        numbers = engine.numbers()
-        table_bytes = numbers["sst_bytes"] + numbers["memtable_bytes"]
+        table_bytes = self._table_bytes(engine)
         if self._written >= self._key_bytes[1] or self._store.short is not None:  # This reads from every table.
             self._key_bytes = key_bytes_of(engine), self._written + table_bytes // STALE_SHARE
         removal_bytes = sizes.removal_bytes_of(self._count(engine).records, self._key_bytes[0], table_bytes)
@@ -233,8 +232,13 @@ class ReserveKeeper:
         return engine.numbers()["sst_bytes"] + logged + self._collector.large.files.size
 
     def _data_bytes(self, engine: Engine) -> int:
+        return self._table_bytes(engine) + self._collector.large.files.size
+
+    def _table_bytes(self, engine: Engine) -> int:
+        """Returns the size of the tables, including those that are still in memory."""
         numbers = engine.numbers()
-        return numbers["sst_bytes"] + numbers["memtable_bytes"] + self._collector.large.files.size
+        # Memtables grow in blocks of 1 MiB, so nearly empty ones are better judged by the WAL that has filled them.
+        return numbers["sst_bytes"] + min(numbers["memtable_bytes"], 2 * wal_check.wal_bytes(self._reserve.directory))
 
     def _writable(self) -> Engine | None:
         try:
