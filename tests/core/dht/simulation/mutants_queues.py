@@ -21,7 +21,7 @@ from cluster import Cluster
 from queue_model import do_all_jobs
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.queues import job as job_calls
 from agi.core.dht.client.queues import queue as calls
 from agi.core.dht.client.queues.consumer import Consumer
 from agi.core.dht.client.queues.isolation import Suspect
@@ -44,6 +44,7 @@ from agi.core.dht.protocol.registers.queues import (
 from agi.core.dht.queues import backup, leases, outbox
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
+from agi.core.dht.transactions.attempt import ReadValue
 from lab.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]
@@ -378,12 +379,7 @@ def completion_is_forgotten() -> AbstractContextManager[Any]:
 
 def completion_is_not_read() -> AbstractContextManager[Any]:
     """Q19: a transaction reads the mark that it writes. Here it overwrites it."""
-    get = Transaction.get
-
-    async def careless(self: Transaction, key: str) -> bytes | None:
-        return None if ":job-done:" in key else await get(self, key)
-
-    return mock.patch.object(Transaction, "get", careless)
+    return mock.patch.object(job_calls, "read_committed", mock.AsyncMock(return_value=ReadValue(0, None)))
 
 
 def swept_keys_are_forgotten() -> AbstractContextManager[Any]:
