@@ -17,6 +17,7 @@ from dataclasses import replace
 from functools import partial
 
 from bench import pages
+from bench.machine import provenance
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.testing import DiskFaults, Profile, Scenario, SimCluster, Simulation, quiet_logs, run_simulation
@@ -110,7 +111,7 @@ def main() -> None:
         }
     rows = [[name, *(f"{found[name]:.1f}" for found in columns.values())] for name in next(iter(columns.values()))]
     table = pages.table(["message delays per transaction", *columns], rows)
-    print(table)
+    print(provenance(), table, sep="\n")
     if options.docs is not None:
         pages.write(options.docs, "delays", table)
 
