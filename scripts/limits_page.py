@@ -106,7 +106,7 @@ described in [configuration.md](configuration.md).
 | Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); {async_client.ADMITTED_CALLS_MIN:,} in any case | `Overloaded` without a retry. Use `put_many` or fewer callers. |
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |
-| Chunked values that one `scan` returns | {size(client_scan.LARGE_BYTES_MAX)} | `InvalidRequest`; use `iterate` |
+| Chunked values that one `scan` returns | {size(client_scan.LARGE_VALUES_BYTES_MAX)} | `InvalidRequest`; use `iterate` |
 | Frame of the native protocol | {size(types.FRAME_BYTES_MAX)} | `FrameTooLarge`, and the link is closed |
 | Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed | `InvalidRequest` |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
@@ -134,12 +134,12 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | `set_limits` | up to {arguments.RUNNING_MAX:,} running jobs; from one start a day to {arguments.PER_SECOND_MAX:,} a second | `InvalidRequest` |
 | Schedules per queue | {periodic.SCHEDULES_MAX} | `InvalidRequest` |
 | Length of a schedule's name | {periodic.SCHEDULE_NAME_BYTES_MAX} bytes | `InvalidKey` |
-| Size of a schedule's job | {size(periodic.SCHEDULED_BYTES_MAX)} | `InvalidRequest` |
+| Size of a schedule's job | {size(periodic.PERIODIC_BODY_BYTES_MAX)} | `InvalidRequest` |
 | Interval of a schedule | {periodic.INTERVAL_S_MIN:g} s to {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest` |
 | Length of a queue's name, percent-encoded | {queue_keys.NAME_BYTES_MAX} bytes | `InvalidKey` from `add` |
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
-| Transactions whose jobs a client is moving into queues | {worker.RELAYS_AT_ONCE} | further calls commit, and then wait within their timeout |
+| Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
 | Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED:,} others are in flight or come from new clients | a call with a longer `timeout` may add its jobs twice, even with a `key` |
 
 ## Agent state

@@ -170,9 +170,9 @@ async def test_thread_of_an_older_version_expires_as_a_whole(chat: Chat, is_cont
     assert await chat.seen() == ({}, [])
 
 
-@pytest.mark.parametrize("remembered", [checkpoints.EXPIRING_MAX, 0])
+@pytest.mark.parametrize("remembered", [checkpoints.EXPIRING_THREADS_MAX, 0])
 async def test_a_thread_follows_the_ttl_of_the_saver_that_continues_it(chat: Chat, remembered, monkeypatch) -> None:
-    monkeypatch.setattr(checkpoints, "EXPIRING_MAX", remembered)
+    monkeypatch.setattr(checkpoints, "EXPIRING_THREADS_MAX", remembered)
     said = []
     for ttl_seconds, pause in ((TTL_S, 0.9), (None, 5), (TTL_S, 0.9), (None, 5), (TTL_S, 1.3)):
         chat.saver = DHTSaver(chat.client, ttl_seconds=ttl_seconds)
@@ -243,7 +243,7 @@ async def test_a_thread_whose_renewals_fail_expires_whole(chat: Chat, monkeypatc
 async def test_a_turn_finishes_a_renewal_that_is_always_interrupted(chat: Chat, monkeypatch) -> None:
     await chat.say("first")
     touches = Touches(chat.client, monkeypatch)
-    for _ in range(leases.UNFINISHED_MAX):
+    for _ in range(leases.UNFINISHED_RENEWALS_MAX):
         await chat.wait(0.31)
         await chat.say("and is killed")
         [task] = core_of(chat.client).upkeep

@@ -64,7 +64,7 @@ async def only_the_culprit_is_dead_lettered(cluster: Cluster, seed: int) -> None
         crashed.set_result(None)
         await asyncio.Event().wait()
 
-    with mock.patch.object(isolation, "ISOLATE_S", 0.5):
+    with mock.patch.object(isolation, "ISOLATION_MAX_S", 0.5):
         for life in itertools.count():
             client, crashed = await cluster.client(host=f"life{life}"), asyncio.get_running_loop().create_future()
             function, queues = (
@@ -103,7 +103,7 @@ async def a_worker_crashes_after_completing_a_job_in_a_transaction(cluster: Clus
     queue = crashing.queue("jobs", lease=1)
     await queue.add(b"job")
     job = await queue.take()
-    with mock.patch.object(queue._consumer, "end_committed", mock.AsyncMock()):
+    with mock.patch.object(queue._consumer, "acknowledge_committed", mock.AsyncMock()):
         await order(queue, crashing, job)
     cut_off(cluster, "crashing")
     queue = client.queue("jobs", lease=1)

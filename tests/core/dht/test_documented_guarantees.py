@@ -322,7 +322,7 @@ def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: P
             assert not BackupDirectory(backup).names()
             obsolete = [backup / "files" / (digit * 32) for digit in "01"]
             obsolete[0].write_bytes(b"of no file's size")
-            obsolete[1].write_bytes(bytes(max(BackupDirectory(backup).leftovers().values())))
+            obsolete[1].write_bytes(bytes(max(BackupDirectory(backup).unreferenced_files().values())))
             left = list[bool]()
             taken = await client.snapshot(
                 backup, max_pause=5, on_progress=lambda *_: left.extend(map(Path.exists, obsolete))

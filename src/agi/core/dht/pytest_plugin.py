@@ -116,7 +116,7 @@ class _SharedCluster:
         del local.nodes[NODES:], local.addresses[NODES:], local._held[NODES:]
         await local.__aenter__()
         if epoch:
-            await self._advance_beyond(epoch)
+            await self._advance_epoch_beyond(epoch)
 
     async def _last_epoch(self) -> int:
         """Returns the highest epoch that a stopped node has stored."""
@@ -131,7 +131,7 @@ class _SharedCluster:
                 epoch = max(epoch, 0 if topology is None else topology.epoch)
         return epoch
 
-    async def _advance_beyond(self, epoch: int) -> None:
+    async def _advance_epoch_beyond(self, epoch: int) -> None:
         """Raises the cluster's epoch above `epoch`, by changing a node's weight back and forth, which moves no data."""
         from agi.core.dht.client import DHTClient
 
@@ -161,7 +161,7 @@ def _wait_until_reconnected(client: SyncDHTClient) -> None:
             return
 
 
-_SHARED: dict[pytest.Config, _SharedCluster] = {}
+_SHARED_CLUSTERS: dict[pytest.Config, _SharedCluster] = {}
 """The cluster of each session that has started one and resets it."""
 
 
@@ -179,9 +179,9 @@ def dht_cluster(pytestconfig: pytest.Config) -> Iterator[ClusterOfThreads]:
     local = LocalCluster(NODES, settings={"storage.wal_sync": "none"})
     with local as cluster:
         if pytestconfig.getini("dht_reset"):
-            _SHARED[pytestconfig] = _SharedCluster(local, cluster)
+            _SHARED_CLUSTERS[pytestconfig] = _SharedCluster(local, cluster)
         yield cluster
-        _SHARED.pop(pytestconfig, None)
+        _SHARED_CLUSTERS.pop(pytestconfig, None)
 
 
 @pytest.fixture
@@ -190,7 +190,7 @@ def dht_client(dht_cluster: ClusterOfThreads, pytestconfig: pytest.Config) -> It
     client = dht_cluster.client()
     yield client
     client.close()
-    shared = _SHARED.get(pytestconfig)
+    shared = _SHARED_CLUSTERS.get(pytestconfig)
     if shared is None or shared.owners:  # There will be no reset. An application may have overridden `dht_cluster`.
         with dht_cluster.client() as cleaner:  # The test may have closed its own client.
             cleaner.delete_many(list(cleaner.iterate_keys()))
@@ -199,11 +199,11 @@ def dht_client(dht_cluster: ClusterOfThreads, pytestconfig: pytest.Config) -> It
 @pytest.fixture(autouse=True)
 def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
     """Resets the cluster before a test. It is automatic because `dht_cluster` itself is set up only once."""
-    shared = _SHARED.get(request.config)
+    shared = _SHARED_CLUSTERS.get(request.config)
     if shared is not None:
         shared.reset()
     yield
-    shared = _SHARED.get(request.config)
+    shared = _SHARED_CLUSTERS.get(request.config)
     if shared is not None and not shared.fixtures.isdisjoint(request.fixturenames):
         shared.end_test()
 
@@ -212,17 +212,17 @@ def _dht_isolation(request: pytest.FixtureRequest) -> Iterator[None]:
 def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Generator[None, object, None]:
     """Detects whether a fixture that outlives a test changes the cluster, for example by loading test data. If so, the
     cluster is not reset until that fixture ends."""
-    shared = _SHARED.get(request.config)
+    shared = _SHARED_CLUSTERS.get(request.config)
     if request.scope == "function" or (shared is None and fixturedef.argname == "dht_cluster"):
         yield
         return
-    _note_requests(fixturedef.argname, request)
+    _note_dynamic_dependency(fixturedef.argname, request)
     if shared is not None:
         shared.reset()
     before = None if shared is None else shared.inspect()
     yield
     if shared is None:  # The fixture may have started the cluster, through `getfixturevalue`.
-        if (shared := _SHARED.get(request.config)) is None:
+        if (shared := _SHARED_CLUSTERS.get(request.config)) is None:
             return
         before = shared.initial, []
     shared.keep_clients()
@@ -231,14 +231,14 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
     request.addfinalizer(lambda: shared.end_fixture(fixturedef))
 
 
-def _note_requests(name: str, request: pytest.FixtureRequest) -> None:
+def _note_dynamic_dependency(name: str, request: pytest.FixtureRequest) -> None:
     """Records the fixture `name` as a user of the cluster if it asks for the cluster with `getfixturevalue`. pytest
     lists such a dependency only for the first test that uses the fixture."""
     get, config = request.getfixturevalue, request.config
 
     def get_and_note(argname: str) -> Any:
         value = get(argname)
-        if (shared := _SHARED.get(config)) is not None and argname in shared.fixtures:
+        if (shared := _SHARED_CLUSTERS.get(config)) is not None and argname in shared.fixtures:
             shared.fixtures.add(name)
         return value
 

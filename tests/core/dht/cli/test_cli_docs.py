@@ -13,7 +13,7 @@ import pytest
 
 from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.cli import main
-from agi.core.dht.cli.commands.docs import pages, with_commands
+from agi.core.dht.cli.commands.docs import pages, replace_links_with_commands
 
 ROOT = Path(__file__).parents[4]
 command = importlib.import_module("agi.core.dht.cli.commands.docs")
@@ -58,7 +58,9 @@ def test_unknown_page_is_a_usage_error(capfdbinary):
 
 def _follow_every_link(capfdbinary):
     """Runs the commands that a terminal shows in place of links."""
-    shown = "".join(with_commands(path.read_text("utf-8"), f"docs/{path.name}") for path in pages().values())
+    shown = "".join(
+        replace_links_with_commands(path.read_text("utf-8"), f"docs/{path.name}") for path in pages().values()
+    )
     names = {name.partition("#")[0] for name in re.findall(r" \(`agi-dht docs (\S+)`\)", shown)}
     assert {"locks", "ARCHITECTURE.md", "examples/grpc_client.py", "src/agi/core/dht/proto/dht.proto"} <= names
     for name in sorted(names):

@@ -43,7 +43,7 @@ def test_exports_stream_a_value_and_restart_if_it_is_replaced(
         return await read(*given)
 
     monkeypatch.setattr(large, "read_range", read_range)
-    monkeypatch.setattr(dump, "SPOOL_BYTES", 1 << 20)
+    monkeypatch.setattr(dump, "IN_MEMORY_BYTES_MAX", 1 << 20)
     assert dht("dump", "spooled:", "--to", str(tmp_path / "out")).code == 0
     assert (tmp_path / "out/k").read_bytes() == value
     with client.lock("spooled") as lock:
@@ -105,7 +105,7 @@ def test_journals_are_exported_in_parts_and_reported_if_one_is_missing(
         return parts.entries_of(whole)
 
     monkeypatch.setattr(dump, "entries_of", entries_of)
-    monkeypatch.setattr(dump, "SPOOL_BYTES", 10_000)
+    monkeypatch.setattr(dump, "IN_MEMORY_BYTES_MAX", 10_000)
     monkeypatch.setattr(parts, "PARTS_AT_ONCE", 2)
     rows = dht("dump", "chats:").out
     assert held == [0] * 9

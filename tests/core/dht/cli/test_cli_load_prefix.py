@@ -38,8 +38,8 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
             for entry in (*whole.parts, whole.entry):
                 item = columns("50%:").pair(entry.key, entry.key, entry.value, ttl_seconds)
                 await client.put(item.key, item.value)
-                assert not missing.holds(item)
-            assert alone.holds(item)
+                assert not missing.hold_back_if_incomplete(item)
+            assert alone.hold_back_if_incomplete(item)
             assert "--prefix gives" in columns("x" * 1000).pair("-", whole.entry.key, whole.entry.value).error
         assert [item.source for item in alone.held(dict.fromkeys) if item.error] == ["a:hash", "a:list"]
 
@@ -53,7 +53,9 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
 @pytest.mark.parametrize("stored", [None, b"intact"])
 def test_a_session_whose_parts_may_have_expired_replaces_no_other(stored: bytes | None) -> None:
     missing = MissingParts()
-    assert missing.holds(LoadItem("-", "session:s", Session(session_id="s", parts=[9]).SerializeToString(), 60))
+    assert missing.hold_back_if_incomplete(
+        LoadItem("-", "session:s", Session(session_id="s", parts=[9]).SerializeToString(), 60)
+    )
     [item] = missing.held(lambda keys: {key: stored if key == "session:s" else None for key in keys})
     assert bool(item.error) == (stored is not None)
 

@@ -15,7 +15,7 @@ from redis_callers import Caller, empty_cache, pairs, quiet
 
 from agi.core.dht import DHTClient
 from agi.core.dht.cli.transfer.rows import LoadItem
-from agi.core.dht.cli.transfer.shared_parts import with_own_parts
+from agi.core.dht.cli.transfer.shared_parts import copy_shared_parts
 from agi.core.dht.cognitive.sessions import Sessions
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.integrations import journal
@@ -59,12 +59,12 @@ async def test_a_loaded_collection_shares_no_parts_with_the_live_one(writes: lis
         [whole] = [whole async for whole in client.iterate_whole("k")]
         live = [entry.key for entry in whole.parts]
         dumped = [LoadItem("-", entry.key, entry.value) for entry in (*whole.parts, whole.entry)]
-        assert live and list(with_own_parts(client_with([]), dumped)) == dumped
-        assert list(with_own_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
+        assert live and list(copy_shared_parts(client_with([]), dumped)) == dumped
+        assert list(copy_shared_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
         cannot_scan: Any = SimpleNamespace(iterate_keys=unavailable)
-        assert list(with_own_parts(cannot_scan, dumped))[-1] != dumped[-1]
+        assert list(copy_shared_parts(cannot_scan, dumped))[-1] != dumped[-1]
 
-        await client.put_many({item.key: item.value for item in with_own_parts(client_with(live), dumped)})
+        await client.put_many({item.key: item.value for item in copy_shared_parts(client_with(live), dumped)})
         await client.delete_many(live)
         empty_cache()
         assert [await ask(command) for command in reads] == before
@@ -93,9 +93,9 @@ async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[
     [whole] = [whole async for whole in client.iterate_whole(key)]
     live = [entry.key for entry in whole.parts]
     dumped = [LoadItem("-", entry.key, entry.value) for entry in (*whole.parts, whole.entry)]
-    assert live and list(with_own_parts(client_with([]), dumped)) == dumped
-    assert list(with_own_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
-    await client.put_many({item.key: item.value for item in with_own_parts(client_with(live), dumped)})
+    assert live and list(copy_shared_parts(client_with([]), dumped)) == dumped
+    assert list(copy_shared_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
+    await client.put_many({item.key: item.value for item in copy_shared_parts(client_with(live), dumped)})
     await client.delete_many(live)
     return live
 
@@ -104,7 +104,12 @@ async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[
 async def test_a_loaded_journal_shares_no_parts_with_the_live_one(
     monkeypatch: pytest.MonkeyPatch, id_kind: str
 ) -> None:
-    for name, value in {"CHUNK_BYTES": 100, "LARGE_BYTES": 200, "INDEX_SEGMENTS": 3, "RECORDS": id_kind}.items():
+    for name, value in {
+        "CHUNK_BYTES": 100,
+        "LARGE_BYTES": 200,
+        "UNINDEXED_SEGMENTS_MAX": 3,
+        "RECORDS": id_kind,
+    }.items():
         monkeypatch.setattr(journal, name, value)
     records = [bytes([number]) * (5, 80, 250)[number % 3] for number in range(40)]
     async with Cluster(1, factor=1) as cluster:
@@ -138,8 +143,8 @@ def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
         LoadItem("-", f"queue:q:piece:{run.id.hex()}", encode_chunk([b"job"])),
         LoadItem("-", "queue:q:head", msgspec.msgpack.encode(head)),
     ]
-    assert list(with_own_parts(client_with([]), dumped)) == dumped
-    copy, _, loaded = with_own_parts(client_with([dumped[0].key]), dumped)
+    assert list(copy_shared_parts(client_with([]), dumped)) == dumped
+    copy, _, loaded = copy_shared_parts(client_with([dumped[0].key]), dumped)
     run.id = bytes.fromhex(copy.key.removeprefix("queue:q:piece:"))
     assert head_of(loaded.value) == QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})
 
@@ -152,7 +157,7 @@ def test_an_index_of_a_queue_may_precede_its_chunks_but_must_not_lack_one() -> N
         LoadItem("-", "queue:q:head", msgspec.msgpack.encode(QueueHead(runs=[index]))),
     ]
     client = client_with([dumped[0].key])
-    index_copy, _, chunk_copy, _, head = with_own_parts(client, dumped)
+    index_copy, _, chunk_copy, _, head = copy_shared_parts(client, dumped)
     assert CHUNKS.references(head.key, head.value) == [index_copy.key] != [dumped[0].key]
     assert CHUNKS.references(index_copy.key, index_copy.value) == [chunk_copy.key] != [dumped[1].key]
-    assert list(with_own_parts(client, dumped[::2]))[-1] == dumped[-1]
+    assert list(copy_shared_parts(client, dumped[::2]))[-1] == dumped[-1]

@@ -476,7 +476,7 @@ def test_ctrl_c_interrupts_the_command(terminal: Any, helpers: Any, read: str) -
 RUN = """
 import os, sys
 from agi.core.dht.cli import subprocesses
-subprocesses.WAIT_NOTICE_S = 0
+subprocesses.STILL_RUNNING_NOTICE_S = 0
 print("returned:", subprocesses.run(["sh", "-c", sys.argv[1]], os.environ, lambda: True, 1.0).code, flush=True)
 sys.stdin.read()  # The end of the session could hang up the processes that are left.
 """

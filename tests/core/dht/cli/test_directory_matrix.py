@@ -232,11 +232,13 @@ class Operator:
 
     def open(self):
         before = {*self.path.glob("dht.*")}
-        places = autostart.reach_directory(str(self.path))
+        places = autostart.find_or_start_node(str(self.path))
         if min(places).startswith("unix:"):
             return self._open()
         assert {*self.path.glob("dht.*")} == before
-        with mock.patch.object(autostart, "reach_directory", return_value=places):  # Spares the wait for the members.
+        with mock.patch.object(
+            autostart, "find_or_start_node", return_value=places
+        ):  # Spares the wait for the members.
             try:
                 return self._open(connect_timeout=0.5)
             except DHTError as error:
@@ -298,7 +300,7 @@ def test_a_directory_gives_all_of_its_data_or_names_the_right_command(
 async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
     async def refusal(path):
         with pytest.raises(FolderUnusable, match="agi-dht restore-folder") as refused:
-            await asyncio.to_thread(autostart.reach_directory, str(path))
+            await asyncio.to_thread(autostart.find_or_start_node, str(path))
         return str(refused.value)
 
     async with Nodes() as nodes:
@@ -326,9 +328,9 @@ async def test_a_member_does_not_lead_to_another_store_on_a_former_port(tmp_path
         assert not (tmp_path / "0" / "dht.open").exists()
         async with Nodes() as nodes:
             await nodes.client(await nodes.serve(tmp_path / "other", addresses[port]))
-            places = await asyncio.to_thread(autostart.reach_directory, str(tmp_path / "0"))
+            places = await asyncio.to_thread(autostart.find_or_start_node, str(tmp_path / "0"))
             with (
-                mock.patch.object(autostart, "reach_directory", return_value=places),
+                mock.patch.object(autostart, "find_or_start_node", return_value=places),
                 pytest.raises(ConnectFailed, match="has other data" if port else "none of its nodes answers"),
             ):
                 await DHTClient.open(tmp_path / "0", connect_timeout=0.5)
@@ -340,7 +342,7 @@ async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_sto
         async with Nodes() as first:
             await first.client(await first.serve(tmp_path / "state", address))
             client = await nodes.enter_async_context(await DHTClient.open(tmp_path / "state", timeout=0.5))
-            nodes.enter_context(mock.patch.object(autostart, "reach_directory", side_effect=ConnectFailed("slow")))
+            nodes.enter_context(mock.patch.object(autostart, "find_or_start_node", side_effect=ConnectFailed("slow")))
         await (await nodes.client(await nodes.serve(tmp_path / "other", address))).put("who", b"other")
         with pytest.raises(DHTError, match="another cluster"):
             await client._core.live().topology.learn(address)

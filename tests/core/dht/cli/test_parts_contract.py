@@ -102,7 +102,7 @@ def _small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in {
         "integrations.journal.CHUNK_BYTES": 100,
         "integrations.journal.LARGE_BYTES": 200,
-        "integrations.journal.INDEX_SEGMENTS": 3,
+        "integrations.journal.UNINDEXED_SEGMENTS_MAX": 3,
         "client.api.large_values.CHUNK_BYTES": 1000,
         "queues.additions.CHUNK_JOBS": 2,
         "queues.additions.INLINE_JOB_BYTES": 16,

@@ -272,8 +272,8 @@ async def test_calls_queued_behind_a_failing_update_time_out_with_it() -> None:
             await asyncio.sleep(0.05)
             raise Unavailable("no answer")
 
-        first = values._retrying(KEY, values.terms(KEY, None, WAIT_S), attempt)
-        others = [values._retrying(KEY, values.terms(KEY, None, 0.01), attempt) for _ in range(3)]
+        first = values._retry_on_conflict(KEY, values.write_terms(KEY, None, WAIT_S), attempt)
+        others = [values._retry_on_conflict(KEY, values.write_terms(KEY, None, 0.01), attempt) for _ in range(3)]
         errors = await asyncio.gather(first, *others, return_exceptions=True)
         assert len(attempts) == 1 and [type(error) for error in errors] == [Unavailable] + [TimedOut] * 3
 
@@ -307,7 +307,7 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
     monkeypatch.setattr("agi.core.dht.parts.reassembly.BATCH_BYTES_MAX", 4000)
     monkeypatch.setattr("agi.core.dht.watch.inbox.READY_BYTES_MAX", 9000)
     monkeypatch.setattr(scan, "VALUE_BYTES_MAX", 1000)
-    monkeypatch.setattr(scan, "LARGE_BYTES_MAX", 12_000)
+    monkeypatch.setattr(scan, "LARGE_VALUES_BYTES_MAX", 12_000)
     read, reads = large.read_range, list[Any]()
     monkeypatch.setattr(large, "read_range", lambda *given: reads.append(given) or read(*given))
     async with Cluster(1) as cluster:

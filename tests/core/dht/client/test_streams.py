@@ -184,7 +184,7 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
 
 
 async def test_a_cancelled_writer_does_not_wait_for_an_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(large_values, "CANCEL_CLEANUP_S", 0.01)
+    monkeypatch.setattr(large_values, "CLEANUP_TIMEOUT_S", 0.01)
     async with Cluster(1) as cluster:
         client = await cluster.client(timeout=10 * WAIT_S)
         writer = client.open_writer("k")

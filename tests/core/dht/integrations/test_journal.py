@@ -28,7 +28,7 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
         "HEAD_BYTES": 60,
         "HEAD_SEGMENTS": 6,
         "KEPT_SEGMENTS": 2,
-        "INDEX_SEGMENTS": 3,
+        "UNINDEXED_SEGMENTS_MAX": 3,
         "CHUNK_BYTES": 100,
         "LARGE_BYTES": 150,
     }.items():

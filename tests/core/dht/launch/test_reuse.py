@@ -113,10 +113,10 @@ def test_node_count_that_cannot_serve_the_stored_data_is_reported(members: int, 
         cluster = stored.StoredCluster("data")
     for count in range(1, 6):
         if count in works:
-            assert (f"runs without dht-{count}" in cluster.check_count(count)) == (count < members)
+            assert (f"runs without dht-{count}" in cluster.check_node_count(count)) == (count < members)
         else:
             with pytest.raises(FolderMismatch, match=rf"data of {members} nodes?, but this launch starts {count}"):
-                cluster.check_count(count)
+                cluster.check_node_count(count)
 
 
 @pytest.mark.parametrize(("name", "data"), [("lab", ""), (None, ".")])

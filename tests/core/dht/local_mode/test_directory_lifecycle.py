@@ -461,13 +461,13 @@ def test_a_client_refuses_a_copy_that_is_served_at_the_same_address(tmp_path: Pa
 async def test_a_client_of_the_other_members_does_not_recreate_the_directory(
     store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(autostart, "reach_directory", lambda *_, **__: {"member:7000": "disk"})
+    monkeypatch.setattr(autostart, "find_or_start_node", lambda *_, **__: {"member:7000": "disk"})
     connector, greet = LocalModeConnector(), mock.AsyncMock(return_value=(mock.Mock(), mock.Mock(disk_id="disk")))
     await connector.greet(f"{SCHEME}{store}", greet)
     shutil.rmtree(store)
     with pytest.raises(FolderUnusable, match="was deleted"):
         await connector.greet(f"{SCHEME}{store}", greet)
-    connector.check_only_node("disk")  # That member's data is elsewhere.
+    connector.check_store_not_lost("disk")  # That member's data is elsewhere.
 
 
 @pytest.mark.linux
@@ -555,7 +555,7 @@ threading.Thread(target=lambda: (threading.main_thread().join(), count())).start
 
 @pytest.mark.posix
 def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    reach, reaching, reached = autostart.reach_directory, threading.Event(), threading.Event()
+    reach, reaching, reached = autostart.find_or_start_node, threading.Event(), threading.Event()
 
     def noted(*arguments: object, **options: object) -> list[str]:
         reaching.set()
@@ -565,7 +565,7 @@ def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypa
             reached.set()
 
     with SyncDHTClient.open(tmp_path, timeout=30):
-        monkeypatch.setattr(autostart, "reach_directory", noted)
+        monkeypatch.setattr(autostart, "find_or_start_node", noted)
         os.kill(lock_files.holder_of(str(tmp_path))["pid"], signal.SIGKILL)
         assert reaching.wait(30)
     assert reached.is_set() and not in_use(tmp_path)

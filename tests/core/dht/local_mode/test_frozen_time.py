@@ -19,7 +19,7 @@ from agi.core.dht.local_mode import autostart
 @pytest.mark.posix
 def test_a_directory_opens_while_the_monotonic_clock_is_faked(tmp_path: Path) -> None:
     def monotonic() -> float:
-        return time.monotonic() if sys._getframe(1).f_code.co_name == "reach_directory" else 1e9
+        return time.monotonic() if sys._getframe(1).f_code.co_name == "find_or_start_node" else 1e9
 
     frozen = SimpleNamespace(monotonic=monotonic)
     with (

@@ -104,7 +104,7 @@ def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
 
 @in_virtual_time()
 async def test_transactions_wait_for_their_turn_to_relay(cluster: Cluster) -> None:
-    with mock.patch.object(workers, "RELAYS_AT_ONCE", 2):
+    with mock.patch.object(workers, "CONCURRENT_RELAYS", 2):
         client, running, most = await cluster.client(), set[str](), 0
         queue = client.queue("jobs")
         relay = queue._adding.relay

@@ -26,7 +26,7 @@ from agi.core.dht import (
     Transaction,
     Unavailable,
 )
-from agi.core.dht.client.queues.isolation import ISOLATE_S
+from agi.core.dht.client.queues.isolation import ISOLATION_MAX_S
 
 
 def now() -> float:
@@ -136,9 +136,9 @@ def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: byte
         began, calls = now(), [asyncio.create_task(other.work(function))]
         await asyncio.sleep(0.5)
         calls.append(asyncio.create_task(queue.work(function, concurrency=4)))
-        await asyncio.sleep(ISOLATE_S + 1)
+        await asyncio.sleep(ISOLATION_MAX_S + 1)
         if long == b"other":
-            assert started[b"suspect"] > began + ISOLATE_S - 0.1, "it waits for the jobs of other queues too"
+            assert started[b"suspect"] > began + ISOLATION_MAX_S - 0.1, "it waits for the jobs of other queues too"
         if (crashes, long) == (3, b"suspect"):  # They could not both be excused, so another process must run one.
             job = await (await cluster.client()).queue("jobs").take(timeout=0)
             assert job is not None and job.body == b"second suspect" and b"second suspect" not in started

@@ -294,7 +294,7 @@ def test_job_counts_failures_and_crashes_separately() -> None:
     value, _ = changed(None, AddJobs(bytes(8), [pack(StoredJob(bytes(8), b"job"))]), 0)
     tries = crashes = 0
     for number, event in enumerate(["fails", "fails", "back", "fails", "crashes", "loaded", "leaves", "fails", "ends"]):
-        value, answer = changed(value, NextJobs("worker", [number], skips=2), 0)
+        value, answer = changed(value, NextJobs("worker", [number], crash_limit=2), 0)
         [job] = answer.taken
         assert (job.tries, job.crashes, head_of(value).reported) == (tries, crashes, {})
         tries, crashes = tries + (event in ("fails", "crashes")), crashes + (event == "crashes")

@@ -24,7 +24,7 @@ from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queues import job as job_calls
 from agi.core.dht.client.queues import queue as calls
 from agi.core.dht.client.queues.consumer import Consumer
-from agi.core.dht.client.queues.isolation import Suspect
+from agi.core.dht.client.queues.isolation import CrashSuspect
 from agi.core.dht.client.queues.lease_keeper import KeptLease
 from agi.core.dht.client.queues.work_loop import WorkLoop
 from agi.core.dht.client.queues.worker import QueueWorker
@@ -364,7 +364,7 @@ def other_queues_are_blamed() -> AbstractContextManager[Any]:
 
 def suspects_never_part() -> AbstractContextManager[Any]:
     """Q13: jobs without excuses left never run together. Here long ones do."""
-    return mock.patch.object(Suspect, "is_exclusive", False)
+    return mock.patch.object(CrashSuspect, "is_exclusive", False)
 
 
 def head_removed_blindly() -> AbstractContextManager[Any]:

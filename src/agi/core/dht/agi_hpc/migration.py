@@ -36,7 +36,7 @@ INTENT_PREFIX = "agi-dht-migration:"
 """The prefix of the intent records in a source store. Only an interrupted migration leaves one behind."""
 
 
-class _Intent(msgspec.Struct, array_like=True):
+class _CopyIntent(msgspec.Struct, array_like=True):
     """A write-ahead record of a copy, with the digests of the value that is sent and of the value that it replaces.
 
     It lets a resumed migration tell its own copy from an application's write. Versions and timestamps cannot, because a
@@ -211,7 +211,7 @@ class DataMigrator:
             async for page in source.pages(self.batch_size):
                 for entry in page:
                     if entry.key.startswith(INTENT_PREFIX):
-                        await _drop_finished(entry, source)
+                        await _drop_intent_if_finished(entry, source)
                         continue
                     node = after.get_node(entry.key)
                     if taker not in (None, node.node_id):
@@ -235,7 +235,7 @@ async def _are_same_store(source: StorageBackend, target: StorageBackend) -> boo
     key = INTENT_PREFIX + secrets.token_hex(16)
     async with asyncio.timeout(STORE_TIMEOUT_S):
         # The next migration drops it as the intent of a finished move, if this one is interrupted.
-        await _put(source, NewEntry(key, msgspec.msgpack.encode(_Intent(key + "-", b"", b""))))
+        await _put(source, NewEntry(key, msgspec.msgpack.encode(_CopyIntent(key + "-", b"", b""))))
         found = await target.get(key)
         await source.delete(key)
     return found is not None
@@ -250,12 +250,12 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
     async with asyncio.timeout(STORE_TIMEOUT_S):
         now: DHTEntry | None = entry
         stored = await source.get(intent_key)
-        intent = None if stored is None else msgpack_decoder(_Intent)(stored.value)
+        intent = None if stored is None else msgpack_decoder(_CopyIntent)(stored.value)
         while now is not None:
             entry = copy.copy(now)  # A store may return its own object, which the application can edit.
             there = await target.get(key)
             if there is None or _supersedes(entry, there, intent, by_time=clustered):
-                intent = _Intent(key, _digest(entry.value), b"" if there is None else _digest(there.value))
+                intent = _CopyIntent(key, _digest(entry.value), b"" if there is None else _digest(there.value))
                 await _put(source, NewEntry(intent_key, msgspec.msgpack.encode(intent)))
                 await _put(target, copy.copy(entry))
             if await source._delete_unchanged(entry):
@@ -269,7 +269,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
             await source.delete(intent_key)
 
 
-def _supersedes(entry: DHTEntry, there: DHTEntry, intent: _Intent | None, *, by_time: bool) -> bool:
+def _supersedes(entry: DHTEntry, there: DHTEntry, intent: _CopyIntent | None, *, by_time: bool) -> bool:
     """Whether the source's entry is newer than the target's. `by_time` means that their versions are not comparable."""
     if intent is not None:
         if _digest(there.value) in (intent.sent, intent.replaced):
@@ -289,10 +289,10 @@ async def _put(store: StorageBackend, entry: DHTEntry) -> None:
     await store.delete(entry.key)  # An older value must not outlive the expired one.
 
 
-async def _drop_finished(record: DHTEntry, source: StorageBackend) -> None:
-    """Deletes a copy's write-ahead record (`_Intent`) if its entry is no longer in the source store."""
+async def _drop_intent_if_finished(record: DHTEntry, source: StorageBackend) -> None:
+    """Deletes a copy's write-ahead record (`_CopyIntent`) if its entry is no longer in the source store."""
     async with asyncio.timeout(STORE_TIMEOUT_S):
-        if await source.get(msgpack_decoder(_Intent)(record.value).key) is None:
+        if await source.get(msgpack_decoder(_CopyIntent)(record.value).key) is None:
             await source.delete(record.key)
 
 

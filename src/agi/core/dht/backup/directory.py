@@ -199,7 +199,7 @@ class BackupDirectory:
                 damaged[name] = error.message
         return sorted(manifests, key=lambda manifest: manifest.info.rank), damaged
 
-    def last_rank(self) -> int:
+    def highest_snapshot_rank(self) -> int:
         return max((manifest.info.rank for manifest in self.survey()[0]), default=0)
 
     def choose(self, name: str | None) -> BackupManifest:
@@ -275,7 +275,7 @@ class BackupDirectory:
             system.despite_conflicts(lambda: partial.replace(self._manifests / f"{manifest.info.name}.json"))
             system.sync_path(self._manifests)
 
-    def leftovers(self) -> dict[str, int]:
+    def unreferenced_files(self) -> dict[str, int]:
         """Returns the sizes of the files that no snapshot needs, such as those of an interrupted backup, by name."""
         with self._reading():
             needed = set[str]()
@@ -293,7 +293,7 @@ class BackupDirectory:
             for name in names:
                 (self._manifests / f"{name}.json").unlink()
             system.sync_path(self._manifests)
-            for name in self.leftovers().keys() - spared:
+            for name in self.unreferenced_files().keys() - spared:
                 (self._files / name).unlink()
 
     def prune(self, added: BackupManifest, keep: int | None) -> tuple[list[str], dict[str, str]]:

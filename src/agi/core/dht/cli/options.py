@@ -12,7 +12,7 @@ from click.core import ParameterSource
 from agi.core.dht.cli import output
 
 
-def given(*options: str) -> list[str]:
+def given_options(*options: str) -> list[str]:
     """Returns those of `options` that the user typed on the command line, before or after the command's name."""
     if (context := click.get_current_context(silent=True)) is None:
         return []
@@ -28,7 +28,7 @@ def given(*options: str) -> list[str]:
 
 def warn_unused(*options: str, when: str) -> None:
     """Warns "OPTION has no effect" followed by `when`, for each of these options that the user typed."""
-    for option in given(*options):
+    for option in given_options(*options):
         warn_ignored(option, when=when)
 
 

@@ -10,7 +10,7 @@ from rich.cells import cell_len, set_cell_size
 from agi.core.dht.cli import output
 from agi.core.dht.types import Entry
 
-READ_AHEAD = 200
+READ_AHEAD_ENTRIES = 200
 """How many entries `scan` reads ahead to choose the width of the key column. Later entries are printed as they
 arrive."""
 KEY_MAX = 32
@@ -21,7 +21,7 @@ SIZE = 10
 def show(entries: Iterable[tuple[Entry, int]]) -> None:
     """Prints a table of a scan's entries. Each entry comes with the size of its whole value."""
     left = iter(entries)
-    first = list(islice(left, READ_AHEAD))
+    first = list(islice(left, READ_AHEAD_ENTRIES))
     if not first:
         output.note("no keys")
         return

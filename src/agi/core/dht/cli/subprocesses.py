@@ -28,16 +28,16 @@ POLL_S = 0.05
 """How often to check whether the child command has been suspended, or must be terminated because its lock was lost."""
 KILLED_S = 1.0
 """How long to wait for the child command's process group to disappear after SIGKILL."""
-WAIT_NOTICE_S = 2.0
+STILL_RUNNING_NOTICE_S = 2.0
 """After this long, the user is told that the rest of the command's process group is still running."""
-WITNESS_EXIT_S = 5.0
-"""How long the `_WITNESS` process may take to exit before it is killed."""
+SIGNAL_OBSERVER_EXIT_TIMEOUT_S = 5.0
+"""How long the `_SIGNAL_OBSERVER_COMMAND` process may take to exit before it is killed."""
 LINGER_S = 10.0
 """How long the rest of a group may outlive a leader that failed by itself. Its workers could wait for it forever."""
 FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
 _KEYBOARD_SIGNALS = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
-_WITNESS = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
+_SIGNAL_OBSERVER_COMMAND = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
 """A helper process that joins the command's process group to observe the terminal's signals, which do not reach this
 process. It exits with 1 if it gets SIGINT or SIGQUIT before its stdin ends. It also stops whenever a member of the
 group needs the terminal, which a leader such as `timeout` does not."""
@@ -112,7 +112,7 @@ def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callab
     anything.
     """
     group.interrupted = False
-    note_at, end_at = time.monotonic() + WAIT_NOTICE_S, time.monotonic() + max(LINGER_S, grace_s)
+    note_at, end_at = time.monotonic() + STILL_RUNNING_NOTICE_S, time.monotonic() + max(LINGER_S, grace_s)
     ended = False
     while group.is_running():
         if not allowed():
@@ -252,7 +252,7 @@ class _Terminal:
             system.signal_group(self._group.number, signal.SIGSTOP)
             try:
                 self._witness = subprocess.Popen(
-                    _WITNESS, stdin=subprocess.PIPE, env={}, process_group=self._group.number
+                    _SIGNAL_OBSERVER_COMMAND, stdin=subprocess.PIPE, env={}, process_group=self._group.number
                 )
             finally:
                 self._group.send(signal.SIGCONT)
@@ -323,7 +323,7 @@ class _Terminal:
         if witness is not None:
             witness.send_signal(signal.SIGCONT)
             try:
-                witness.communicate(timeout=WITNESS_EXIT_S)
+                witness.communicate(timeout=SIGNAL_OBSERVER_EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
                 witness.kill()
             if witness.wait():

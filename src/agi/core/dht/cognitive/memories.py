@@ -15,11 +15,11 @@ from typing import Any
 from agi.core.dht.client import Collection, DHTClient
 from agi.core.dht.client.api.search import (
     check_dims,
-    check_vacant,
+    check_no_overlap,
     checked_k,
     definition_key,
     open_collection,
-    open_undefined,
+    open_without_definition,
     verify,
 )
 from agi.core.dht.client.api.transactions import Transaction
@@ -90,7 +90,7 @@ class MemoryIndex:
                 definition = (await self._collection(prefix)).definition
             except NotFound:
                 definition = new = _definition(vector)
-                await check_vacant(self._client, prefix)
+                await check_no_overlap(self._client, prefix)
                 with suppress(AccessDenied):  # Other dimensions would hide the embeddings of a loaded dump.
                     await check_dims(self._client, prefix, new)
             fields = {f"{field}={value}": True for field, value in labels(made) if field}
@@ -208,7 +208,7 @@ class MemoryIndex:
         try:
             collection = await self._collection(prefix)
         except NotFound:
-            collection = await open_undefined(self._client, prefix, _definition(vector))
+            collection = await open_without_definition(self._client, prefix, _definition(vector))
         where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)

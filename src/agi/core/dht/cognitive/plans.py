@@ -58,7 +58,7 @@ FALLBACK_POLL_S = 2.0
 """A caller that waits for another process's plan polls at this interval even while it has a watch, because that process
 may crash after storing the plan but before announcing it."""
 CHECKSUM_BYTES = 16
-CHECKSUM_OUTLIVES_MS = 60_000
+CHECKSUM_EXTRA_TTL_MS = 60_000
 """A checksum expires this long after the id that it guards, because an id without a checksum is trusted."""
 
 _log = logging.getLogger("agi.core.dht.cognitive")
@@ -210,7 +210,7 @@ class PlanCache(Generic[V]):
         async def with_request(tx: Transaction) -> None:
             assert name is not None
             stored, ttl_ms = same(await tx.get(_key(plan_id))), ttl_to_ms(self._ttl)
-            longer_ms = ttl_ms and min(ttl_ms + CHECKSUM_OUTLIVES_MS, TTL_MS_MAX)
+            longer_ms = ttl_ms and min(ttl_ms + CHECKSUM_EXTRA_TTL_MS, TTL_MS_MAX)
             tx.put(_key(plan_id), stored, self._ttl)
             tx.put(_checksum_key(name), _checksum(stored) + plan_id.encode(), longer_ms / 1000)
             tx.put(_request_key(name), plan_id.encode(), self._ttl)

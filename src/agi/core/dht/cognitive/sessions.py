@@ -182,7 +182,7 @@ class Sessions:
             nonlocal count, spare
             head = self._take_head(session_id, value)
             if older is not None and not verified and older.contradicts(head.session):
-                raise _CacheInDoubt
+                raise _StaleCache
             fresh = head.new_turns(new, older)
             count = head.session.turns + len(fresh)
             if not fresh:
@@ -202,7 +202,7 @@ class Sessions:
                     return await self._client.update(key, added, ttl_seconds=self._ttl, timeout=timeout)
                 except _NothingNew:
                     return None
-                except _CacheInDoubt:
+                except _StaleCache:
                     current, verified = await self._head(session_id), True
                     if current is None or (older is not None and older.contradicts(current)):
                         older = None
@@ -214,7 +214,7 @@ class Sessions:
                     if current is not None and _count_movable_turns(current):
                         await self._move(current)
 
-        with self._counting_append(session_id):
+        with self._track_append(session_id):
             stored = await retry_until_known(attempt, timeout)
         if stored is not None and spare and session_id not in self._moving:
             with contextlib.suppress(DHTError):  # The turns are stored; a later append retries the spill.
@@ -233,7 +233,7 @@ class Sessions:
             self._heads.popitem(last=False)
 
     @contextlib.contextmanager
-    def _counting_append(self, session_id: str) -> Iterator[None]:
+    def _track_append(self, session_id: str) -> Iterator[None]:
         self._appending[session_id] += 1
         try:
             yield
@@ -416,7 +416,7 @@ class _SessionDeleted(Exception):
     """Signals that the session was deleted while its older turns were being read, so the read must start over."""
 
 
-class _CacheInDoubt(Exception):
+class _StaleCache(Exception):
     """Signals that the cached ids of older turns contradict the session's main record, which must be read again."""
 
 

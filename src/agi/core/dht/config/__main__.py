@@ -124,7 +124,12 @@ def docs() -> str:
     return "\n".join(lines).rstrip("\n") + "\n"
 
 
-_SCALED = ("hints.bytes_max_mb", "requests.pending_bytes_max_mb", "search.memory_max_mb", "storage.cache_size_mb")
+_SCALED_SETTINGS = (
+    "hints.bytes_max_mb",
+    "requests.pending_bytes_max_mb",
+    "search.memory_max_mb",
+    "storage.cache_size_mb",
+)
 """The limits that `Config.bytes_max` scales. The example must not set them."""
 
 
@@ -141,9 +146,9 @@ def example() -> str:
             unit = f" [{row.unit}]" if row.unit else ""
             comment = f"{row.doc} ({row.kind.accepts}){unit}".replace("`", "")
             lines += [f"    # {line}" for line in textwrap.wrap(comment, 112, break_on_hyphens=False)]
-            if f"{group}.{name}" in _SCALED:
+            if f"{group}.{name}" in _SCALED_SETTINGS:
                 lines += ["    # Unless it is set, it is lower on a machine with little memory."]
-            lines += [f"    {'# ' * (f'{group}.{name}' in _SCALED)}{name}: {_default(group, name)}", ""]
+            lines += [f"    {'# ' * (f'{group}.{name}' in _SCALED_SETTINGS)}{name}: {_default(group, name)}", ""]
         lines.pop()
     return "\n".join(lines) + "\n"
 

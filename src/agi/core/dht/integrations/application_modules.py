@@ -78,7 +78,7 @@ def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str,
             continue
         with contextlib.suppress(OSError):  # The file is in an archive, or was deleted.
             source = _parse(Path(spec.origin).read_bytes())
-            yield name, source.digest, dict(_differences(name, spec.origin, source))
+            yield name, source.digest, dict(_differences_from_source(name, spec.origin, source))
             left += [module for each in source.imports for module in each.modules(spec.parent)]
 
 
@@ -128,7 +128,7 @@ def _parse(content: bytes) -> Source:
     return Source(hashlib.sha256(ast.dump(tree).encode()).hexdigest(), tuple(imports), literals, functions)
 
 
-def _differences(name: str, file: str, source: Source) -> Iterator[tuple[str, object]]:
+def _differences_from_source(name: str, file: str, source: Source) -> Iterator[tuple[str, object]]:
     """Yields the literals and functions of an imported module that differ from those in its file, because the program
     has replaced them or the file was edited after the import."""
     defined = {code.co_qualname for code in source.functions}

@@ -44,7 +44,7 @@ sessions reads all of them."""
 RENEWED_AFTER, SUBAGENT_TTLS, MARKER_TTLS = 0.25, 1.5, 3.0
 """Multiples of the session's TTL: the marker's age at which the subagents are renewed, the subagents' TTL, and the
 marker's TTL."""
-TOUCHES_AT_ONCE = 128
+CONCURRENT_RENEWALS = 128
 
 
 class DHTSessionStore(KeepsValues, SessionStore):
@@ -107,8 +107,8 @@ class DHTSessionStore(KeepsValues, SessionStore):
         ttl_seconds = self._ttl(SUBAGENT_TTLS if exists or not is_subagent else 1)
         if is_due := self._is_renewal_due(marker):
             names = await self._subagents(session)
-            for first in range(0, len(names), TOUCHES_AT_ONCE):
-                await all_of(self._keys.touch(name, ttl_seconds) for name in names[first : first + TOUCHES_AT_ONCE])
+            for first in range(0, len(names), CONCURRENT_RENEWALS):
+                await all_of(self._keys.touch(name, ttl_seconds) for name in names[first : first + CONCURRENT_RENEWALS])
             if exists:
                 await self._mark(session, MARKER_TTLS)
         if exists and is_subagent:

@@ -12,12 +12,12 @@ from typing import Any, TypeVar
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
 from agi.core.dht.client.api.search import (
     check_dims,
-    check_vacant,
+    check_no_overlap,
     drop,
     expected_definition,
     hidden_by_older_nodes,
     open_collection,
-    open_undefined,
+    open_without_definition,
     slices_of,
     verify,
     write_items,
@@ -79,7 +79,7 @@ class OwnCollection:
     async def check_prefix(self) -> None:
         """Raises InvalidRequest if another collection's items could be mistaken for the integration's."""
         start = await self._keys.start()
-        await self._keys.call_with_retries(lambda client, timeout: check_vacant(client, start, timeout))
+        await self._keys.call_with_retries(lambda client, timeout: check_no_overlap(client, start, timeout))
 
     async def search(
         self,
@@ -177,7 +177,9 @@ class OwnCollection:
         except NotFound:
             if wanted is None:
                 raise
-        return await open_undefined(client, await self._keys.start(), wanted, timeout, self._keys.owns_key, under)
+        return await open_without_definition(
+            client, await self._keys.start(), wanted, timeout, self._keys.owns_key, under
+        )
 
     async def _open_to_write(self, wanted: Definition, client: DHTClient, timeout: float | None) -> Collection:
         try:

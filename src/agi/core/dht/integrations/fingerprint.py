@@ -50,13 +50,20 @@ _BOOKKEEPING_ATTRIBUTES = re.compile(
 )
 """The special attributes of a class that differ between runs, or change when the class is used. All others count."""
 _VECTORIZE_SETTINGS = "pyfunc", "otypes", "excluded", "signature"
-_IMMUTABLE = operator.itemgetter, operator.attrgetter, operator.methodcaller, slice, struct.Struct, datetime.tzinfo
+_IMMUTABLE_TYPES = (
+    operator.itemgetter,
+    operator.attrgetter,
+    operator.methodcaller,
+    slice,
+    struct.Struct,
+    datetime.tzinfo,
+)
 """Immutable classes that may not define `__hash__`."""
 _DESCRIBED_TYPES = type, types.FunctionType, types.MethodType, types.BuiltinFunctionType, functools.partial
 """The callable types that are described explicitly, so their attributes need not be searched for code."""
 _VERSION = "_dht_cache_version"
 """The attribute in which a function holds its `cache_version`."""
-_AS_VALUE = ""
+_USED_AS_VALUE = ""
 """A marker for any use of a variable other than reading one of its attributes."""
 
 
@@ -107,7 +114,7 @@ def cache_version(version: str | int) -> Callable[[F], F]:
         raise InvalidRequest(f"cache_version requires a str or an int; got {type(version).__name__}")
 
     def mark(function: F) -> F:
-        if not isinstance(inner := _layers(function)[-1], types.FunctionType):
+        if not isinstance(inner := _decorator_chain(function)[-1], types.FunctionType):
             raise InvalidRequest(f"cache_version must decorate a Python function; got {type(inner).__name__}")
         vars(inner)[_VERSION] = (*vars(inner).get(_VERSION, ()), str(version))
         return function
@@ -181,7 +188,7 @@ class _Describer:
             case types.MethodType():
                 return self.describe(value.__func__), self.describe(value.__self__)
             case types.BuiltinFunctionType() if _is_bound(value):
-                return value.__name__, self.describe(self._input(value.__self__))
+                return value.__name__, self.describe(self._value_to_hash(value.__self__))
             case slice():
                 return "slice", self.describe((value.start, value.stop, value.step))
             case struct.Struct() if type(value) is struct.Struct:  # It cannot be pickled.
@@ -217,7 +224,7 @@ class _Describer:
         """Describes a nested value. An application's module is described whole, because it is unknown which of its
         attributes will be used."""
         if isinstance(value, types.ModuleType) and is_application_module(value.__name__):
-            return value.__name__, self._modules([value.__name__])
+            return value.__name__, self._describe_modules([value.__name__])
         return self.describe(value)
 
     def _object(self, value: Any) -> object:
@@ -226,31 +233,36 @@ class _Describer:
         if (type(value).__module__, type(value).__name__) == ("numpy", "vectorize"):
             return kind, self.describe([attributes.get(name) for name in _VECTORIZE_SETTINGS])
         inner = attributes.get("__wrapped__") or attributes.get("func")
-        if callable(inner) and (callable(value) or isinstance(inner, types.FunctionType) or _layers(inner)[1:]):
+        if callable(inner) and (
+            callable(value) or isinstance(inner, types.FunctionType) or _decorator_chain(inner)[1:]
+        ):
             # Decorators such as `functools.cache` store the function there.
             is_wrapper = "__wrapped__" in attributes and not is_own  # Its other attributes are a library's bookkeeping.
-            return kind, self.describe(inner), *([] if is_wrapper else [self._attributes(attributes)])
+            return kind, self.describe(inner), *([] if is_wrapper else [self._describe_attributes(attributes)])
         if not self._with_state and not _is_constant(value):
-            parts = [*filter(None, [_name_of(value) or _public_name(value)]), *map(self.describe, _held_code(value))]
+            parts = [
+                *filter(None, [_name_of(value) or _public_name(value)]),
+                *map(self.describe, _stored_application_code(value)),
+            ]
             return (kind, *parts) if parts else kind
         pickler = _Pickler()
         try:
             pickler.dump(value)
         except Exception:  # noqa: BLE001  # For example a lock or a connection, or an object that holds one.
-            held = map(self.describe, _held_code(value))
+            held = map(self.describe, _stored_application_code(value))
             if isinstance(value, dict | list | tuple):
                 return kind, self.describe(dict(value) if isinstance(value, dict) else [*value]), *held
             is_open = is_own or isinstance(value, types.SimpleNamespace | argparse.Namespace)
-            return kind, self._attributes(attributes) if is_open else _public_name(value), *held
+            return kind, self._describe_attributes(attributes) if is_open else _public_name(value), *held
         named = {*map(id, pickler.code)}
         hidden = [each for each in pickler.held if id(each) not in named]
         code = [self.describe(each) for each in (*pickler.code, *hidden) if each is not type(value)]
         return kind, pickler.digest.hexdigest(), *code
 
-    def _attributes(self, attributes: dict[str, object]) -> object:
-        return self.describe({name: self._input(each) for name, each in attributes.items() if name[:2] != "__"})
+    def _describe_attributes(self, attributes: dict[str, object]) -> object:
+        return self.describe({name: self._value_to_hash(each) for name, each in attributes.items() if name[:2] != "__"})
 
-    def _input(self, value: Any, uses: frozenset[str] = frozenset((_AS_VALUE,))) -> object:
+    def _value_to_hash(self, value: Any, uses: frozenset[str] = frozenset((_USED_AS_VALUE,))) -> object:
         """Returns what to hash for a variable: its value, or only its type if the value must not affect the
         fingerprint.
 
@@ -274,7 +286,9 @@ class _Describer:
             if _cell_has_value(cell)
         }
         if id(function) not in self._roots and not _is_application_function(function):
-            wrapped = [each for each in cells.values() if isinstance(each, types.FunctionType) or _runs_own_code(each)]
+            wrapped = [
+                each for each in cells.values() if isinstance(each, types.FunctionType) or _runs_application_code(each)
+            ]
             version = [vars(function)[_VERSION]] if _VERSION in vars(function) else []
             self.has_helpers |= bool(version)
             return function.__module__, function.__qualname__, *map(self.describe, wrapped), *version
@@ -283,20 +297,22 @@ class _Describer:
         imported = [
             name for each in references.imports for name in each.modules(function.__globals__.get("__package__"))
         ]
-        closed, used = (dict(self._variables(each, references, imported)) for each in (cells, variables))
-        more = self._modules(imported)
-        attributes = [self._input(each) for name, each in vars(function).items() if name[:2] != "__"]
+        closed, used = (dict(self._used_variables(each, references, imported)) for each in (cells, variables))
+        more = self._describe_modules(imported)
+        attributes = [self._value_to_hash(each) for name, each in vars(function).items() if name[:2] != "__"]
         helpers = [*filter(_is_helper, (*closed.values(), *used.values(), *attributes))]
         of_modules = [(name.rpartition(".")[2], each) for name, each in (closed | used).items() if "." in name]
         helpers += [each for name, each in (*cells.items(), *variables.items(), *of_modules) if _is_alias(name, each)]
-        self.has_helpers |= bool(more) or any({*map(id, _layers(each))}.isdisjoint(self._roots) for each in helpers)
+        self.has_helpers |= bool(more) or any(
+            {*map(id, _decorator_chain(each))}.isdisjoint(self._roots) for each in helpers
+        )
         parts = [*map(self.describe, (code, function.__defaults__, function.__kwdefaults__))]
         parts += [self.describe(each, self.describe) for each in ([*closed.values()], used)]
         if attributes:
-            parts.append(self._attributes(vars(function)))
+            parts.append(self._describe_attributes(vars(function)))
         return *parts, *more
 
-    def _variables(
+    def _used_variables(
         self, variables: dict[str, object], references: _References, imported: list[str]
     ) -> Iterator[tuple[str, object]]:
         """Yields a function's variables and, for those that are application modules, the attributes that it uses. Adds
@@ -304,17 +320,17 @@ class _Describer:
         left, expanded = [*variables.items()], set()
         while left:
             name, value = left.pop(0)
-            uses = references.uses.get(name.rpartition(".")[2], frozenset((_AS_VALUE,)))
+            uses = references.uses.get(name.rpartition(".")[2], frozenset((_USED_AS_VALUE,)))
             if self._with_state or name not in references.assigned:
-                yield name, self._input(value, uses)
+                yield name, self._value_to_hash(value, uses)
             if isinstance(value, types.ModuleType) and is_application_module(value.__name__) and value not in expanded:
                 expanded.add(value)
                 left[:0] = [(f"{name}.{each}", vars(value)[each]) for each in references.names if each in vars(value)]
-                imported += [value.__name__] if _AS_VALUE in uses else []
+                imported += [value.__name__] if _USED_AS_VALUE in uses else []
 
-    def _modules(self, names: list[str]) -> list[object]:
+    def _describe_modules(self, names: list[str]) -> list[object]:
         return [
-            (name, digest, [(key, self.describe(self._input(value))) for key, value in changed.items()])
+            (name, digest, [(key, self.describe(self._value_to_hash(value))) for key, value in changed.items()])
             for name, digest, changed in describe_modules(names)
         ]
 
@@ -327,11 +343,17 @@ class _Describer:
 
     def _members(self, kind: type) -> object:
         wanted = {
-            name: self._input(each) for name, each in [*vars(kind).items()] if _is_application_attribute(name, each)
+            name: self._value_to_hash(each)
+            for name, each in [*vars(kind).items()]
+            if _is_application_attribute(name, each)
         }
-        return self.describe(wanted), self._declaration(_declared(kind)), self.describe(kind.__bases__)
+        return (
+            self.describe(wanted),
+            self._describe_declaration(_class_declarations(kind)),
+            self.describe(kind.__bases__),
+        )
 
-    def _declaration(self, value: object) -> object:
+    def _describe_declaration(self, value: object) -> object:
         """Describes something that a class declares, such as an annotation or a field's options. Containers and field
         objects in a declaration are never treated as mutable state."""
         if isinstance(value, typing.ForwardRef):
@@ -339,13 +361,13 @@ class _Describer:
         if isinstance(value, types.ModuleType):
             return self._inner(value)
         if (origin := typing.get_origin(value)) is not None and origin is not value:
-            return self.describe((origin, *typing.get_args(value)), self._declaration)
+            return self.describe((origin, *typing.get_args(value)), self._describe_declaration)
         if not _is_of_schema_library(value):
-            return self.describe(value, self._declaration)
+            return self.describe(value, self._describe_declaration)
         if id(value) in self._seen:
             return self.describe(value)
         self._seen[id(value)] = len(self._seen), value
-        return self.describe((type(value), _public_attributes(value)), self._declaration)
+        return self.describe((type(value), _public_attributes(value)), self._describe_declaration)
 
 
 class _Pickler(pickle.Pickler):
@@ -360,7 +382,7 @@ class _Pickler(pickle.Pickler):
         super().__init__(types.SimpleNamespace(write=self.digest.update), protocol=4)
 
     def reducer_override(self, value: Any) -> Any:
-        self.held += _held_code(value)
+        self.held += _stored_application_code(value)
         if isinstance(value, type | types.FunctionType):
             is_local = "<" in value.__qualname__
             if is_local or is_application_module(value.__module__):
@@ -380,11 +402,11 @@ class _CodeFinder(pickle.Pickler):
         super().__init__(types.SimpleNamespace(write=id), protocol=4)
 
     def reducer_override(self, value: Any) -> Any:
-        if value is not str and (isinstance(value, type | types.FunctionType) or _layers(value)[1:]):
+        if value is not str and (isinstance(value, type | types.FunctionType) or _decorator_chain(value)[1:]):
             self.code[id(value)] = value
             return str, ()
         self.code[id(type(value))] = type(value)  # A `__reduce__` method may not name it.
-        self.code |= {id(each): each for each in _held_code(value)}
+        self.code |= {id(each): each for each in _stored_application_code(value)}
         if isinstance(value, types.MethodType):
             return tuple, ([value.__func__, value.__self__],)
         if type(value).__module__ == "numpy" and not getattr(getattr(value, "dtype", None), "hasobject", True):
@@ -397,7 +419,7 @@ class _References(NamedTuple):
 
     Attributes:
         names: its globals and attributes.
-        uses: for each variable or attribute that it loads, the attributes that it reads from it, or _AS_VALUE.
+        uses: for each variable or attribute that it loads, the attributes that it reads from it, or _USED_AS_VALUE.
         assigned: the globals and closure variables that it assigns to.
     """
 
@@ -422,13 +444,13 @@ def _references(code: types.CodeType) -> _References:
                 assigned.add(step.argval)
             elif step.opname.endswith(("_GLOBAL", "_GLOBALS", "LOAD_NAME", "DEREF", "LOAD_ATTR", "LOAD_METHOD")):
                 uses[step.argval].add(
-                    following.argval if following.opname in ("LOAD_ATTR", "LOAD_METHOD") else _AS_VALUE
+                    following.argval if following.opname in ("LOAD_ATTR", "LOAD_METHOD") else _USED_AS_VALUE
                 )
     frozen = {name: frozenset(each) for name, each in uses.items()}
     return _References(tuple(dict.fromkeys(names)), frozen, frozenset(assigned), tuple(imports))
 
 
-def _layers(value: object) -> list[object]:
+def _decorator_chain(value: object) -> list[object]:
     """Returns a value, followed by what it wraps, through any number of decorators that set `__wrapped__`."""
     found = [value]
     while (inner := getattr(found[-1], "__dict__", {}).get("__wrapped__")) is not None:
@@ -438,7 +460,7 @@ def _layers(value: object) -> list[object]:
     return found
 
 
-def _held_callables(value: object) -> list[object]:
+def _stored_callables(value: object) -> list[object]:
     """Returns the callables that a callable object or a descriptor stores in its attributes, directly or in tuples. A
     decorator that is written as a class may keep its function under any name."""
     is_decorator = callable(value) or hasattr(type(value), "__get__")
@@ -450,11 +472,11 @@ def _held_callables(value: object) -> list[object]:
     return [*{id(each): each for each in items if callable(each) and each is not type(value)}.values()]
 
 
-def _held_code(value: object) -> list[object]:
-    return [*filter(_runs_own_code, _held_callables(value))]
+def _stored_application_code(value: object) -> list[object]:
+    return [*filter(_runs_application_code, _stored_callables(value))]
 
 
-def _runs_own_code(value: object) -> bool:
+def _runs_application_code(value: object) -> bool:
     """Whether calling a value runs the application's code, through any decorators, partials and bound methods."""
     left, seen = [value], {}
     while left:
@@ -463,7 +485,7 @@ def _runs_own_code(value: object) -> bool:
         seen[id(each)] = each
         if _is_own_callable(each):
             return True
-        left += *_layers(each)[1:], *_held_callables(each)
+        left += *_decorator_chain(each)[1:], *_stored_callables(each)
         if isinstance(each, functools.partial):
             left += each.func, *each.args, *each.keywords.values()
         elif isinstance(each, types.MethodType):
@@ -489,9 +511,9 @@ def _is_code(value: object, outer: tuple[int, ...] = ()) -> bool:
 
 def _is_helper(value: object) -> bool:
     """Whether a value is code or a constant of the application, as opposed to a module or a library's code."""
-    if _runs_own_code(value):
+    if _runs_application_code(value):
         return True
-    value = _layers(value)[-1]
+    value = _decorator_chain(value)[-1]
     if isinstance(value, types.FunctionType):
         return value.__closure__ is not None
     if isinstance(value, types.BuiltinFunctionType) and _is_bound(value):
@@ -536,7 +558,7 @@ def _qualified_name(value: object) -> str:
     return f"{getattr(value, '__module__', '')}.{getattr(value, '__qualname__', '')}"
 
 
-def _declared(kind: type) -> dict[str, object]:
+def _class_declarations(kind: type) -> dict[str, object]:
     """Returns what a class declares besides its ordinary attributes: its docstring and annotations, and the fields and
     options that a metaclass or decorator has stored in special attributes."""
     of_struct = {name: getattr(kind, name) for name in dir(type(kind)) if name.startswith("__struct_")}
@@ -601,6 +623,8 @@ def _is_application_attribute(name: str, value: object) -> bool:
 
 def _is_constant(value: object) -> bool:
     """Whether an object appears to be immutable: its class is frozen, known to be immutable, or defines `__hash__`."""
-    if isinstance(value, _IMMUTABLE) or getattr(getattr(type(value), "__dataclass_params__", None), "frozen", False):
+    if isinstance(value, _IMMUTABLE_TYPES) or getattr(
+        getattr(type(value), "__dataclass_params__", None), "frozen", False
+    ):
         return True
     return type(value).__hash__ not in (None, object.__hash__)

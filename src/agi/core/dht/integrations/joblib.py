@@ -37,7 +37,7 @@ with needs("joblib"):
 
 CODE = "func_code.py"
 FILES = ("output.pkl", "metadata.json", CODE)
-_SOURCE_ONLY = re.compile(r"(?<=/[0-9a-f]{32})/[0-9a-f]{16}(?=/[^/]+$|$)")
+_SOURCE_HASH_IN_PATH = re.compile(r"(?<=/[0-9a-f]{32})/[0-9a-f]{16}(?=/[^/]+$|$)")
 """Matches the hash in the path of a call to a function without helpers."""
 
 
@@ -123,7 +123,7 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
             warnings.warn(f"a result was not stored: {error}", CacheWarning, stacklevel=2)
 
     def clear_location(self, location: str) -> None:
-        self._results.delete(_SOURCE_ONLY.sub("", location))
+        self._results.delete(_SOURCE_HASH_IN_PATH.sub("", location))
 
     def get_items(self) -> list[Any]:
         raise NotImplementedError(
@@ -170,7 +170,7 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         call, _, name = location.rpartition("/")
         # A `call_and_shelve` reference that was pickled by 0.7 or 0.8 has the hash in this attribute.
         code = getattr(self, "_codes", {}).get(call.rpartition("/")[0].removeprefix(self.location))
-        paths = (f"{call}/{code}/{name}", location) if code else (location, _SOURCE_ONLY.sub("", location))
+        paths = (f"{call}/{code}/{name}", location) if code else (location, _SOURCE_HASH_IN_PATH.sub("", location))
         return [*dict.fromkeys(paths)]
 
     def _concurrency_safe_write(self, item: object, location: str, write: Callable[[object, str], None]) -> None:

@@ -35,11 +35,11 @@ KEPT_SEGMENTS = 8
 """Compaction leaves this many of the newest groups of records (segments) unchanged, so that recent records stay cheap
 to read. It leaves fewer if they would fill half of the manifest."""
 CHUNK_BYTES = 1024 * 1024
-MERGED_CHUNKS = 2
+CHUNKS_PER_COMPACTION = 2
 """Compaction also starts when the mergeable segments would fill this many chunks, and merges at most that much."""
-INDEX_SEGMENTS = 128
+UNINDEXED_SEGMENTS_MAX = 128
 """Segments that are never merged move into an index once the manifest lists more than this many."""
-CHUNKS_AT_ONCE = 16
+CHUNKS_PER_READ = 16
 """How many chunks one request reads."""
 LARGE_BYTES = VALUE_BYTES_MAX - 16
 """A journal record larger than this is split across several keys."""
@@ -253,8 +253,8 @@ class Journal:
         """Returns the records that these manifest entries hold or reference, or None if a chunk is missing."""
         names = named(self._key, JournalHead([*runs]))
         found: dict[str, list[bytes]] = {}
-        for first in range(0, len(names), CHUNKS_AT_ONCE):
-            stored = await self._dht.get_many(names[first : first + CHUNKS_AT_ONCE])
+        for first in range(0, len(names), CHUNKS_PER_READ):
+            stored = await self._dht.get_many(names[first : first + CHUNKS_PER_READ])
             found |= {name: _records(value) for name, value in stored.items() if value is not None}
         if len(found) < len(names):
             return None
@@ -353,7 +353,7 @@ def _count(runs: Sequence[RecordRun]) -> int:
     return sum(run.count for run in runs)
 
 
-def _is_final(run: RecordRun) -> bool:
+def _is_too_large_to_merge(run: RecordRun) -> bool:
     """Whether a segment is a chunk or index that is too large to be merged."""
     return bool(run.id) and run.size >= CHUNK_BYTES // 2
 
@@ -364,12 +364,12 @@ def _span_to_index(runs: Sequence[RecordRun]) -> slice | None:
     The span ends with a segment that is too large to be merged.
     """
     stop = max(0, len(runs) - KEPT_SEGMENTS)
-    while stop and not _is_final(runs[stop - 1]):
+    while stop and not _is_too_large_to_merge(runs[stop - 1]):
         stop -= 1
     start = stop
     while start and runs[start - 1].fits_index:
         start -= 1
-    return slice(start, stop) if stop - start > INDEX_SEGMENTS else None
+    return slice(start, stop) if stop - start > UNINDEXED_SEGMENTS_MAX else None
 
 
 def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
@@ -383,13 +383,13 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
         end -= 1
     spans: list[slice] = []
     count = size = 0
-    for is_small, group in groupby(range(end), lambda place: not _is_final(runs[place])):
+    for is_small, group in groupby(range(end), lambda place: not _is_too_large_to_merge(runs[place])):
         places = [*group]
         if not is_small or (len(places) == 1 and runs[places[0]].id):
             continue
         for place in places:
             count, size = count + 1, size + runs[place].size
-            if size > MERGED_CHUNKS * CHUNK_BYTES:
+            if size > CHUNKS_PER_COMPACTION * CHUNK_BYTES:
                 return [*spans, slice(places[0], place + 1)]
         spans.append(slice(places[0], places[-1] + 1))
     is_due = count + len(runs) - end > HEAD_SEGMENTS or sum(run.size for run in runs if not run.id) > HEAD_BYTES

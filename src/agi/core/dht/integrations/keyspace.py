@@ -67,9 +67,9 @@ which are derived again after a dump is loaded.
 HELD, FREE = b"held", b"free"
 STARTS_MAX = 10_000
 """How many integration prefixes are cached per client, each with the full key prefix that it resolves to."""
-KEYS_AT_ONCE = 4096
+KEYS_PER_CALL = 4096
 """The maximum number of keys per client call. Nodes would reject much larger calls as overload."""
-TOUCHES_AT_ONCE = 128
+CONCURRENT_RENEWALS = 128
 """How many keys are renewed concurrently. Each touch is a consensus round that rewrites the value."""
 
 _TAG = re.compile("~[0-9a-f]{12}:")
@@ -138,13 +138,13 @@ class OwnKeys:
         """Returns the time on a clock for measuring durations, which keeps running while the machine is suspended."""
         return core_of(self._client()).clock.boottime()
 
-    def pinned(self) -> OwnKeys:
+    def bound_to_client(self) -> OwnKeys:
         """Returns a copy that is bound to the current client, instead of looking it up for every operation."""
         keys, client = copy.copy(self), self._client()
         keys._client = lambda: client
         return keys
 
-    def start_upkeep(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def start_background_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Starts a background task that the client's `close` waits for."""
         tasks, task = core_of(self._client()).upkeep, asyncio.create_task(work)
         tasks.add(task)
@@ -164,13 +164,15 @@ class OwnKeys:
     async def get_many(self, names: Iterable[str]) -> dict[str, bytes | None]:
         start = await self.start()
         keys = [start + name for name in names]
-        found = await self._in_slices(keys, lambda client, some, timeout: client.get_many(some, timeout=timeout))
+        found = await self._call_in_slices(keys, lambda client, some, timeout: client.get_many(some, timeout=timeout))
         return {key[len(start) :]: value for key, value in found.items()}
 
     async def get_entries(self, names: Iterable[str]) -> dict[str, Entry | None]:
         start = await self.start()
         keys = [start + name for name in names]
-        found = await self._in_slices(keys, lambda client, some, timeout: client.get_entries(some, timeout=timeout))
+        found = await self._call_in_slices(
+            keys, lambda client, some, timeout: client.get_entries(some, timeout=timeout)
+        )
         return {key[len(start) :]: entry and self._to_named_entry(entry) for key, entry in found.items()}
 
     async def iterate_keys(
@@ -207,7 +209,7 @@ class OwnKeys:
                     yield self._to_named_entry(entry)
 
     async def iterate_stored(
-        self, under: str, *, end: str | None = None, page_size: int = TOUCHES_AT_ONCE, reverse: bool = False
+        self, under: str, *, end: str | None = None, page_size: int = CONCURRENT_RENEWALS, reverse: bool = False
     ) -> AsyncGenerator[list[Entry], None]:
         """Yields pages of the entries whose names begin with `under`, a few MiB at most. A large value is not read, so
         its entry holds the manifest."""
@@ -228,7 +230,7 @@ class OwnKeys:
         for name, value in items.items():
             kind = large if len(value) > VALUE_BYTES_MAX or value.startswith(MARK) else small
             kind[start + name] = value
-        versions = await self._in_slices(
+        versions = await self._call_in_slices(
             [*small],
             lambda client, some, timeout: client.put_many(
                 {key: small[key] for key in some}, ttl_seconds=ttl_seconds, timeout=timeout
@@ -297,7 +299,7 @@ class OwnKeys:
         keys = [start + name for name in names]
         gone: dict[str, bool] = {}
         for some in _slices(keys):
-            stored = await self._in_slices(some if whole else [], stored_values)
+            stored = await self._call_in_slices(some if whole else [], stored_values)
             parts = [each for key, value in stored.items() for each in _part_keys(key, value)]
             gone |= await self._delete(some)
             await self.delete_parts(parts)
@@ -306,7 +308,7 @@ class OwnKeys:
     async def delete_parts(self, keys: list[str]) -> None:
         """Deletes these parts of a deleted value, and all parts below them."""
         while keys:
-            inner = await self._in_slices([*filter(is_inner, keys)], stored_values)
+            inner = await self._call_in_slices([*filter(is_inner, keys)], stored_values)
             await self._delete(keys)
             keys = [each for key, value in inner.items() for each in _part_keys(key, value)]
 
@@ -348,7 +350,7 @@ class OwnKeys:
                 raise
         return await retry_until_known(lambda timeout: call(self._client(), timeout), self._retry_for_s)
 
-    async def _in_slices(
+    async def _call_in_slices(
         self, keys: list[str], call: Callable[[DHTClient, list[str], float | None], Awaitable[dict[str, T]]]
     ) -> dict[str, T]:
         """Makes a call for each slice of these keys, and returns the combined results."""
@@ -362,7 +364,7 @@ class OwnKeys:
         return found
 
     async def _delete(self, keys: list[str]) -> dict[str, bool]:
-        return await self._in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
+        return await self._call_in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
 
     async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> int:
         """Stores a large value. Only its manifest has a TTL, so that renewing it copies nothing. The nodes delete the
@@ -370,7 +372,7 @@ class OwnKeys:
 
         def put(client: DHTClient, timeout: float | None) -> Awaitable[int]:
             values = LargeValues(client)
-            terms = replace(values.terms(key, ttl_seconds, timeout), lasting_chunks=is_collectable(key))
+            terms = replace(values.write_terms(key, ttl_seconds, timeout), chunks_without_ttl=is_collectable(key))
             return values.put(key, value, terms)
 
         return await self.call_with_retries(put)
@@ -455,7 +457,7 @@ class OwnKeys:
 
 
 def _slices(keys: list[str]) -> Iterator[list[str]]:
-    return (keys[first : first + KEYS_AT_ONCE] for first in range(0, len(keys), KEYS_AT_ONCE))
+    return (keys[first : first + KEYS_PER_CALL] for first in range(0, len(keys), KEYS_PER_CALL))
 
 
 def _part_keys(key: str, value: bytes | None) -> list[str]:

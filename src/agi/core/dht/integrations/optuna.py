@@ -62,14 +62,14 @@ SMALL_BYTES = 32 * 1024
 """Log lines up to this total size are stored in the journal's main key, which takes one write instead of two."""
 WAITING_MAX = 100
 """The maximum number of buffered lines."""
-SNAPSHOT_GROWTH = 1.25
+SNAPSHOT_GROWTH_FACTOR = 1.25
 """A snapshot is stored only if it is this much larger than the last. Optuna offers one every 100 trials, so storing
 each would make the cost of a trial grow with the study."""
-HAS_HEARTBEAT = "dht:heartbeat"
+HEARTBEAT_ATTRIBUTE = "dht:heartbeat"
 """The system attribute of a trial that has had a heartbeat. It holds the trial's id, because a retry inherits it."""
 
 
-class _Run(threading.local):
+class _RunningTrial(threading.local):
     """Whether `study.optimize` is running a trial in this thread, and the trial's id once it has one."""
 
     is_active = False
@@ -127,7 +127,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         self._storages = 0
         self._parents_lines: set[bytes] = set()
         """The ids of the lines that were in `_early` when this process was forked. The parent stores them."""
-        self._trial_run = _Run()
+        self._trial_run = _RunningTrial()
         _open.add(self)
 
     def __copy__(self) -> Self:
@@ -157,7 +157,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         """Clears the buffer in a forked process, because the parent flushes it."""
         self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
         self._parents_lines = {id for id, _ in self._early}
-        self._trial_run = _Run()  # The parent finishes the trial.
+        self._trial_run = _RunningTrial()  # The parent finishes the trial.
 
     def _may_buffer(self, logs: list[dict[str, Any]]) -> bool:
         if self._storages > 1 or len(self._waiting) >= WAITING_MAX or self._trial_run.trial is None:
@@ -264,7 +264,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def save_snapshot(self, snapshot: bytes) -> None:
         """Stores a snapshot of the storage, so that other processes need not replay the whole journal."""
-        if self._exact and not self._early and len(snapshot) >= SNAPSHOT_GROWTH * self._snapshot_bytes:
+        if self._exact and not self._early and len(snapshot) >= SNAPSHOT_GROWTH_FACTOR * self._snapshot_bytes:
             self._call_cluster(self._keys.put_many({"snapshot": self._name + snapshot}))
             self._snapshot_bytes = len(snapshot)
 
@@ -334,14 +334,14 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
         backend = self._backend
         try:
             backend._call_cluster(backend._keys.put_many({f"heartbeat:{trial_id}": b""}, self.grace_period))
-            if self.get_trial(trial_id).system_attrs.get(HAS_HEARTBEAT) != trial_id:
-                self.set_trial_system_attr(trial_id, HAS_HEARTBEAT, trial_id)
+            if self.get_trial(trial_id).system_attrs.get(HEARTBEAT_ATTRIBUTE) != trial_id:
+                self.set_trial_system_attr(trial_id, HEARTBEAT_ATTRIBUTE, trial_id)
         except (StorageInternalError, UpdateFinishedTrialError) as error:
             log.warning("a heartbeat of trial %d was not recorded: %s", trial_id, error)
 
     def _get_stale_trial_ids(self, study_id: int) -> list[int]:
         running = self.get_all_trials(study_id, deepcopy=False, states=(TrialState.RUNNING,))
-        ids = [trial._trial_id for trial in running if trial.system_attrs.get(HAS_HEARTBEAT) == trial._trial_id]
+        ids = [trial._trial_id for trial in running if trial.system_attrs.get(HEARTBEAT_ATTRIBUTE) == trial._trial_id]
         backend, keys = self._backend, {f"heartbeat:{trial_id}": trial_id for trial_id in ids}
         alive = backend._call_cluster(backend._keys.get_many(list(keys))) if keys else {}
         return [trial_id for key, trial_id in keys.items() if alive.get(key) is None]

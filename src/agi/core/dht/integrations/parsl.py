@@ -21,9 +21,9 @@ with needs("parsl"):
     from parsl.dataflow.memoization import Memoizer, make_hash
     from parsl.dataflow.taskrecord import TaskRecord
 
-SUBMITTED = "dht_submitted"
+SUBMITTED_FUNCTIONS_KEY = "dht_submitted"
 """The key in a task's record under which its functions are stored, with their fingerprint at submission."""
-HIT = "dht_hit"
+CACHE_HIT_KEY = "dht_hit"
 """The key in a task's record for the future of a cached result. Parsl asks to store such a result again, which would
 renew its TTL."""
 
@@ -53,7 +53,7 @@ class DHTMemoizer(CachesValues, Memoizer):
         self._shared_client.open()
 
     def check_memo(self, task: TaskRecord) -> Future[Any] | None:
-        task["hashsum"], task[HIT] = None, None
+        task["hashsum"], task[CACHE_HIT_KEY] = None, None
         if not task["memoize"]:
             return None
         with harmless(f"the app {task['func_name']} runs, since its result cannot be read"):
@@ -61,20 +61,20 @@ class DHTMemoizer(CachesValues, Memoizer):
             positional = functions[0] if isinstance(task["func"], FunctionType) and not task["kwargs"] else None
             codes = [fingerprint(each, by_position=each is positional) for each in functions]
             name = hashlib.sha256("".join([make_hash(task), *codes]).encode()).hexdigest()
-            task[SUBMITTED] = functions, fingerprint(*functions, with_state=False)
+            task[SUBMITTED_FUNCTIONS_KEY] = functions, fingerprint(*functions, with_state=False)
             task["hashsum"] = name
             if value := self._wait(self._keys.get_many([name])).get(name):
                 found: Future[Any] = Future()
                 found.set_result(pickle.loads(value))
-                task[HIT] = found
+                task[CACHE_HIT_KEY] = found
                 return found
         return None
 
     def update_memo_result(self, task: TaskRecord, r: Any) -> None:
-        if not task.get("hashsum") or (task.get(HIT) and task[HIT].result() is r):
+        if not task.get("hashsum") or (task.get(CACHE_HIT_KEY) and task[CACHE_HIT_KEY].result() is r):
             return
         with harmless(f"a result of the app {task['func_name']} was not stored"):
-            functions, before = task.pop(SUBMITTED, ((), None))
+            functions, before = task.pop(SUBMITTED_FUNCTIONS_KEY, ((), None))
             if functions and fingerprint(*functions, with_state=False) != before:
                 raise ValueError("its code or a constant changed after it was submitted")
             self._wait(self._keys.put_many({task["hashsum"]: pickle.dumps(r)}, self.ttl_seconds))

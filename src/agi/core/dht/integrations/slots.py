@@ -105,11 +105,11 @@ class Slots:
                 ready = states.ready()
                 if some := self._random.sample(ready, min(len(ready), len(self._line))):
                     states.postpone(some)
-                    await all_of([self._try_for_waiters(name) for name in some])
+                    await all_of([self._try_slot_for_waiters(name) for name in some])
                     continue
                 follower = follower or asyncio.get_running_loop().create_task(self._follow(states))
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(RETRY_S, states.next_s())):
+                    async with asyncio.timeout(min(RETRY_S, states.seconds_until_due())):
                         await states.changed.wait()
                 if follower.done():
                     follower.result()
@@ -123,15 +123,15 @@ class Slots:
                 await cancel_all([follower])
 
     async def _follow(self, states: _SlotStates) -> list[None]:
-        return await all_of([states.follow(), self._queue_up()])
+        return await all_of([states.follow(), self._wait_in_lock_queue()])
 
-    async def _queue_up(self) -> None:
+    async def _wait_in_lock_queue(self) -> None:
         while True:
             lock = self.client.lock(self._any_slot(), ttl=self._lease_s)
             await LockControl(lock).acquire(wait=True)
             self._hand_out(lock)
 
-    async def _try_for_waiters(self, name: str) -> None:
+    async def _try_slot_for_waiters(self, name: str) -> None:
         if (lock := await self._try_lock(name)) is not None:
             self._hand_out(lock)
 
@@ -160,7 +160,7 @@ class _SlotStates:
         now = self._clock.monotonic()
         return [name for name, due in self._due.items() if due <= now]
 
-    def next_s(self) -> float:
+    def seconds_until_due(self) -> float:
         return min(self._due.values()) - self._clock.monotonic()
 
     def postpone(self, names: list[str]) -> None:

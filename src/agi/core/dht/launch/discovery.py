@@ -209,7 +209,7 @@ def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
             return False
         except DHTError as error:
             # The cluster itself refuses a client that lacks its certificate.
-            if isinstance(error, IdentityRefused) and (notice.is_open or _is_valid(identity)):
+            if isinstance(error, IdentityRefused) and (notice.is_open or _is_valid_identity(identity)):
                 return False
             if not any(map(_is_listening, notice.connect.split(","))):
                 return False
@@ -222,7 +222,7 @@ def _is_running(notice: Notice, file: Path, wait_s: float) -> bool:
             client.close()
 
 
-def _is_valid(identity: str) -> bool:
+def _is_valid_identity(identity: str) -> bool:
     try:
         return bool(identity and identity_of(identity))
     except DHTError:

@@ -58,7 +58,7 @@ class LaunchedNodes:
         self._logs, self._is_open = order.logs, order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
-        if warning := stored.check_count(places.count):
+        if warning := stored.check_node_count(places.count):
             sys.stderr.write(f"{warning}\n")
         self._identity = f"{order.certs}/{IDENTITY}" if order.certs else None
         self._directory = JobDirectory(Path(order.certs)) if order.private else None

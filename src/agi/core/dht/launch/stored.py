@@ -19,7 +19,7 @@ from agi.core.dht.ring.transition import majority
 from agi.core.dht.security.authority import certified_cluster
 from agi.core.dht.storage.directory_kinds import LAUNCHED, launched_nodes
 
-DIRECTORIES_READ = 3
+DIRECTORIES_TO_READ = 3
 """How many nodes' directories are read. One is not enough, because its node may have missed a membership change."""
 
 
@@ -41,11 +41,11 @@ class StoredCluster:
                 name, topology = stored_cluster(partial(read_meta, directory))
                 self.name = self.name or name
                 topologies += [topology] if topology is not None else []
-            if len(topologies) == DIRECTORIES_READ:
+            if len(topologies) == DIRECTORIES_TO_READ:
                 break
         self._topology = max(topologies, key=attrgetter("order"), default=None)
 
-    def check_count(self, count: int) -> str:
+    def check_node_count(self, count: int) -> str:
         """Raises FolderMismatch if `count` nodes cannot serve all of the data. Returns a warning if they can, but are
         fewer than the cluster's members, and otherwise ""."""
         if self._topology is None:

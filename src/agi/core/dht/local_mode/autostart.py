@@ -38,7 +38,7 @@ _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
 
 
-def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool = False) -> dict[str, str]:
+def find_or_start_node(directory: str, timeout_s: float = START_S, *, again: bool = False) -> dict[str, str]:
     """Returns the addresses that serve the directory's data, each with the disk id that must answer there, if known.
     Blocks while a node starts.
 
@@ -65,7 +65,7 @@ def reach_directory(directory: str, timeout_s: float = START_S, *, again: bool =
                 )
             addresses = _start(directory, until)
             if addresses != _socket(directory):  # The directory belongs to a cluster, so no local node was started.
-                _remove_new(directory, (LOG, LOCK), before)
+                _remove_new_files(directory, (LOG, LOCK), before)
             return addresses
     except OSError as error:
         message = f"cannot open {directory}: {error.strerror or error}"
@@ -98,14 +98,14 @@ def _restore_on_error(directory: str) -> Iterator[list[str]]:
     try:
         yield before
     except (FolderUnusable, FolderMismatch):
-        _remove_new(directory, (LOG, HOLDER, LOCK), before)
+        _remove_new_files(directory, (LOG, HOLDER, LOCK), before)
         if new:
             with contextlib.suppress(OSError):
                 place.rmdir()
         raise
 
 
-def _remove_new(directory: str, names: Iterable[str], before: Collection[str]) -> None:
+def _remove_new_files(directory: str, names: Iterable[str], before: Collection[str]) -> None:
     for name in names:
         if name not in before:
             with contextlib.suppress(OSError):

@@ -22,7 +22,7 @@ def share(directory: str, name: str) -> None:
     files.share(Path(directory), Path(directory, name))
 
 
-def share_all(directory: str) -> None:
+def share_store_files(directory: str) -> None:
     """Makes the store's files accessible to the directory's owner and group. Leaves the user's other files alone."""
     with contextlib.suppress(OSError):
         for path in Path(directory).iterdir():

@@ -95,7 +95,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         *,
         waits: bool = False,
         shared: bool = False,
-        skips: int = 0,
+        crash_limit: int = 0,
     ) -> tuple[LoadedJob | None, QueueAnswer]:
         """Takes the next job under this sequence number, and completes the jobs in `ends` in the same write.
 
@@ -103,7 +103,9 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         """
         lost: list[int] | None = None
         while True:
-            answer = await self.change(NextJobs(worker, [number], list(ends), waits=waits, shared=shared, skips=skips))
+            answer = await self.change(
+                NextJobs(worker, [number], list(ends), waits=waits, shared=shared, crash_limit=crash_limit)
+            )
             answer.lost = lost = answer.lost if lost is None else lost
             ends = ()
             if answer.sweep:
@@ -150,7 +152,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         """Returns whether a transaction has completed this job (Q19)."""
         return (await self.store.get([mark := self.keys.done(job)]))[mark] is not None
 
-    async def end_committed(self, job: LoadedJob) -> bool:
+    async def acknowledge_committed(self, job: LoadedJob) -> bool:
         """Acknowledges a job that a transaction has completed. Returns whether it was still assigned to the worker."""
         if (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost:
             await self.store.delete([self.keys.dead_job(job.stored)])  # Its last attempt may have just timed out.
@@ -169,7 +171,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             taken_ms: when the job was taken. With it, a repeat of an interrupted call schedules the same retry.
         """
         if await self.is_committed(job.stored):
-            return await self.end_committed(job)
+            return await self.acknowledge_committed(job)
         requeued = msgspec.structs.replace(job.stored, tries=job.tries + 1)
         if requeued.tries < self.attempts and delay_s <= 0:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
@@ -228,7 +230,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self._remove_job(taken.worker, taken.claim)
             return None
         if (job.crashes or job.tries) and await self.is_committed(job.stored):
-            await self.end_committed(job)
+            await self.acknowledge_committed(job)
             return None
         if job.tries >= self.attempts:
             await self.fail(replace(job, tries=job.tries - 1), "its workers died", 0)

@@ -200,7 +200,7 @@ class LaneSteps(QueueSteps):
     async def is_committed(self, job: StoredJob) -> bool:
         return (record := await self.records.of_entry(job.id)) is not None and record.state == "done"
 
-    async def end_committed(self, job: LoadedJob) -> bool:
+    async def acknowledge_committed(self, job: LoadedJob) -> bool:
         return not (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost
 
     async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
@@ -218,7 +218,7 @@ class LaneSteps(QueueSteps):
         if record is None or record.state == "cancelled":
             return await self._remove_job(job.worker, job.claim)
         if record.state == "done":
-            return await self.end_committed(job)
+            return await self.acknowledge_committed(job)
         if record.state == "failed":
             job, error = replace(job, tries=max(job.tries, self.attempts - 1)), record.error
         return await super().fail(job, error, delay_s)

@@ -106,14 +106,14 @@ def bench(
 
         agi-dht bench --connect localhost:7000 --value-bytes 1024 --json
     """
-    if options.given("--connect"):
+    if options.given_options("--connect"):
         options.warn_unused(*CLUSTER_OPTIONS, when="with --connect, which measures a running cluster")
-    elif connect is None or options.given(*CLUSTER_OPTIONS):
+    elif connect is None or options.given_options(*CLUSTER_OPTIONS):
         if not any(key.removeprefix("dht.") == "security.certs" for key in pairs_of(settings)):
             options.warn_unused("--identity", when="on a temporary cluster without --set security.certs")
             os.environ.pop(IDENTITY_VARIABLE, None)  # The temporary nodes have no certificates.
         connect = None
-    batch = batch if options.given("--batch") else min(batch, keys)
+    batch = batch if options.given_options("--batch") else min(batch, keys)
     load = Load(keys, value_bytes, batch, run="" if connect is None else f"{secrets.token_hex(6)}:")
     load.check()
     plan = _plan(workload, callers)

@@ -84,10 +84,10 @@ def compact() -> None:
 
 
 async def _compact(core: ClientCore) -> list[_Row]:
-    return await _Run(core.live()).all_steps()
+    return await _CompactionRun(core.live()).run_all_steps()
 
 
-class _Run:
+class _CompactionRun:
     """Runs each step of the compaction on all nodes before it starts the next, and prints their progress on stderr."""
 
     def __init__(self, session: ClientSession) -> None:
@@ -96,7 +96,7 @@ class _Run:
         self._removed_before: dict[str, int] = {}
         self._show_at: dict[str, float] = {}
 
-    async def all_steps(self) -> list[_Row]:
+    async def run_all_steps(self) -> list[_Row]:
         reached = self._rows
         for step in ("", *STEPS):
             answered = await asyncio.gather(*(self._try_step(row, step) for row in reached))

@@ -21,7 +21,7 @@ _HEADING = re.compile(r"^```(?s:.*?)^```|^(#+) (.+)$", re.MULTILINE)
 _INDEX_ROW = re.compile(r"^\| \[[^\]]+\]\(([\w-]+)\.md\)", re.MULTILINE)
 _LINK = re.compile(r"(?<![!\w\]])\[([^\]]+)\]\((?!https?://)([^)\s]+)\)")
 _RENAMED_PAGES = {"calls": "api"}
-_SOURCES = "src/agi/core/dht/"
+_SOURCE_DIRECTORY = "src/agi/core/dht/"
 
 
 def pages() -> dict[str, Path]:
@@ -40,18 +40,18 @@ def _repository_file(path: str) -> Path | None:
     if not re.fullmatch(r"\w[\w.-]*(/\w[\w.-]*)*", path):
         return None
     installed, checkout = _PLACES
-    if path.startswith(_SOURCES):
-        found = _PACKAGE / path.removeprefix(_SOURCES)
+    if path.startswith(_SOURCE_DIRECTORY):
+        found = _PACKAGE / path.removeprefix(_SOURCE_DIRECTORY)
     else:
         found = (installed / "repository" if installed.is_dir() else checkout.parent) / path
     return found if found.exists() else None
 
 
-def with_commands(text: str, origin: str) -> str:
+def replace_links_with_commands(text: str, origin: str) -> str:
     """Replaces the relative links in `text`, which a terminal cannot follow, with the commands that show their targets.
     `origin` is the path of the text's file.
 
-    >>> with_commands("See [locks](locks.md) and [this](../examples/tune.py).", "docs/queue.md")
+    >>> replace_links_with_commands("See [locks](locks.md) and [this](../examples/tune.py).", "docs/queue.md")
     'See locks (`agi-dht docs locks`) and this (`agi-dht docs examples/tune.py`).'
     """
 
@@ -167,7 +167,7 @@ def docs(page: str | None) -> None:
     if output.as_json():
         output.document({"text": text})
     elif origin.endswith(".md") and sys.stdout.isatty():
-        _render(with_commands(text, origin))
+        _render(replace_links_with_commands(text, origin))
     else:
         output.write(text.encode())
 

@@ -81,7 +81,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
         out = None
     encode_key(key)
     parsed_fence = _fence(fence)
-    _warn_about_all(fence is not None)
+    _warn_if_consistency_all_ignored(fence is not None)
     with connected() as client:
         if output.as_json() or (out is None and sys.stdout.isatty()):
             entry = client.get_entry(key, fence=parsed_fence)
@@ -165,8 +165,8 @@ def put(
     encode_key(key)
     _check_version(if_version)
     terms = {"ttl_seconds": ttl, "if_version": if_version, "if_absent": if_absent, "fence": _fence(fence)}
-    _warn_about_all(uses_consensus)
-    with _source(value, file) as source:
+    _warn_if_consistency_all_ignored(uses_consensus)
+    with _open_value(value, file) as source:
         data = _read(source, file, -1 if keep_ttl else VALUE_BYTES_MAX + 1)
         with connected(create=True) as client, _report_conflict(key, if_version):
             version, size = _store(client, key, data, source, terms, keep_ttl=keep_ttl, large=large)
@@ -196,7 +196,7 @@ def _store(
     return client.put(key, data, keep_ttl=keep_ttl, **terms), len(data)
 
 
-def _warn_about_all(uses_consensus: bool) -> None:
+def _warn_if_consistency_all_ignored(uses_consensus: bool) -> None:
     """Warns that `--consistency ALL` has no effect on a request that uses consensus. Consensus satisfies all other
     levels."""
     if uses_consensus and (connection_options().consistency or "").upper() == "ALL":
@@ -250,7 +250,7 @@ def _print_stored(key: str, version: int, size: int) -> None:
     output.result({"key": key, **output.exact("version", version), "bytes": size}, str(version))
 
 
-def _source(value: str | None, file: Path | None) -> contextlib.AbstractContextManager[BinaryIO]:
+def _open_value(value: str | None, file: Path | None) -> contextlib.AbstractContextManager[BinaryIO]:
     """Opens the value to store, which comes from the command line, --file or stdin."""
     if value is not None and file is not None:
         raise click.BadParameter("VALUE cannot be combined with --file")
@@ -331,7 +331,7 @@ def cas(
     encode_key(key)
     _check_ttl(ttl, keep_ttl)
     wanted = None if expected is None else _argument_bytes(expected)
-    with _source(value, file) as source:
+    with _open_value(value, file) as source:
         data = _read(source, file)
     with connected(create=True) as client, _report_conflict(key):
         version = client.compare_and_set(key, wanted, data, ttl_seconds=ttl, keep_ttl=keep_ttl)
@@ -442,7 +442,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
         encode_key(key)
     _check_version(if_version)
     shown = _fence(fence)
-    _warn_about_all(if_version is not None or fence is not None)
+    _warn_if_consistency_all_ignored(if_version is not None or fence is not None)
     with connected(create=True) as client:
         if large:
             existed = {key: client.delete_large(key) for key in dict.fromkeys(keys)}

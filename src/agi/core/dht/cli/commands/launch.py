@@ -39,7 +39,7 @@ from agi.core.dht.storage.directory_kinds import Purpose, check_directory
 WAIT_S = 120.0
 PER_HOST_MAX = 64
 GRACE_S = 10.0
-WARNINGS = (signal.SIGTERM, *system.WARNINGS)
+WARNING_SIGNALS = (signal.SIGTERM, *system.WARNINGS)
 """The signals that ask the program to save its state. It may need its workers for that, which have no handlers."""
 NOT_FOUND = 127
 PER_NODE_SETTINGS = {
@@ -206,7 +206,7 @@ def _start_or_reuse(given: _Options, program: tuple[str, ...]) -> None:
     config, chosen = _node_settings(given)
     given = replace(given, is_open=given.is_open and not chosen.get("security.certs"))
     order, described = _launch_command(given, config, chosen), _described(given, chosen)
-    leader_first = () if given.signal_group else WARNINGS
+    leader_first = () if given.signal_group else WARNING_SIGNALS
     with LaunchClaim(given.name, order.path, given.wait) as claim:
         if claim.found is not None:
             for option in (*claim.check_reuse(described), *["--hosts"] * bool(given.hosts)):
@@ -228,7 +228,7 @@ def _node_settings(given: _Options) -> tuple[Config, dict[str, str]]:
     pairs = pairs_of(given.settings)
     config = load_config(None, os.environ, pairs | ({"security.certs": given.certs} if given.certs else {}))
     chosen = {key: str(config.value(f"dht.{key}")) for key in (each.removeprefix("dht.") for each in pairs)}
-    _check_per_node(chosen, given.port, given.per_host)
+    _check_per_node_settings(chosen, given.port, given.per_host)
     _warn_of_overrides(chosen, given.path or "")
     return config, chosen
 
@@ -324,7 +324,10 @@ def _run(
 
 
 def _use_cluster(
-    cluster: Notice, program: Sequence[str], members: Sequence[MemberPlace], leader_first: Sequence[int] = WARNINGS
+    cluster: Notice,
+    program: Sequence[str],
+    members: Sequence[MemberPlace],
+    leader_first: Sequence[int] = WARNING_SIGNALS,
 ) -> None:
     """Runs the user's program with the cluster's address in its environment, and exits with the program's exit code.
     Without a program, prints how to connect. `leader_first` is as in `subprocesses.run`."""
@@ -356,7 +359,7 @@ def _absolute(directory: str | None) -> str:
     return str(Path(expanded).absolute())
 
 
-def _check_per_node(chosen: Mapping[str, str], port: int, per_host: int) -> None:
+def _check_per_node_settings(chosen: Mapping[str, str], port: int, per_host: int) -> None:
     """Raises ConfigError if --set overrides a setting that the launch must choose for each node (PER_NODE_SETTINGS)."""
     same = {"node.per_host": "1", "network.port": str(port) if port and per_host == 1 else None}
     for key, advice in PER_NODE_SETTINGS.items():

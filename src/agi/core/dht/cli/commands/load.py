@@ -24,9 +24,9 @@ from agi.core.dht.cli.transfer.json_stream import Broken
 from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
 from agi.core.dht.cli.transfer.node_time import nodes_clock
 from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_manifests
-from agi.core.dht.cli.transfer.prefixing import prefixed
+from agi.core.dht.cli.transfer.prefixing import prefixed_key
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
-from agi.core.dht.cli.transfer.shared_parts import with_own_parts
+from agi.core.dht.cli.transfer.shared_parts import copy_shared_parts
 from agi.core.dht.cli.transfer.submitted_jobs import merged_with_queues, with_queue_entries_last
 from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.local_mode.address import directory_of
@@ -139,7 +139,7 @@ def load(
     origin.check()
     if atomic:
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
-    report = _import(origin, atomic)
+    report = _import_source(origin, atomic)
     _print_report(report)
     if report.failed or report.stopped or (origin.is_redis and report.skipped):
         raise click.exceptions.Exit(BatchError.exit_code)
@@ -190,7 +190,7 @@ class _Source:
         return _from_file(stream, str(path), columns, self._encoding), None
 
 
-def _import(source: _Source, atomic: bool) -> LoadReport:
+def _import_source(source: _Source, atomic: bool) -> LoadReport:
     with contextlib.ExitStack() as opened:
 
         @functools.cache
@@ -210,7 +210,7 @@ def _import(source: _Source, atomic: bool) -> LoadReport:
         # say nothing about the others.
         if source.is_redis:
             return _store(client, items, progress, None)
-        return _store(client, with_own_parts(client, items), progress, FAILURES_MAX)
+        return _store(client, copy_shared_parts(client, items), progress, FAILURES_MAX)
 
 
 def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:
@@ -250,11 +250,11 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
 
     for item in _readable(items, LoadReport()):
         refuse_invalid(item)
-        if _needs_writer(item):
+        if _needs_streaming(item):
             limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that are not split into pieces"
             raise InvalidValue(f"{item.source}: {limit}: nothing was loaded")
         found[item.key] = item
-        missing.holds(item)
+        missing.hold_back_if_incomplete(item)
         if len(found) > KEYS_MAX:
             raise InvalidRequest(f"--atomic stores at most {KEYS_MAX} keys; got more: nothing was loaded")
 
@@ -265,7 +265,7 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
         refuse_invalid(item)
 
     # Nothing references the copies until the transaction commits, so they need not count towards its limits.
-    copies = {item.key: item for item in with_own_parts(client, found.values())}
+    copies = {item.key: item for item in copy_shared_parts(client, found.values())}
     found = {key: copies.pop(key) for key in found}
     may_be_stored = False
     try:
@@ -332,7 +332,7 @@ def _from_directory(walked: Iterator[files.FoundFile], prefix: str) -> Iterator[
             blocks = files.read_blocks(found.path, VALUE_BYTES_MAX + 1)
             value = next(blocks, b"")
             is_streamed = len(value) > VALUE_BYTES_MAX or resembles_manifest(found.name, value)
-            key = prefixed(prefix, found.name, b"" if is_streamed else value)
+            key = prefixed_key(prefix, found.name, b"" if is_streamed else value)
             if is_streamed:
                 yield LoadItem(found.name, key, blocks=chain([value], blocks))
             else:
@@ -394,7 +394,7 @@ def _store(
         for item in _readable(items, report):
             if item.key.startswith(LOCK_PREFIX.decode()):
                 item.skipped = f"{item.key!r} is a lock"
-            if item.skipped or item.error or not missing.holds(item):
+            if item.skipped or item.error or not missing.hold_back_if_incomplete(item):
                 yield item
         flush()
         if not report.stopped:
@@ -409,7 +409,7 @@ def _store(
             progress.advance(1)
         elif item.error:
             _record_failure(report, progress, item.source, item.error)
-        elif _needs_writer(item):
+        elif _needs_streaming(item):
             flush()
             _send_large(client, item, report, progress)
         elif (queue := _queue_headed_by(item)) is not None:
@@ -431,7 +431,7 @@ def _store(
     return report
 
 
-def _needs_writer(item: LoadItem) -> bool:
+def _needs_streaming(item: LoadItem) -> bool:
     """Returns whether a value is too large for a batch, or came in pieces."""
     return item.blocks is not None or len(item.value) > VALUE_BYTES_MAX
 

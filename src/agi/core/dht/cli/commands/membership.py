@@ -421,7 +421,7 @@ class ChangeProgress:
 
 
 def show_plan(plan: ChangePlan) -> None:
-    if options.given("--dry-run"):
+    if options.given_options("--dry-run"):
         options.warn_unused("--wait", when="with --dry-run")
     if output.as_json():
         output.document(plan)

@@ -155,7 +155,7 @@ def _print_job(status: JobStatus, **more: object) -> None:
         output.document({**asdict(status), "progress": _json_or_repr(status.progress), **more})
     else:
         progress = "" if status.progress is None else repr(status.progress)
-        output.row(status.id, status.state, status.priority, _attempts(status.attempts), progress, status.error)
+        output.row(status.id, status.state, status.priority, _format_attempts(status.attempts), progress, status.error)
 
 
 def _show_job(handle: SyncJobHandle) -> None:
@@ -248,10 +248,12 @@ def _list_dead(jobs: SyncQueue) -> None:
             details = {"key": job.key, "tries": job.tries, "error": job.error, "died_at": job.died_at}
             output.document({"id": job.id, **output.value_field(job.body), **details})
         else:
-            output.row(job.id, output.value_text(job.body[:SHOWN_BYTES]), f"after {_attempts(job.tries)}: {job.error}")
+            output.row(
+                job.id, output.value_text(job.body[:SHOWN_BYTES]), f"after {_format_attempts(job.tries)}: {job.error}"
+            )
 
 
-def _attempts(count: int) -> str:
+def _format_attempts(count: int) -> str:
     return "1 attempt" if count == 1 else f"{count} attempts"
 
 
@@ -294,7 +296,7 @@ def _show(jobs: SyncQueue, status: QueueStatus) -> None:
     since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
     output.line(f"{waits}{since}; {_counted(status.delayed)} delayed, {_counted(status.dead)} dead, {status.done} done")
     for job in status.running:
-        suffix = f", after {_attempts(job.tries)} failed" if job.tries else ""
+        suffix = f", after {_format_attempts(job.tries)} failed" if job.tries else ""
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{suffix}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")

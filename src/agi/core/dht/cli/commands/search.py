@@ -90,7 +90,7 @@ def search(
     """
     finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
-    defining = dims is not None or options.given("--metric") or model
+    defining = dims is not None or options.given_options("--metric") or model
     _check_options(collection, action, is_defining=bool(defining), has_changes=fields is not None or bool(remove))
     conditions, changes = _object(where, "--where"), _object(fields, "--fields")
     near = None if vector is None else _numbers(files.blocking(vector).read())
@@ -118,7 +118,7 @@ def _check_options(collection: str, action: str, *, is_defining: bool, has_chang
     if not collection and (action or is_defining):
         raise click.UsageError("a collection name is required, such as notes:")
     for name, actions in NEEDS.items():
-        if action not in actions and options.given(f"--{name}"):
+        if action not in actions and options.given_options(f"--{name}"):
             raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
     if action == "--drop" and is_defining:
         raise click.UsageError("--drop cannot be combined with --dims, --metric or --model")
@@ -183,7 +183,7 @@ class _Request:
 def _open(client: SyncDHTClient, collection: str, dims: int | None, metric: str, model: str) -> SyncCollection:
     items = client.collection(collection, dims=dims, metric=metric, model=model)
     # The client does not check this if the metric is cosine, its default.
-    if options.given("--metric") and items.definition.metric != metric:
+    if options.given_options("--metric") and items.definition.metric != metric:
         raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
     return items
 

@@ -272,7 +272,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
     from agi.core.dht.backup.restore import check_target, restore_directory
 
     if into is not None:
-        if options.given("--connect"):
+        if options.given_options("--connect"):
             raise click.UsageError("use either --into or --connect")
         options.warn_unused("--timeout", "--identity", when="with --into")
         check_target(into)

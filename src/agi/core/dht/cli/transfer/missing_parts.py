@@ -24,7 +24,7 @@ class MissingParts:
         imported."""
         self._held: dict[str, tuple[LoadItem, list[str]]] = {}
 
-    def holds(self, item: LoadItem) -> bool:
+    def hold_back_if_incomplete(self, item: LoadItem) -> bool:
         """Registers the next imported item. Returns True if it is held back until the end of the import, because some
         of its parts have not been imported."""
         self._held.pop(item.key, None)  # The last row of a key wins.

@@ -11,7 +11,7 @@ from agi.core.dht.parts.escaping import escaped
 from agi.core.dht.types import KEY_BYTES_MAX
 
 
-def prefixed(prefix: str, key: str, value: bytes) -> str:
+def prefixed_key(prefix: str, key: str, value: bytes) -> str:
     """Returns the key under which to store an imported value. Raises InvalidValue if it would be unreadable there."""
     if not prefix:
         return key

@@ -138,7 +138,7 @@ class Server:
         [hello] = self.pipeline([("HELLO", 2)])  # Every user may run it.
         return {} if is_error(hello) else fields_of(hello)
 
-    def staleness(self) -> str:
+    def staleness_warning(self) -> str:
         """Returns a warning if this server is a replica that is out of sync with its primary, or an empty string."""
         if self.info().get("master_link_status", "up") != "up":
             return "this replica is not in sync with its primary, so keys may be missing or out of date"

@@ -118,7 +118,7 @@ class RedisSource:
         info = server.info()
         if not info and server.is_replica():
             self._notify(f"warning: {server.name} is a replica, and checking that it is in sync requires INFO (+info)")
-        if why := server.staleness():
+        if why := server.staleness_warning():
             self._stale.add(server)
             self._problems.append(LoadItem(server.name, error=why))
         sizes = {database or 0: server.call("DBSIZE")}
@@ -142,7 +142,7 @@ class RedisSource:
                 before = server.slots() if self._slots else None
                 for database in sizes:
                     yield from self._scan(server, database, prefix)
-                if server not in self._stale and (why := server.staleness()):
+                if server not in self._stale and (why := server.staleness_warning()):
                     yield LoadItem(server.name, error=why)
                 # A key that moves to a node that has already been scanned is in neither scan.
                 if self._slots and (before is None or before[1] != self._slots[server] or server.slots() != before):

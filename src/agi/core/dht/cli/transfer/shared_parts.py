@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
 
 
-def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator[LoadItem]:
+def copy_shared_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator[LoadItem]:
     """Yields the items to import, and adds a renamed copy of each part that a value in the cluster may also be using.
 
     A manifest is rewritten to reference the copies if all of its parts came before it, as they do in a dump. The
@@ -53,13 +53,13 @@ def with_own_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Iterator
                         copied[key] = layout.references(key, value) if layout.is_inner and layout.is_inner(key) else []
                         stored = [replace(item, key=new_key, value=new_value, is_part=True), item]
                     break
-                if copied and key.startswith(layout.heads) and _take_copies(copied, layout.references(key, value)):
+                if copied and key.startswith(layout.heads) and _pop_copied_parts(copied, layout.references(key, value)):
                     stored = [replace(item, value=renamed(key, value, rename)[1])]
                     break
         yield from stored
 
 
-def _take_copies(copied: dict[str, list[str]], parts: list[str]) -> bool:
+def _pop_copied_parts(copied: dict[str, list[str]], parts: list[str]) -> bool:
     """Removes `parts`, and all parts that they reference, from `copied`, and returns True.
 
     Removes nothing and returns False if `parts` is empty or any of them is missing.

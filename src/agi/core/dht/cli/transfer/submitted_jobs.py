@@ -14,7 +14,7 @@ from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.queues.settings import QueueSettings, settings_of
 
 GetMany = Callable[[Iterable[str]], Mapping[str, bytes | None]]
-RECORDS_AT_ONCE = 64
+RECORDS_PER_READ = 64
 
 
 def _queue_of(item: LoadItem) -> QueueKeys | None:
@@ -30,8 +30,8 @@ def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator
     for item in items:
         keys = _queue_of(item)
         is_record = keys is not None and item.key.startswith(keys.record(""))
-        if records and (not is_record or len(records) == RECORDS_AT_ONCE):
-            yield from _absent(records, get_many)
+        if records and (not is_record or len(records) == RECORDS_PER_READ):
+            yield from _items_not_stored(records, get_many)
             records = []
         if is_record:
             records.append(item)
@@ -39,10 +39,10 @@ def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator
             yield _merged_settings(item, get_many([item.key])[item.key])
         else:
             yield item
-    yield from _absent(records, get_many)
+    yield from _items_not_stored(records, get_many)
 
 
-def _absent(items: list[LoadItem], get_many: GetMany) -> list[LoadItem]:
+def _items_not_stored(items: list[LoadItem], get_many: GetMany) -> list[LoadItem]:
     found = get_many([item.key for item in items]) if items else {}
     return [item for item in items if found[item.key] is None]
 

@@ -46,7 +46,7 @@ from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
 ABANDONED_MS = 3_600_000
 """The age at which a work record (the key that marks a running write or delete of chunks) counts as abandoned. An open
 writer keeps renewing its record."""
-LEASE_MS = ABANDONED_MS * 3 // 4
+UPLOAD_LEASE_MS = ABANDONED_MS * 3 // 4
 """The age of a work record up to which its manifest may be written. The rest of ABANDONED_MS allows for clock skew."""
 OUTLIVE_S = 60.0
 """Chunks expire this much later than their manifest, because a reader may have read the manifest just before it
@@ -64,9 +64,9 @@ class WriteTerms:
         until: when the value expires, by the client's monotonic clock, or 0 for never.
         version: the version that the key must have: 0 for absent, None for any.
         expires_ms: the exact expiry time that `until` approximates, if it is known.
-        lasting_chunks: whether the chunks are stored without a TTL. The nodes collect them once the manifest has
+        chunks_without_ttl: whether the chunks are stored without a TTL. The nodes collect them once the manifest has
             expired.
-        may_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
+        allows_plain_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
         level: ALL if every replica must have the value, and otherwise QUORUM.
     """
 
@@ -75,8 +75,8 @@ class WriteTerms:
     version: int | None = None
     fence: Fencing | None = None
     expires_ms: int = 0
-    lasting_chunks: bool = False
-    may_put: bool = False
+    chunks_without_ttl: bool = False
+    allows_plain_put: bool = False
     level: Consistency = Consistency.QUORUM
 
 
@@ -121,7 +121,7 @@ class ChunkStore:
         try:
             async with self._core.uploads.room(sum(map(len, chunks.values())), self._core.seconds(self._timeout)):
                 left_s, ttl_seconds = self.left_s(terms), None
-                if left_s is not None and not terms.lasting_chunks:
+                if left_s is not None and not terms.chunks_without_ttl:
                     ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
                 versions = await self._store(chunks, ttl_seconds, terms.level)
         except DHTError as error:
@@ -129,7 +129,7 @@ class ChunkStore:
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
         return physical_ms(min(versions.values())) + int(left_s * 1000) if left_s and ttl_seconds else 0
 
-    async def keep_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
+    async def renew_work_record(self, key: str, name: str, age_ms: int | None = None) -> int:
         """Renews the work record that protects an upload's chunks from garbage collection, unless the record is younger
         than `age_ms`. Returns the time by which the manifest must be written.
 
@@ -140,9 +140,9 @@ class ChunkStore:
         if record is None:
             raise Unavailable(collected)
         if age_ms is not None and self._core.time.version_ms() - record.updated_at < age_ms:
-            return record.updated_at + LEASE_MS
+            return record.updated_at + UPLOAD_LEASE_MS
         try:
-            return (await self.write_work_record(key, name, record.version))[1] + LEASE_MS
+            return (await self.write_work_record(key, name, record.version))[1] + UPLOAD_LEASE_MS
         except VersionConflict:
             raise Unavailable(collected) from None
         except OutcomeUnknown as error:
@@ -158,13 +158,13 @@ class ChunkStore:
         except Unavailable as error:
             if PAST_DEADLINE not in error.message:
                 raise
-        deadline_ms = await self.keep_work_record(key, work.removeprefix(work_under(key)))
+        deadline_ms = await self.renew_work_record(key, work.removeprefix(work_under(key)))
         terms = dataclasses.replace(terms, expires_ms=terms.expires_ms or lease.expires_ms)
         return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
 
-    async def commit_small(self, key: str, stored: bytes, terms: WriteTerms) -> int:
+    async def commit_unchunked(self, key: str, stored: bytes, terms: WriteTerms) -> int:
         """Stores a value that has no chunks, and returns the version."""
-        if not (terms.may_put and is_collectable(key)):
+        if not (terms.allows_plain_put and is_collectable(key)):
             return (await self.replace(key, stored, "", terms))[0]
         left_s = self.left_s(terms)
         if terms.version is None and terms.fence is None and not terms.expires_ms:

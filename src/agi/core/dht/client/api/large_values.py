@@ -68,7 +68,7 @@ GROUP = 16
 """The number of chunks that a writer collects before it stores them."""
 STEP_BYTES = 8 << 20
 """How much is copied to or from a file at a time."""
-CANCEL_CLEANUP_S = 1.0
+CLEANUP_TIMEOUT_S = 1.0
 """How long a cancelled writer tries to delete its chunks, before it leaves them to garbage collection."""
 
 
@@ -125,8 +125,8 @@ class LargeValueCalls(CallGroup):
         Raises InvalidKey, InvalidTTL, InvalidRequest.
         """
         values = LargeValues(self)
-        terms = values.terms(key, ttl_seconds, timeout, required_version(if_absent, if_version), fence)
-        return ValueWriter(self, key, replace(values.at_level(terms, None), may_put=True))
+        terms = values.write_terms(key, ttl_seconds, timeout, required_version(if_absent, if_version), fence)
+        return ValueWriter(self, key, replace(values.with_consistency(terms, None), allows_plain_put=True))
 
     async def put_large(
         self: KeyValueClient,
@@ -150,7 +150,7 @@ class LargeValueCalls(CallGroup):
         Raises InvalidKey, InvalidValue, InvalidTTL, Unavailable (the old value is unchanged), OutcomeUnknown.
         """
         values = LargeValues(self)
-        await values.put(key, value, values.terms(key, ttl_seconds, timeout))
+        await values.put(key, value, values.write_terms(key, ttl_seconds, timeout))
 
     async def get_large(self: KeyValueClient, key: str, *, timeout: float | None = None) -> bytes | None:
         """Returns a value of any size, or None if the key is absent. It is the same as a LINEARIZABLE `get`.
@@ -208,7 +208,7 @@ class ValueReader(Unsendable):
         Raises InvalidRequest, VersionConflict, Unavailable, and StorageCorrupt if chunks are missing although the value
         was not replaced.
         """
-        start, end = _range_of(self.size, offset, size)
+        start, end = _clip_range(self.size, offset, size)
         if not self._head.id:
             return self._head.small[start:end]
         data = await large.read_range(self._read_records, self.key, self._head, start, end - start)
@@ -223,7 +223,7 @@ class ValueReader(Unsendable):
         with byte_view(buffer, "buffer") as view:
             if view.readonly:
                 raise InvalidRequest(f"buffer must be writable; got a read-only {type(buffer).__name__}")
-            start, end = _range_of(self.size, offset, len(view))
+            start, end = _clip_range(self.size, offset, len(view))
             with view[: end - start] as part:
                 if not await large.read_into(self._read_records, self.key, self._head, part, start):
                     await self._raise_missing()
@@ -235,7 +235,7 @@ class ValueReader(Unsendable):
         Raises the errors of `read` and of the file, which may then be partly written.
         """
         count = 0
-        for start, step in steps_of(self.size, offset, size):
+        for start, step in split_at_chunks(self.size, offset, size):
             await in_thread(partial(write_all, file, await self.read(start, step)))
             count += step
         return count
@@ -361,7 +361,7 @@ class ValueWriter(Unsendable):
                 if self._work:
                     self._version = await self._store.commit(self.key, stored, self._work, self._terms, self._lease)
                 else:
-                    self._version = await self._store.commit_small(self.key, stored, self._terms)
+                    self._version = await self._store.commit_unchunked(self.key, stored, self._terms)
             except OutcomeUnknown:
                 raise  # The manifest may have been written, so leave the chunks to a later cleanup.
             except DHTError:
@@ -425,7 +425,7 @@ class ValueWriter(Unsendable):
             return packed(LargeHead(len(value), self._head.chunk_bytes, small=value)) if is_reserved else value
         await self._upload()
         await self._stop_renewing()
-        self._lease.deadline_ms = await self._store.keep_work_record(self.key, self._head.id, ABANDONED_MS // 2)
+        self._lease.deadline_ms = await self._store.renew_work_record(self.key, self._head.id, ABANDONED_MS // 2)
         indexed = indexed_part(bytes(self._start))
         if not indexed and len(self._start) == INDEXED_BYTES_MAX:
             _log.warning(
@@ -444,7 +444,7 @@ class ValueWriter(Unsendable):
             await self._store.check_condition(self.key, self._terms)
             head = self._head = LargeHead(0, head.chunk_bytes, new_id(self.key, secrets.token_hex(8)))
             self._work, self._began_ms = await self._store.write_work_record(self.key, head.id)
-            self._renew_later()
+            self._schedule_renewal()
         self._head = LargeHead(head.size + sum(map(len, chunks)), head.chunk_bytes, head.id)
         named = dict(zip(self._head.chunk_names(self.key, head.size), chunks, strict=True))
         if not head.size:
@@ -458,12 +458,12 @@ class ValueWriter(Unsendable):
         if isinstance(error, GeneratorExit):  # The event loop is gone.
             return
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(CANCEL_CLEANUP_S if isinstance(error, asyncio.CancelledError) else None):
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S if isinstance(error, asyncio.CancelledError) else None):
                 await self._stop_renewing()
                 if self._work:
                     await self._store.discard(list(large.ChunkNames(self.key, self._head)), self._work)
 
-    def _renew_later(self) -> None:
+    def _schedule_renewal(self) -> None:
         """Renews the work record in the background, however slowly the value is written. Stops if the writer is
         garbage-collected."""
         writer = weakref.ref(self)
@@ -476,9 +476,9 @@ class ValueWriter(Unsendable):
 
     async def _renew(self) -> None:
         with contextlib.suppress(DHTError):  # `commit` notices if the record has been collected.
-            await self._store.keep_work_record(self.key, self._head.id)
+            await self._store.renew_work_record(self.key, self._head.id)
         if self._timer is not None:
-            self._renew_later()
+            self._schedule_renewal()
 
     async def _stop_renewing(self) -> None:
         timer, renewal, self._timer, self._renewal = self._timer, self._renewal, None, None
@@ -528,7 +528,7 @@ class LargeValues:
         self._client = client
         self._core = core_of(client)
 
-    def terms(
+    def write_terms(
         self,
         key: str,
         ttl_seconds: float | timedelta | None,
@@ -541,7 +541,7 @@ class LargeValues:
         self._core.seconds(timeout), self._core.level(PUT, None), encode_key(key), fence_of(fence)
         return WriteTerms(self._core.clock.monotonic() + lives_s if lives_s else 0.0, timeout, version, fence)
 
-    def at_level(self, terms: WriteTerms, consistency: Consistency | str | None) -> WriteTerms:
+    def with_consistency(self, terms: WriteTerms, consistency: Consistency | str | None) -> WriteTerms:
         """Returns the terms with a consistency level applied. A conditional write ignores the level, and for other
         writes only ALL adds anything to consensus."""
         level = self._core.level(PUT, consistency)
@@ -557,7 +557,7 @@ class LargeValues:
         async def attempt(entry: Entry | None, now: WriteTerms) -> int:
             return await self.put(key, value, self._with_expiry_of(now, entry))
 
-        return await self._retrying(key, terms, attempt)
+        return await self._retry_on_conflict(key, terms, attempt)
 
     async def change(
         self,
@@ -586,7 +586,7 @@ class LargeValues:
             return version, result
 
         try:
-            return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+            return await self._retry_on_conflict(key, self.write_terms(key, ttl_seconds, timeout), attempt)
         except _CallerConflict as refused:
             raise refused.args[0] from None
 
@@ -617,20 +617,20 @@ class LargeValues:
                     has_written = True
             reader = ValueReader(self._client, entry, timeout)
             async with ValueWriter(
-                self._client, key, replace(terms, lasting_chunks=large.is_collectable(key))
+                self._client, key, replace(terms, chunks_without_ttl=large.is_collectable(key))
             ) as writer:
-                for offset, size in steps_of(reader.size, 0, None):
+                for offset, size in split_at_chunks(reader.size, 0, None):
                     await writer.write(await reader.read(offset, size))
             return True
 
         try:
-            return await self._retrying(key, self.terms(key, ttl_seconds, timeout), attempt)
+            return await self._retry_on_conflict(key, self.write_terms(key, ttl_seconds, timeout), attempt)
         except Unavailable as error:
             if has_written:
                 raise OutcomeUnknown(f"the TTL may have been extended only in part: {error.message}") from error
             raise
 
-    async def _retrying(
+    async def _retry_on_conflict(
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
         """Retries a conditional write after conflicts, at least ATTEMPTS times in all, however long that takes.
@@ -647,12 +647,12 @@ class LargeValues:
                 raise TimedOut("timed out behind an earlier change of this key, which failed; nothing was written")
             turn.has_failed = False
             try:
-                return await self._attempts(key, terms, attempt)
+                return await self._run_attempts(key, terms, attempt)
             except (Unavailable, OutcomeUnknown):
                 turn.has_failed = True
                 raise
 
-    async def _attempts(
+    async def _run_attempts(
         self, key: str, terms: WriteTerms, attempt: Callable[[Entry | None, WriteTerms], Awaitable[T]]
     ) -> T:
         core, attempts = self._core, 0
@@ -687,7 +687,7 @@ class LargeValues:
 
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         store = ChunkStore(self._client, timeout)
-        _, old = await store.replace(key, None, "", self.terms(key, None, timeout))
+        _, old = await store.replace(key, None, "", self.write_terms(key, None, timeout))
         if old is None or not old.startswith(large.MARK) or not large.is_collectable(key):
             # An error must not say that nothing was deleted. The nodes collect orphans too.
             with contextlib.suppress(AccessDenied if old is None else DHTError):
@@ -700,7 +700,7 @@ def needs_manifest(value: object) -> bool:
     return is_oversized(value) or (isinstance(value, bytes | bytearray) and value.startswith(MANIFESTS))
 
 
-def _range_of(total: int, offset: object, size: object) -> tuple[int, int]:
+def _clip_range(total: int, offset: object, size: object) -> tuple[int, int]:
     """Returns the start and end of a range, clipped to a value of `total` bytes. Raises InvalidRequest."""
     start, count = whole_number(offset), total if size is None else whole_number(size)
     if start is None or count is None or start < 0 or count < 0:
@@ -708,9 +708,9 @@ def _range_of(total: int, offset: object, size: object) -> tuple[int, int]:
     return min(start, total), min(start + count, total)
 
 
-def steps_of(total: int, offset: int, size: int | None) -> Iterator[tuple[int, int]]:
+def split_at_chunks(total: int, offset: int, size: int | None) -> Iterator[tuple[int, int]]:
     """Splits a range of a value into (offset, size) pairs that end at chunk boundaries. Raises InvalidRequest."""
-    at, end = _range_of(total, offset, size)
+    at, end = _clip_range(total, offset, size)
     while at < end:
         step = min(STEP_BYTES - at % STEP_BYTES, end - at)
         yield at, step

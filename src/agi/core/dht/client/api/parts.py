@@ -103,7 +103,7 @@ class PartsScan:
         shared: the remaining ranges in which parts may be mixed with ordinary keys. Their keys are listed first, and
             each stretch of ordinary keys moves to `spans`.
         queue: the job queue whose key range the scan is in. `dump` reads its jobs once the scan leaves the range.
-        submitted: the ids of the submitted jobs that have been read.
+        submitted_job_ids: the ids of the submitted_job_ids jobs that have been read.
     """
 
     spans: deque[ScanCursor]
@@ -113,7 +113,7 @@ class PartsScan:
     shared: deque[ScanCursor] = field(default_factory=deque)
     queue: QueueKeys | None = None
     dump: tuple[QueueDump, AsyncIterator[list[tuple[Entry, str]]]] | None = None
-    submitted: set[bytes] = field(default_factory=set)
+    submitted_job_ids: set[bytes] = field(default_factory=set)
 
     @property
     def over(self) -> bool:
@@ -243,7 +243,7 @@ class PartsStore:
     async def _next_page(self, cursor: PartsScan) -> list[Entry]:
         """Returns the next entries that are not parts, in key order. There may be none before the end."""
         if cursor.shared and not (cursor.spans and cursor.spans[0].low < cursor.shared[0].low):
-            cursor.spans.extendleft(reversed(await self._next_runs(cursor.shared[0])))
+            cursor.spans.extendleft(reversed(await self._next_key_ranges(cursor.shared[0])))
             if cursor.shared[0].over:
                 cursor.shared.popleft()
             return []
@@ -253,7 +253,7 @@ class PartsStore:
         hidden = tuple(each for each in SHARED if not cursor.prefix.startswith(each))
         return [entry for entry in entries if not (entry.key.startswith(hidden) and is_part(entry.key, entry.value))]
 
-    async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
+    async def _next_key_ranges(self, span: ScanCursor) -> list[ScanCursor]:
         """Lists the next page of keys, and returns a cursor for each stretch of consecutive keys whose names do not
         mark them as parts."""
         runs = [list(run) for parts, run in groupby(await next_keys(self._core, span), is_part) if not parts]
@@ -278,9 +278,9 @@ class PartsStore:
                 if is_transient(entry.key) or (cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key)):
                     cursor.entries.popleft()
                     continue
-                if is_missing_from_dump(entry, cursor.submitted, cursor.prefix):
+                if is_missing_from_dump(entry, cursor.submitted_job_ids, cursor.prefix):
                     if not named:
-                        found = await self._finished_since(cursor, cursor.entries.popleft())
+                        found = await self._reread_if_finished(cursor, cursor.entries.popleft())
                     break
                 if entry.value.startswith(MARK):
                     if not named:
@@ -311,11 +311,11 @@ class PartsStore:
             cursor.dump = dump, dump.entries()
         found = await anext(cursor.dump[1], None)
         if found is None:
-            cursor.submitted |= cursor.dump[0].job_ids if queue.priority else set()
+            cursor.submitted_job_ids |= cursor.dump[0].job_ids if queue.priority else set()
             cursor.queue = cursor.dump = None
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
 
-    async def _finished_since(self, cursor: PartsScan, record: Entry) -> list[EntryWithParts]:
+    async def _reread_if_finished(self, cursor: PartsScan, record: Entry) -> list[EntryWithParts]:
         """Rereads the record of a job that the queue's dump did not include. Returns a list with the record if the job
         has finished since, and otherwise an empty list."""
         store = self._queue_store(cursor)

@@ -21,7 +21,7 @@ from agi.core.dht.queues.backup import EntryStore
 from agi.core.dht.types import Consistency, Entry
 
 LIST_S = 60.0
-_DAMAGE = (Unavailable, StorageCorrupt)
+_DAMAGE_ERRORS = (Unavailable, StorageCorrupt)
 """The exact types of the errors that damage causes. The subclasses of Unavailable are transient."""
 
 
@@ -47,7 +47,7 @@ class RescuingPartsStore(PartsStore):
         self._on_damaged, self._on_unnamed = on_damaged, on_unnamed
 
     def _is_damage(self, error: BaseException) -> bool:
-        return type(error) in _DAMAGE and bool(self._core.live().cluster.up)
+        return type(error) in _DAMAGE_ERRORS and bool(self._core.live().cluster.up)
 
     async def _next_entries(self, span: ScanCursor) -> list[Entry]:
         try:
@@ -68,9 +68,9 @@ class RescuingPartsStore(PartsStore):
         span.low, span.over = following, following >= end
         return [entry for entry in found.values() if entry is not None]
 
-    async def _next_runs(self, span: ScanCursor) -> list[ScanCursor]:
+    async def _next_key_ranges(self, span: ScanCursor) -> list[ScanCursor]:
         try:
-            return await super()._next_runs(span)
+            return await super()._next_key_ranges(span)
         except DHTError as error:
             if not self._is_damage(error):
                 raise

@@ -25,13 +25,13 @@ from agi.core.dht.types import Consistency, lock_key, whole_number
 P = TypeVar("P")
 
 SLOTS_MAX = 1024
-GATE_LEASE_MS = 5000
+WAITER_LOCK_LEASE_MS = 5000
 """The longest that a waiter which has crashed at the front of the line holds up the others."""
-GATE_WAIT_S = 0.1
+WAITER_LOCK_GRACE_S = 0.1
 """After its timeout, a caller keeps waiting for the gate in steps of this length, as long as a slot is free."""
 POLL_S = 1.0
 """How often the first waiter looks for the slots of dead holders, and for releases that its watch has missed."""
-_SIZE_MARK = ":n="
+_SIZE_SEPARATOR = ":n="
 """The name of a slot's holder ends with this and the semaphore's `n`."""
 
 
@@ -48,7 +48,7 @@ class Permit(Lock):
         self._size = size
 
     def _new_holder(self) -> str:
-        return f"{super()._new_holder()}{_SIZE_MARK}{self._size}"
+        return f"{super()._new_holder()}{_SIZE_SEPARATOR}{self._size}"
 
 
 class _Holder(NamedTuple):
@@ -59,14 +59,14 @@ class _Holder(NamedTuple):
     is_overdue: bool
 
 
-class OpenBlocks(Generic[P]):
+class PermitsByOwner(Generic[P]):
     """Tracks the permit of each open `with` block of one semaphore object, by task or thread. Python does not tell the
     object which block is ending, so a task or thread may have only one block open."""
 
     def __init__(self) -> None:
         self._permits: dict[object, P] = {}
 
-    def check_free(self, owner: object) -> None:
+    def check_has_no_permit(self, owner: object) -> None:
         if owner in self._permits:
             raise InvalidRequest(
                 "a task or thread can be in only one block of a semaphore object: call semaphore() for each block"
@@ -108,7 +108,7 @@ class Semaphore(Unsendable):
         self._lease_ms = lease_ms
         self._timeout = timeout
         self._prefix = lock_key(f"{name}:slot:").decode()
-        self._blocks = OpenBlocks[Permit]()
+        self._blocks = PermitsByOwner[Permit]()
         self._seen: dict[int, tuple[int, float]] = {}
         """The version of each held slot, and when this object first saw it."""
 
@@ -130,7 +130,7 @@ class Semaphore(Unsendable):
         return await self._acquire(0)
 
     async def __aenter__(self) -> Permit:
-        self._blocks.check_free(task := asyncio.current_task())
+        self._blocks.check_has_no_permit(task := asyncio.current_task())
         self._blocks.begin(task, permit := await (await self.acquire()).__aenter__())
         return permit
 
@@ -139,22 +139,22 @@ class Semaphore(Unsendable):
 
     async def _acquire(self, seconds: float) -> Permit | None:
         until = self._manager.clock.monotonic() + seconds
-        if (gate := await self._pass_gate(until)) is None:
+        if (gate := await self._acquire_waiter_lock(until)) is None:
             return None
         try:
             return await self._await_slot(until)
         finally:
             self._manager.spawn(_release(gate), f"release {gate.name}")
 
-    async def _pass_gate(self, until: float) -> Lock | None:
+    async def _acquire_waiter_lock(self, until: float) -> Lock | None:
         """Acquires the gate, the lock that lets one waiter at a time look for a slot. Returns None on a timeout.
 
         While a slot is free, this waits briefly beyond `until`, because the gate's holder will soon take the slot and
         release the gate.
         """
-        clock, lease_ms = self._manager.clock, min(self._lease_ms, GATE_LEASE_MS)
+        clock, lease_ms = self._manager.clock, min(self._lease_ms, WAITER_LOCK_LEASE_MS)
         while True:
-            wait_s = None if until == math.inf else max(until - clock.monotonic(), GATE_WAIT_S)
+            wait_s = None if until == math.inf else max(until - clock.monotonic(), WAITER_LOCK_GRACE_S)
             gate = Lock(self._manager, f"{self.name}:gate", lease_ms, wait_s)
             if await gate._acquire(wait=True):
                 return gate
@@ -220,7 +220,7 @@ class Semaphore(Unsendable):
             number, record = entry.key.removeprefix(self._prefix), lock_in(entry.value)
             if (
                 record is None
-                or not (size := record.holder.rpartition(_SIZE_MARK)[2]).isdecimal()
+                or not (size := record.holder.rpartition(_SIZE_SEPARATOR)[2]).isdecimal()
                 or not number.isdecimal()
             ):
                 continue

@@ -110,7 +110,7 @@ class SnapshotCalls(CallGroup):
         if to is not None:
             with contextlib.closing(BackupDirectory(to)) as backup:
                 await in_thread(partial(backup.open, write=True))
-                taken = await _take(core, round(seconds * 1000), await in_thread(backup.last_rank))
+                taken = await _take(core, round(seconds * 1000), await in_thread(backup.highest_snapshot_rank))
                 return await _back_up(taken, backup, keep, on_progress)
         if (refusal := core.live().connections.local_mode.refusal) is not None:
             raise type(refusal)(f"a snapshot needs a writable store, or a backup directory: {refusal.message}")
@@ -317,7 +317,7 @@ class SnapshotTransfer:
     async def _delete_obsolete(self, sizes: dict[str, dict[str, int]]) -> None:
         """Deletes the files that interrupted backups left and this backup cannot reuse, so that they never fill the
         disk."""
-        leftovers = await in_thread(self._backup.leftovers)
+        leftovers = await in_thread(self._backup.unreferenced_files)
         lengths, spared = set(leftovers.values()), set[str]()
 
         async def spare(node: str) -> None:

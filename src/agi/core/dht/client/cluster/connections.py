@@ -387,7 +387,7 @@ class Connections:
             return self._keep(await self.local_mode.greet(address, greet_at))
         if len(self._cluster.nodes) == 1:
             [only] = self._cluster.nodes.values()
-            self.local_mode.check_only_node(only.disk_id)
+            self.local_mode.check_store_not_lost(only.disk_id)
         return self._keep(await greet_at(address))
 
     def _keep(self, greeted: tuple[Link, Hello]) -> tuple[Link, Hello]:

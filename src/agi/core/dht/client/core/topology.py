@@ -85,7 +85,7 @@ class TopologyTracker:
         cluster for one of its own."""
         topology = await self._topology_at(address, greet_s)
         if len(topology["members"]) == 1 and len(self._cluster.given) > 1:
-            topology = await self._former_cluster(topology["members"][0], address, greet_s) or topology
+            topology = await self._find_former_cluster(topology["members"][0], address, greet_s) or topology
         if self._cluster.is_impostor(topology):
             raise ProtocolMismatch(f"the node at {address} belongs to another cluster than before")
         self.adopt(topology)
@@ -97,7 +97,7 @@ class TopologyTracker:
         finally:
             link.close()
 
-    async def _former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
+    async def _find_former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
         """Asks the other seeds whether a single-node cluster, whose topology is `alone`, is a member that lost its data
         and founded a cluster of its own (I1). Returns the first topology that lists the node with a different disk, or
         None."""
@@ -168,7 +168,7 @@ class TopologyTracker:
             return None
         return next((node for node in self._cluster.up if node.node_id == name), next(iter(self._cluster.up), None))
 
-    def report_last_calls(self) -> None:
+    def send_final_stats(self) -> None:
         """Sends the final statistics without waiting for a reply, so that short-lived processes are counted too."""
         node = self._stats_node()
         if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):

@@ -18,7 +18,7 @@ from agi.core.dht.runtime.retry import retry_until_known
 
 _log = logging.getLogger("agi.core.dht.client")
 
-NEXT_POLL_S = 1.0
+FIRST_WAITER_POLL_S = 1.0
 """How often the task that is next in line looks for the tickets of dead workers. The others do so every POLL_S."""
 
 
@@ -44,16 +44,16 @@ class Admission:
 
     def new_ticket(self) -> int:
         number = self.worker.new_number()
-        self.worker.at_release(number, partial(self._leave, number))
+        self.worker.on_release(number, partial(self._leave, number))
         return number
 
     def interrupt(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def wait(self, ticket: int, until: float, halted: Callable[[], bool]) -> bool:
+    async def wait(self, ticket: int, until: float, is_halted: Callable[[], bool]) -> bool:
         """Waits until the ticket's holder may take a job, the limits are lifted or the worker ends. Returns False on
-        timeout, or once `halted()` is true."""
+        timeout, or once `is_halted()` is true."""
         loop = asyncio.get_running_loop()
         polled_at = -math.inf if loop.time() >= until else loop.time()
         if ticket not in self._own:
@@ -70,12 +70,12 @@ class Admission:
                         return True
                     wake_at = loop.time() + early_s
                 elif turns is not None:
-                    wake_at = polled_at + (NEXT_POLL_S if turns == 1 else POLL_S)
+                    wake_at = polled_at + (FIRST_WAITER_POLL_S if turns == 1 else POLL_S)
                     if loop.time() >= wake_at:
                         await self._poll()
                         polled_at = loop.time()
                         continue
-                if halted() or loop.time() >= until:
+                if is_halted() or loop.time() >= until:
                     return False
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(min(wake_at, until, loop.time() + POLL_S)):

@@ -80,7 +80,7 @@ class Attempt:
                 self._interrupt()
 
 
-async def notice_cancellations(records: JobRecords, attempts: Collection[Attempt]) -> None:
+async def interrupt_cancelled(records: JobRecords, attempts: Collection[Attempt]) -> None:
     """Reads the records of the attempts' jobs, and interrupts each attempt whose job has been cancelled."""
     if running := [attempt for attempt in attempts if not attempt.cancelled]:
         found = await records.read([attempt.job.id for attempt in running])

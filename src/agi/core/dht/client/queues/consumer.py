@@ -11,7 +11,7 @@ from functools import partial
 
 from agi.core.dht.client.queues.admission import Admission
 from agi.core.dht.client.queues.attempts import Attempt
-from agi.core.dht.client.queues.upkeep import Upkeep
+from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.view import QueueView, earliest, has_work
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
@@ -35,7 +35,7 @@ class Delivery:
 
     Attributes:
         attempt: updates the stored record of a submitted job. None for a job from `add`.
-        finishing: the task that acknowledges or fails the job for the application, while a caller may wait for it.
+        finish_task: the task that acknowledges or fails the job for the application, while a caller may wait for it.
         done: whether the job has been acknowledged.
         abandoned: whether `work` has stopped waiting for the job's function, which may still run in its thread.
         stopped_worker: whether the job's function has called `stop` itself. Its failure then counts as an ordinary one,
@@ -46,7 +46,7 @@ class Delivery:
     job: LoadedJob
     steps: QueueSteps
     attempt: Attempt | None = None
-    finishing: asyncio.Task[None] | None = None
+    finish_task: asyncio.Task[None] | None = None
     done: bool = False
     abandoned: bool = False
     stopped_worker: bool = False
@@ -72,8 +72,8 @@ class _Request:
 
     until: float
     ended: Delivery | None
-    halted: Callable[[], bool]
-    skips: Callable[[], int]
+    is_halted: Callable[[], bool]
+    crash_limit: Callable[[], int]
     ticket: tuple[Admission, int] | None = None
 
     def drop_ticket(self) -> None:
@@ -100,7 +100,7 @@ class Consumer:
         self._lease_s = lease_s
         self._worker_lock = asyncio.Lock()
         self._admission: Admission | None = None
-        self._upkeep = Upkeep(manager, self.view, tick)
+        self._upkeep = WorkerMaintenance(manager, self.view, tick)
         self._prepare(steps)
 
     def _prepare(self, steps: QueueSteps) -> None:
@@ -110,16 +110,16 @@ class Consumer:
         self,
         timeout: float | None,
         ended: Delivery | None = None,
-        halted: Callable[[], bool] = bool,
-        skips: Callable[[], int] = int,
+        is_halted: Callable[[], bool] = bool,
+        crash_limit: Callable[[], int] = int,
     ) -> Delivery | None:
         """Acknowledges the job `ended`, if any, and takes the next one, if possible in the same write.
 
-        Returns None on timeout, or if it would have to wait while `halted()` is true. `interrupt` makes a waiting call
-        check `halted()` again. Jobs with `skips()` or more crashes are left to other workers.
+        Returns None on timeout, or if it would have to wait while `is_halted()` is true. `interrupt` makes a waiting
+        call check `is_halted()` again. Jobs with `crash_limit()` or more crashes are left to other workers.
         """
         until = math.inf if timeout is None else asyncio.get_running_loop().time() + timeout
-        request = _Request(until, ended, halted, skips)
+        request = _Request(until, ended, is_halted, crash_limit)
         try:
             return await self._take(request)
         finally:
@@ -128,7 +128,7 @@ class Consumer:
                 self.manager.later(self.end(request.ended))
 
     async def _take(self, request: _Request) -> Delivery | None:
-        loop, view, halted = asyncio.get_running_loop(), self.view, request.halted
+        loop, view, is_halted = asyncio.get_running_loop(), self.view, request.is_halted
         while True:
             worker, changes = await self._ensure_worker(), view.changes
             if request.ended is not None and (request.ended.worker is not worker or view.settings.limits):
@@ -149,9 +149,11 @@ class Consumer:
                 return None
             if not waits:
                 await worker.listen()
-            if waits and worker.must_register and not halted():  # Another task's command may have come after this one.
+            if (
+                waits and worker.must_register and not is_halted()
+            ):  # Another task's command may have come after this one.
                 continue
-            if halted() or (waits and not await self._wait(worker, answer, request.until, halted)):
+            if is_halted() or (waits and not await self._wait(worker, answer, request.until, is_halted)):
                 self.manager.later(worker.pass_on())
                 return None
 
@@ -162,14 +164,14 @@ class Consumer:
         request.ended = None
 
     async def _admit(self, worker: QueueWorker, request: _Request) -> bool:
-        """Waits until the queue's limits let this call take a job. Returns False on timeout, or once `request.halted()`
-        is true."""
+        """Waits until the queue's limits let this call take a job. Returns False on timeout, or once
+        `request.is_halted()` is true."""
         if self._admission is None or self._admission.worker is not worker:
             self._admission = Admission(self.manager, self.view, worker)
         if request.ticket is None or request.ticket[0] is not self._admission:
             request.drop_ticket()
             request.ticket = self._admission, self._admission.new_ticket()
-        return await self._admission.wait(request.ticket[1], request.until, request.halted)
+        return await self._admission.wait(request.ticket[1], request.until, request.is_halted)
 
     async def _ask(self, worker: QueueWorker, request: _Request, *, waits: bool) -> tuple[Delivery | None, QueueAnswer]:
         """Asks for a job once. Without a job, the answer says when delayed jobs are due in any lane."""
@@ -183,7 +185,7 @@ class Consumer:
             if delivery is not None and request.ticket is not None:
                 admission, ticket = request.ticket
                 await admission.start(ticket)
-                worker.at_release(number, partial(admission.worker.release, ticket))
+                worker.on_release(number, partial(admission.worker.release, ticket))
                 request.ticket = None
         except (Exception, asyncio.CancelledError):
             self.drop(worker, number)
@@ -240,7 +242,9 @@ class Consumer:
     ) -> tuple[Delivery | None, QueueAnswer]:
         isolation, ended = self.manager.isolation, request.ended
         shared, ends = isolation.is_shared(self), () if ended is None else (ended.job.claim,)
-        job, answer = await steps.take(worker.name, number, ends, waits=waits, shared=shared, skips=request.skips())
+        job, answer = await steps.take(
+            worker.name, number, ends, waits=waits, shared=shared, crash_limit=request.crash_limit()
+        )
         if ended is not None:
             await self._after_end(ended, answer)
             request.ended = None
@@ -277,22 +281,24 @@ class Consumer:
         if self._admission is not None:
             self._admission.interrupt()
 
-    async def _wait(self, worker: QueueWorker, answer: QueueAnswer, until: float, halted: Callable[[], bool]) -> bool:
+    async def _wait(
+        self, worker: QueueWorker, answer: QueueAnswer, until: float, is_halted: Callable[[], bool]
+    ) -> bool:
         """Waits until a job may be available. Returns False on timeout, or when halted."""
         loop, rng, changes = asyncio.get_running_loop(), self.manager.core.rng, self.view.changes
         began, sweep_ms = loop.time() - answer.now_ms / 1000, answer.sweep_ms
-        while not halted():
+        while not is_halted():
             poll_at = loop.time() + POLL_S * (1.1 + 0.1 * rng.random())
             if sweep_ms:
                 poll_at = min(poll_at, began + sweep_ms / 1000 + JITTER_S * rng.random())
             if (found := await worker.wait(min(poll_at, until) - loop.time())) is None or worker.ended:
-                return not halted()
+                return not is_halted()
             heads = found.values()
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
             sweep_ms = earliest(*(head.sweep_ms(now_ms) for head in heads))
             if worker.must_register or changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
-                return not halted()
+                return not is_halted()
             if loop.time() >= until:
                 break
         return False
@@ -307,7 +313,7 @@ class Consumer:
                     await worker.begin()
                     self.worker = self.manager.workers[worker.name] = worker
                     worker.spawn(self._upkeep.run(worker), "upkeep")
-                    await self._upkeep.fire_ticks()  # A short-lived worker may be the only one.
+                    await self._upkeep.submit_scheduled_jobs()  # A short-lived worker may be the only one.
         return self.worker
 
     async def is_drained(self) -> bool:
@@ -344,14 +350,14 @@ class Consumer:
         if job.stored.key and (not answer.lost or worker.check_lease()):
             await delivery.steps.mark_done(job.stored)
 
-    async def end_if_committed(self, delivery: Delivery) -> None:
+    async def acknowledge_if_committed(self, delivery: Delivery) -> None:
         """Acknowledges a job if a transaction has completed it (Q19)."""
         if await delivery.steps.is_committed(delivery.job.stored):
-            await self.end_committed(delivery)
+            await self.acknowledge_committed(delivery)
 
-    async def end_committed(self, delivery: Delivery) -> None:
+    async def acknowledge_committed(self, delivery: Delivery) -> None:
         delivery.done = True
-        await delivery.steps.end_committed(delivery.job)
+        await delivery.steps.acknowledge_committed(delivery.job)
         delivery.worker.release(delivery.number)
 
     async def fail(self, delivery: Delivery, error: str, delay_s: float) -> None:

@@ -23,11 +23,11 @@ SIGNAL_WAIT_S = 0.25
 processes may kill a job's child process first."""
 PENDING_FAILURES_PER_TASK = 4
 """How many failures may wait for a signal at a time, per unit of concurrency. One more ends the oldest wait."""
-COUNT_TIMEOUT_S = 1.0
+EXEMPTION_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
 
 
-class Failures:
+class FailureRecorder:
     """Records the failed jobs of one `work` call. Whether a failure uses up an attempt is decided in the background,
     while the worker goes on.
 
@@ -36,7 +36,7 @@ class Failures:
         broken: called with the error if a failure cannot be recorded.
 
     Attributes:
-        pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and COUNT_TIMEOUT_S.
+        pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and EXEMPTION_TIMEOUT_S.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Failures:
         self._waits.append(is_due := asyncio.get_running_loop().create_future())
         if len(self._waits) > PENDING_FAILURES_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)
-        self.pending.add(task := asyncio.create_task(self._excuse_or_charge(delivery, error, is_due)))
+        self.pending.add(task := asyncio.create_task(self._count_unless_exempt(delivery, error, is_due)))
         task.add_done_callback(self.pending.discard)
         if len(self._recording) >= self._concurrency:
             await asyncio.wait(self._recording, return_when=asyncio.FIRST_COMPLETED)
@@ -81,26 +81,26 @@ class Failures:
             if tasks:
                 await asyncio.wait(tasks)
 
-    def charge(self, delivery: Delivery, error: str) -> asyncio.Task[None]:
+    def count_failed_attempt(self, delivery: Delivery, error: str) -> asyncio.Task[None]:
         """Records in the background that a job has failed and used up an attempt."""
         return delivery.worker.finish(self._fail(delivery, error))
 
-    async def _excuse_or_charge(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
+    async def _count_unless_exempt(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
         await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
         if (
             not is_due.done()
             and self._shutdown.done()
             and not delivery.stopped_worker
-            and await self._may_excuse(delivery)
+            and await self._try_exempt_failure(delivery)
         ):
             self._excused(delivery)
         elif delivery.worker.check_lease():
-            self._recording.add(task := self.charge(delivery, error))
+            self._recording.add(task := self.count_failed_attempt(delivery, error))
             task.add_done_callback(self._on_recorded)
 
-    async def _may_excuse(self, delivery: Delivery) -> bool:
+    async def _try_exempt_failure(self, delivery: Delivery) -> bool:
         with contextlib.suppress(DHTError, TimeoutError):
-            async with asyncio.timeout(COUNT_TIMEOUT_S):
+            async with asyncio.timeout(EXEMPTION_TIMEOUT_S):
                 return await delivery.steps.excuse(delivery.job)
         return True
 

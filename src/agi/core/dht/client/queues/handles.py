@@ -19,7 +19,7 @@ from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.tasks import cancel_all
 
-FIRST_READ_S = 2.0
+READ_TIMEOUT_MIN_S = 2.0
 """How long a call may take to read a job's state, even if its timeout is shorter. A timeout of 0 therefore works."""
 
 
@@ -50,16 +50,16 @@ def status_of(job_id: str, record: JobRecord) -> JobStatus:
 
 
 @dataclass(frozen=True, slots=True)
-class JobAccess:
+class JobHandleContext:
     """The stores and the watcher that the `JobHandle` objects of one queue share.
 
     Attributes:
         records: accesses job records, and fails after the usual timeout.
-        patient: reads job records, and retries throughout an outage.
+        retrying_records: reads job records, and retries throughout an outage.
     """
 
     records: JobRecords
-    patient: JobRecords
+    retrying_records: JobRecords
     watcher: OutcomeWatcher
 
 
@@ -72,7 +72,7 @@ class JobHandle(Unsendable):
 
     _instead = "a handle cannot be copied or sent to another process: send its id, and call queue.handle(id) there"
 
-    def __init__(self, access: JobAccess, job_id: str) -> None:
+    def __init__(self, access: JobHandleContext, job_id: str) -> None:
         self.id = job_id
         self._access = access
         self._final: JobRecord | None = None
@@ -113,10 +113,10 @@ class JobHandle(Unsendable):
         access, began = self._access, asyncio.get_running_loop().time()
         until = None if seconds == math.inf else began + seconds
         try:
-            async with asyncio.timeout_at(until and max(until, began + FIRST_READ_S)) as limit:
-                if (record := await access.patient.get(self.id)).is_pending:
+            async with asyncio.timeout_at(until and max(until, began + READ_TIMEOUT_MIN_S)) as limit:
+                if (record := await access.retrying_records.get(self.id)).is_pending:
                     limit.reschedule(until)
-                    record = await access.watcher.outcome(access.patient, self.id)
+                    record = await access.watcher.outcome(access.retrying_records, self.id)
         except TimeoutError:
             if not limit.expired():
                 raise

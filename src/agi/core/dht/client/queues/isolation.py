@@ -17,9 +17,9 @@ from typing import Any
 from agi.core.dht import system
 from agi.core.dht.queues.leases import SPARED_CRASHES
 
-ISOLATE_S = 5.0
+ISOLATION_MAX_S = 5.0
 """A suspect does not wait for a job that has run this long. After this long, it also stops holding up other jobs."""
-SHARE_WAIT_S = 1.0
+MARK_SHARED_TIMEOUT_S = 1.0
 """How long a new `work` call waits for an earlier one to mark its running jobs as shared."""
 
 
@@ -31,7 +31,7 @@ class WorkCall:
         owner: identifies its `Queue` object, whose calls share a worker.
         interrupt: wakes its tasks that are waiting for a job.
         share: marks its running jobs as sharing their process.
-        engaged: the number of its tasks that have a job or are asking for one.
+        active_tasks: the number of its tasks that have a job or are asking for one.
         started: when each of its running jobs started.
     """
 
@@ -39,12 +39,12 @@ class WorkCall:
     interrupt: Callable[[], None]
     share: Callable[[], Coroutine[Any, Any, None]]
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    engaged: int = 0
+    active_tasks: int = 0
     started: dict[object, float] = field(default_factory=dict)
 
 
 @dataclass(eq=False)
-class Suspect:
+class CrashSuspect:
     """A job that was running when a worker crashed, and that a `work` call has now taken. `since` is when it was taken,
     and later when it started."""
 
@@ -65,7 +65,7 @@ class Isolation:
 
     def __init__(self) -> None:
         self._calls: list[WorkCall] = []
-        self._suspects: list[Suspect] = []
+        self._suspects: list[CrashSuspect] = []
         self._strays: set[Future[object]] = set()
 
     def reset(self) -> None:
@@ -74,7 +74,7 @@ class Isolation:
     def _live_calls(self) -> list[WorkCall]:
         return [call for call in self._calls.copy() if call.loop.is_running()]  # An event loop may be abandoned.
 
-    def _live_suspects(self) -> list[Suspect]:
+    def _live_suspects(self) -> list[CrashSuspect]:
         return [suspect for suspect in self._suspects.copy() if suspect.call.loop.is_running()]
 
     async def join(self, call: WorkCall) -> None:
@@ -85,13 +85,13 @@ class Isolation:
             [other] = others.values()
             with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
                 marked = asyncio.run_coroutine_threadsafe(other.share(), other.loop)
-                await asyncio.wait([asyncio.wrap_future(marked)], timeout=SHARE_WAIT_S)
+                await asyncio.wait([asyncio.wrap_future(marked)], timeout=MARK_SHARED_TIMEOUT_S)
 
     def leave(self, call: WorkCall) -> None:
         with contextlib.suppress(ValueError):  # This is a forked process.
             self._calls.remove(call)
 
-    def add_stray(self, done: Future[object]) -> None:
+    def add_stray_thread(self, done: Future[object]) -> None:
         """Registers a stray thread: one that is still running a job whose attempt has ended, and may crash the
         process."""
         self._strays.add(done)
@@ -104,54 +104,54 @@ class Isolation:
                 return True
         return bool(self._strays)
 
-    def skips(self) -> int:
+    def crash_limit(self) -> int:
         """Returns a crash count, or 0 for no limit. This process must leave jobs with at least that many crashes to
         other workers."""
         return SPARED_CRASHES if self._suspects and any(each.is_exclusive for each in self._live_suspects()) else 0
 
-    def claim(self, call: WorkCall, crashes: int, now: float) -> Suspect | None:
+    def claim(self, call: WorkCall, crashes: int, now: float) -> CrashSuspect | None:
         """Registers a job with `crashes` earlier crashes as a suspect, which the caller must later `release`. Returns
         None if it must not run beside a suspect that was registered earlier."""
-        self._suspects.append(suspect := Suspect(call, crashes, now))
+        self._suspects.append(suspect := CrashSuspect(call, crashes, now))
         suspects = self._live_suspects()
         earlier = suspects[: suspects.index(suspect)]
-        if self._isolates(earlier, now) or (suspect.is_exclusive and any(each.is_exclusive for each in earlier)):
+        if self._must_run_alone(earlier, now) or (suspect.is_exclusive and any(each.is_exclusive for each in earlier)):
             self.release(suspect)
             return None
-        if self._isolates([suspect], now):
+        if self._must_run_alone([suspect], now):
             for other in self._live_calls():
                 with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
                     other.loop.call_soon_threadsafe(other.interrupt)
         return suspect
 
-    def release(self, suspect: Suspect | None) -> None:
+    def release(self, suspect: CrashSuspect | None) -> None:
         if suspect is not None and suspect in self._suspects:
             self._suspects.remove(suspect)
 
-    def halts(self, now: float) -> bool:
+    def blocks_new_jobs(self, now: float) -> bool:
         """Returns whether a suspect is being isolated, so that no other job may start."""
-        return bool(self._suspects) and self._isolates(self._live_suspects(), now)
+        return bool(self._suspects) and self._must_run_alone(self._live_suspects(), now)
 
-    def must_wait(self, suspect: Suspect, now: float) -> bool:
+    def must_wait(self, suspect: CrashSuspect, now: float) -> bool:
         """Returns whether a suspect must wait before it starts, because it must run alone and other jobs are running.
-        Jobs that have already run for ISOLATE_S are not waited for."""
-        if not self._isolates([suspect], now):
+        Jobs that have already run for ISOLATION_MAX_S are not waited for."""
+        if not self._must_run_alone([suspect], now):
             return False
         calls = self._live_calls()
-        long = sum(now - started >= ISOLATE_S for call in calls for started in call.started.copy().values())
-        return sum(call.engaged for call in calls) - long > 1
+        long = sum(now - started >= ISOLATION_MAX_S for call in calls for started in call.started.copy().values())
+        return sum(call.active_tasks for call in calls) - long > 1
 
-    def _isolates(self, suspects: list[Suspect], now: float) -> bool:
+    def _must_run_alone(self, suspects: list[CrashSuspect], now: float) -> bool:
         """Whether one of these suspects must run alone now. After two or more crashes, it always must. After one crash,
         it must only if no long job is running: it would not be alone anyway, and most first crashes are not the job's
         fault."""
-        crashes = max((each.crashes for each in suspects if now - each.since < ISOLATE_S), default=0)
+        crashes = max((each.crashes for each in suspects if now - each.since < ISOLATION_MAX_S), default=0)
         if crashes != 1:
             return crashes > 1
         oldest = (min(call.started.copy().values(), default=math.inf) for call in self._live_calls())
-        return all(now - started < ISOLATE_S for started in oldest)
+        return all(now - started < ISOLATION_MAX_S for started in oldest)
 
 
-PROCESS = Isolation()
+PROCESS_ISOLATION = Isolation()
 """The isolation state that all clients of this process share."""
-system.at_fork(after_in_child=PROCESS.reset)
+system.at_fork(after_in_child=PROCESS_ISOLATION.reset)

@@ -20,8 +20,8 @@ from agi.core.dht.client.api.transactions import (
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.failures import describe
 from agi.core.dht.client.queues.results import encode_progress, encode_result
-from agi.core.dht.client.queues.transactions import effects_of
-from agi.core.dht.client.queues.work_loop import awaited
+from agi.core.dht.client.queues.transactions import post_commit_actions
+from agi.core.dht.client.queues.work_loop import require_awaitable
 from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
@@ -108,7 +108,7 @@ class Job(Unsendable):
         another event loop, so the two steps cannot be atomic."""
         if not is_inside():
             raise InvalidRequest("done() was called by a task of a transaction's run that has not committed")
-        self._check_held()
+        self._check_unfinished()
         loop = asyncio.get_running_loop()
 
         async def end() -> None:
@@ -125,15 +125,15 @@ class Job(Unsendable):
         worker, mark = delivery.worker, delivery.steps.keys.done(delivery.job.stored)
         if delivery.attempt is not None and delivery.attempt.cancelled:
             raise delivery.attempt.cancellation()
-        self._check_held()
+        self._check_unfinished()
         if not worker.check_lease():
             raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
-        effects = effects_of(tx)
+        effects = post_commit_actions(tx)
         if delivery.attempt is not None:
             await delivery.attempt.finish_on_commit(tx, result, is_repeat=delivery in effects.completed)
         # The function never sees the mark, so the earlier reads need no recheck (X15).
         elif (await read_committed(tx, mark)).value is not None and mark not in effects.marks:
-            worker.finish(consumer.end_if_committed(delivery))  # What was read may not be committed yet.
+            worker.finish(consumer.acknowledge_if_committed(delivery))  # What was read may not be committed yet.
             raise JobLost(f"job {self.id} was already completed by a transaction")
         else:
             tx.put(mark, DONE, REDELIVERY_S)
@@ -154,7 +154,7 @@ class Job(Unsendable):
         if self._delivery.abandoned and not self._delivery.done:
             raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
 
-    def _check_held(self) -> None:
+    def _check_unfinished(self) -> None:
         self._check_running()
         if self._delivery.number not in self._delivery.worker.held:
             raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
@@ -162,15 +162,15 @@ class Job(Unsendable):
     async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Finishes the job even if the caller is cancelled. A further call then only waits for that outcome."""
         delivery = self._delivery
-        if delivery.finishing is None:
-            self._check_held()
-            delivery.finishing = delivery.worker.finish(steps())
+        if delivery.finish_task is None:
+            self._check_unfinished()
+            delivery.finish_task = delivery.worker.finish(steps())
         try:
-            await outcome_of(delivery.finishing)
+            await outcome_of(delivery.finish_task)
         except DHTError:
-            delivery.finishing = None
+            delivery.finish_task = None
             raise
-        delivery.finishing = None
+        delivery.finish_task = None
 
 
 def delivery_of(job: Job) -> Delivery:
@@ -181,8 +181,8 @@ async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitabl
     """Runs a submitted job's function, and keeps its result for the work loop to store."""
     attempt, job = delivery.attempt, delivery.job
     assert attempt is not None
-    value = await awaited(function(job.stored.body))
-    if delivery.finishing is not None or delivery.number not in delivery.worker.held:
+    value = await require_awaitable(function(job.stored.body))
+    if delivery.finish_task is not None or delivery.number not in delivery.worker.held:
         if value is not None:
             _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
         return

@@ -98,7 +98,7 @@ class LeaseKeeper:
             self._table.header[shared.CONNECT] = 1
         return True
 
-    def has_lost(self, lease: KeptLease, lease_s: float) -> bool:
+    def needs_registration(self, lease: KeptLease, lease_s: float) -> bool:
         """Restarts the keeper process if it has died. Returns whether the lease must be registered with a new
         process."""
         return self._ensure_process(lease_s) and lease.table is not self._table
@@ -154,7 +154,7 @@ class LeaseKeeper:
         if len(self._relays) >= RELAYS_MAX or (lease := self.register(key, RELAY_S, now())) is None:
             return RelayGuard()
         lease.set_deadline(now() + RELAY_KEPT_S)
-        return _KeptRelay(lease, now, self._relays)
+        return _RelayLease(lease, now, self._relays)
 
     def close(self) -> None:
         self._settings = None
@@ -187,7 +187,7 @@ class KeptLease:
             self._slot_fields[shared.SERIAL] = 0
 
 
-class _KeptRelay(RelayGuard):
+class _RelayLease(RelayGuard):
     """The lease of an outbox relay that the keeper renews. It is a member of `relays` until it is released."""
 
     def __init__(self, lease: KeptLease, now: Callable[[], float], relays: set[RelayGuard]) -> None:

@@ -20,7 +20,7 @@ from agi.core.dht.types import encode_key
 SCHEDULES_MAX = 256
 """The most schedules of one queue. It is limited because each worker polls the record that lists them."""
 SCHEDULE_NAME_BYTES_MAX = 64
-SCHEDULED_BYTES_MAX = 1024 * 1024
+PERIODIC_BODY_BYTES_MAX = 1024 * 1024
 """The largest body of a periodic job. Each tick writes the body twice, in one transaction."""
 INTERVAL_S_MIN = 0.1
 """The shortest interval of a periodic job."""
@@ -47,8 +47,8 @@ def new_schedule(
         raise InvalidRequest(f"timezone applies only to `cron`; got {timezone!r:.40} with `every`")
     if not isinstance(overlap, bool):
         raise InvalidRequest(f"overlap must be True or False; got {overlap!r:.40}")
-    if len(checked := submitted_body(body)) > SCHEDULED_BYTES_MAX:
-        raise InvalidRequest(f"a schedule's body must be at most {SCHEDULED_BYTES_MAX} bytes; got {len(checked)}")
+    if len(checked := submitted_body(body)) > PERIODIC_BODY_BYTES_MAX:
+        raise InvalidRequest(f"a schedule's body must be at most {PERIODIC_BODY_BYTES_MAX} bytes; got {len(checked)}")
     every_s = None if every is None else seconds_of("every", every, least=INTERVAL_S_MIN)
     zone = "UTC" if timezone is None else timezone
     return Schedule(

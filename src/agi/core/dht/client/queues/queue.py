@@ -26,12 +26,12 @@ from agi.core.dht.client.api.transactions import (
 )
 from agi.core.dht.client.queues import handles
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
-from agi.core.dht.client.queues.handles import JobAccess, JobHandle, JobStatus
+from agi.core.dht.client.queues.handles import JobHandle, JobHandleContext, JobStatus
 from agi.core.dht.client.queues.job import Job, run_submitted
 from agi.core.dht.client.queues.periodic import Settings, new_schedule
 from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
-from agi.core.dht.client.queues.transactions import effects_of
+from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import CHECK_FIRST_S, CHECK_MAX_S, WorkLoop, check_job_function
 from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.errors import InvalidKey, InvalidRequest, InvalidTTL, OutcomeUnknown, TimedOut
@@ -121,10 +121,10 @@ class Queue(Unsendable):
         return Settings(Submitter(self._manager, self._lanes))
 
     @cached_property
-    def _access(self) -> JobAccess:
+    def _handle_context(self) -> JobHandleContext:
         stores = self._adding.store, self._patient
         records, patient = (JobRecords(store, self._keys) for store in stores)
-        return JobAccess(records, patient, self._manager.outcomes)
+        return JobHandleContext(records, patient, self._manager.outcomes)
 
     # --- producers
 
@@ -189,10 +189,12 @@ class Queue(Unsendable):
             await self._within(timeout).add(bodies, delay_s)
 
     def _add_on_commit(self, tx: Transaction, bodies: Iterable[bytes], delay_s: float, key: str) -> None:
-        queue = self._in_client_of(tx)
-        effects_of(tx).add(tx, queue._manager, queue._adding, *queue._adding.outbox_entry(bodies, delay_s, key))
+        queue = self._for_transaction(tx)
+        post_commit_actions(tx).add(
+            tx, queue._manager, queue._adding, *queue._adding.outbox_entry(bodies, delay_s, key)
+        )
 
-    def _in_client_of(self, tx: Transaction) -> Queue:
+    def _for_transaction(self, tx: Transaction) -> Queue:
         """Returns this queue as opened by the transaction's client. That client may have a different event loop, so it
         is the one that must move the jobs from the outbox into the queue."""
         client = client_of(tx)
@@ -267,16 +269,16 @@ class Queue(Unsendable):
     ) -> list[JobHandle]:
         seconds = TIMEOUT_S if timeout is None else check_timeout(timeout)
         if (within := await self._transaction(tx, timeout, idempotent=bool(options.key))) is not None:
-            queue = self._in_client_of(within)
+            queue = self._for_transaction(within)
             ids = await Submitter(queue._manager, queue._lanes).submit_on_commit(within, bodies, options)
         else:
             ids = await Submitter(self._manager, self._lanes).submit(bodies, options, seconds)
-        return [JobHandle(self._access, job_id) for job_id in ids]
+        return [JobHandle(self._handle_context, job_id) for job_id in ids]
 
     def handle(self, job_id: str) -> JobHandle:
         """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
         id raises NotFound only when the handle is used."""
-        return JobHandle(self._access, checked_job_id(job_id))
+        return JobHandle(self._handle_context, checked_job_id(job_id))
 
     def as_completed(
         self, jobs: Iterable[JobHandle], *, timeout: float | timedelta | None = None
@@ -418,7 +420,7 @@ class Queue(Unsendable):
     async def jobs(self, state: str | None = None) -> AsyncIterator[JobStatus]:
         """Yields the status of each submitted job that has not expired, or of those in one state, ordered by id."""
         wanted = checked_state(state)
-        async for job_id, record in self._access.records.scan():
+        async for job_id, record in self._handle_context.records.scan():
             if wanted in (None, record.state):
                 yield handles.status_of(job_id, record)
 
@@ -583,7 +585,7 @@ def attribute_calls_to(delivery: Delivery) -> None:
 
 
 def records_of(queue: Queue) -> JobRecords:
-    return queue._access.records
+    return queue._handle_context.records
 
 
 async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> None:

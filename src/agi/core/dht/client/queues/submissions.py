@@ -10,7 +10,7 @@ from functools import partial
 from typing import TypeVar
 
 from agi.core.dht.client.api.transactions import Transaction, TransactionCalls, is_inside
-from agi.core.dht.client.queues.transactions import effects_of
+from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager
 from agi.core.dht.errors import InvalidValue
 from agi.core.dht.protocol.registers.queues import StoredJob
@@ -86,7 +86,7 @@ class Submitter:
             tx.put(key, JobRecord(job.id, options.priority, options.keep_s, options.key).encode())
         if new:
             entry = OutboxEntry([job for key, job in keys.items() if key in new], options.delay_s)
-            effects_of(tx).add(tx, self.manager, lane, lane.outbox_key(), entry)
+            post_commit_actions(tx).add(tx, self.manager, lane, lane.outbox_key(), entry)
 
     async def _open(self, priority: str) -> None:
         """Creates the lane for a priority, unless this client has recently done so. Workers also discover a new lane

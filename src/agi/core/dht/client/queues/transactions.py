@@ -31,7 +31,7 @@ class _Outbox:
             await self.steps.relay_committed(self.entries, self.added_at)
 
 
-class QueueEffects:
+class PostCommitActions:
     """The queue operations that follow a transaction's commit: enqueuing its jobs and acknowledging those it has
     completed. Each run of the transaction's function has its own.
 
@@ -71,18 +71,18 @@ class QueueEffects:
         outboxes = [outbox for outbox in self._outboxes.values() if outbox.entries]
         tasks = [outbox.manager.relay(outbox.relay()) for outbox in outboxes]
         for delivery, consumer in self.completed.items():
-            delivery.finishing = delivery.worker.finish(consumer.end_committed(delivery))
-            tasks.append(delivery.finishing)
+            delivery.finish_task = delivery.worker.finish(consumer.acknowledge_committed(delivery))
+            tasks.append(delivery.finish_task)
         if tasks:
             is_queued = any(outbox.manager.has_relay_backlog() for outbox in outboxes)
             await asyncio.wait(tasks, timeout=self._left_s() if is_queued else min(self._wait_s, self._left_s()))
         for delivery in self.completed:
-            if delivery.finishing is not None and delivery.finishing.done():
-                delivery.finishing = None
+            if delivery.finish_task is not None and delivery.finish_task.done():
+                delivery.finish_task = None
 
 
-def effects_of(tx: Transaction) -> QueueEffects:
+def post_commit_actions(tx: Transaction) -> PostCommitActions:
     """Returns a transaction's queue operations, which are applied if it commits."""
-    if (effects := pending_action(tx, QueueEffects)) is None:
-        after_commit(tx, effects := QueueEffects(RELAY_WAIT_S, lambda: seconds_left(tx)))
+    if (effects := pending_action(tx, PostCommitActions)) is None:
+        after_commit(tx, effects := PostCommitActions(RELAY_WAIT_S, lambda: seconds_left(tx)))
     return effects

@@ -9,7 +9,7 @@ import math
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from agi.core.dht.client.queues.attempts import Attempt, notice_cancellations
+from agi.core.dht.client.queues.attempts import Attempt, interrupt_cancelled
 from agi.core.dht.client.queues.view import QueueView
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import DHTError
@@ -24,7 +24,7 @@ TICK_JITTER_S = 0.05
 """Jitter, so that most workers find a tick already handled."""
 
 
-class Upkeep:
+class WorkerMaintenance:
     """The background work of one `Queue` object's worker.
 
     Args:
@@ -43,7 +43,7 @@ class Upkeep:
     def follow(self, worker: QueueWorker, attempt: Attempt) -> None:
         """Watches for the cancellation of a job for as long as the worker has it."""
         self._attempts[attempt] = None
-        worker.at_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
+        worker.on_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
         if (pause := self._pauses.get(worker)) is not None and not pause.expired():
             poll_at = asyncio.get_running_loop().time() + CANCEL_POLL_S
             if poll_at < (pause.when() or math.inf):
@@ -60,22 +60,22 @@ class Upkeep:
         view, plain = self._view, self._view.lanes.plain
         while True:
             await self._pause(worker)
-            is_noticed, is_due = worker.noticed.is_set(), self._tick_in_s(worker) <= TICK_JITTER_S
+            is_noticed, is_due = worker.noticed.is_set(), self._seconds_to_next_tick(worker) <= TICK_JITTER_S
             worker.noticed.clear()
             try:
                 if is_noticed or is_due or view.age_s > 1.5 * POLL_S:  # An idle worker's polls keep the view fresh.
                     await view.read()
-                await notice_cancellations(JobRecords(plain.store, plain.keys), self._attempts)
+                await interrupt_cancelled(JobRecords(plain.store, plain.keys), self._attempts)
             except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
                 _log.info("a worker cannot read its queue: %s", error)
                 await asyncio.sleep(POLL_S)
             if worker.is_used:
-                await self.fire_ticks()
+                await self.submit_scheduled_jobs()
 
     async def _pause(self, worker: QueueWorker) -> None:
         """Sleeps until the worker is notified of a change, a schedule is due, or it is time to poll. `follow` may
         shorten the sleep."""
-        seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, self._tick_in_s(worker))
+        seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, self._seconds_to_next_tick(worker))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds) as self._pauses[worker]:
                 try:
@@ -83,7 +83,7 @@ class Upkeep:
                 finally:
                     del self._pauses[worker]
 
-    async def fire_ticks(self) -> None:
+    async def submit_scheduled_jobs(self) -> None:
         """Submits the jobs of the schedules that are due."""
         clock = self._manager.core.clock
         due = [name for name, tick_ms in self._view.settings.ticks.items() if tick_ms <= self._manager.now_ms()]
@@ -102,7 +102,7 @@ class Upkeep:
     def _name(self) -> str:
         return self._view.lanes.plain.keys.name
 
-    def _tick_in_s(self, worker: QueueWorker) -> float:
+    def _seconds_to_next_tick(self, worker: QueueWorker) -> float:
         """Returns the seconds until this worker should submit the next scheduled job. A worker that has no jobs and
         wants none waits longer, so that other workers go first."""
         if not (ticks := self._view.settings.ticks):

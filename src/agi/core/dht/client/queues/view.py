@@ -14,7 +14,7 @@ from agi.core.dht.runtime.tasks import all_of
 
 Heads: TypeAlias = dict[QueueSteps, QueueHead]
 """The head record of the plain queue and of each lane."""
-_RANKS = {"high": 0, "normal": 1, "": 1, "low": 2}
+_PRIORITY_RANKS = {"high": 0, "normal": 1, "": 1, "low": 2}
 """The order in which workers try the lanes. Jobs from `add`, which have no lane, rank as normal."""
 
 
@@ -65,7 +65,7 @@ class QueueView:
         """Returns the lanes with a waiting or due job, by priority. Those of equal priority take turns."""
         busy = {steps for steps, head in heads.items() if has_work(head, now_ms) or head.is_being_swept(now_ms)}
         ready = [steps for steps in self.known if steps in busy]
-        return sorted(ready, key=lambda steps: _RANKS[steps.keys.priority])
+        return sorted(ready, key=lambda steps: _PRIORITY_RANKS[steps.keys.priority])
 
     def move_to_back(self, steps: QueueSteps) -> None:
         self.known = [*(each for each in self.known if each is not steps), steps]

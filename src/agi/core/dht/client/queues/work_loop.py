@@ -10,8 +10,8 @@ import logging
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.failures import Failures, describe
-from agi.core.dht.client.queues.isolation import Suspect, WorkCall
+from agi.core.dht.client.queues.failures import FailureRecorder, describe
+from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
@@ -74,7 +74,7 @@ class WorkLoop:
         self._now = consumer.manager.core.clock.monotonic
         self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
         self._polling = asyncio.Lock()
-        self._failures = Failures(consumer, concurrency, self._excused, self._stop_with_error)
+        self._failures = FailureRecorder(consumer, concurrency, self._on_exempt_failure, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._interrupted = asyncio.Event()
@@ -99,7 +99,7 @@ class WorkLoop:
         if not self._stopped.done():
             self._stopped.set_exception(error)
 
-    def _excused(self, delivery: Delivery) -> None:
+    def _on_exempt_failure(self, delivery: Delivery) -> None:
         self._unfinished.append(delivery)
         self._interrupted.set()
 
@@ -128,11 +128,11 @@ class WorkLoop:
             resolve(self._stopped, None)
             # Another cancellation may end the wait below, so the last step does not depend on it.
             ended = asyncio.gather(*tasks, *self._failures.pending, return_exceptions=True)
-            ended.add_done_callback(lambda _: self._hand_back(len(self._unfinished)))
+            ended.add_done_callback(lambda _: self._return_unfinished_jobs(len(self._unfinished)))
             await cancel_all([*tasks, *watchers])
             await asyncio.wait((ended,))
 
-    def _hand_back(self, count: int) -> None:
+    def _return_unfinished_jobs(self, count: int) -> None:
         self._unfinished.sort(key=lambda delivery: delivery.number)
         for delivery in self._unfinished[:count]:
             self._consumer.drop(delivery.worker, delivery.number)
@@ -145,7 +145,7 @@ class WorkLoop:
         while True:
             await asyncio.sleep(WIND_DOWN_S)
             if self._unfinished:
-                self._hand_back(await self._consumer.idle_workers())
+                self._return_unfinished_jobs(await self._consumer.idle_workers())
 
     async def _stop_when_drained(self) -> None:
         backoff = Backoff(CHECK_FIRST_S, CHECK_MAX_S)
@@ -163,10 +163,10 @@ class WorkLoop:
         self._changed = asyncio.Event()
 
     def _halted(self) -> bool:
-        return self.stopping or self._isolation.halts(self._now())
+        return self.stopping or self._isolation.blocks_new_jobs(self._now())
 
     def _take(self, timeout: float | None, ended: Delivery | None = None) -> Awaitable[Delivery | None]:
-        return self._consumer.take(timeout, ended, self._halted, self._isolation.skips)
+        return self._consumer.take(timeout, ended, self._halted, self._isolation.crash_limit)
 
     async def _work(self) -> None:
         """Runs jobs one after another. After the idle timeout the task stands by, since more jobs may still come."""
@@ -174,10 +174,10 @@ class WorkLoop:
         while not self.stopping:
             if self._halted():
                 async with self._polling:  # The suspect may belong to another thread. One task polls for all.
-                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # ISOLATE_S limits each suspect.
+                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # ISOLATION_MAX_S limits each suspect.
                         await asyncio.sleep(ISOLATION_POLL_S)
                 continue
-            self._work_call.engaged += 1
+            self._work_call.active_tasks += 1
             delivery = await self._take(self._idle_s if active else None)
             if delivery is not None:
                 self._active += not active
@@ -186,14 +186,14 @@ class WorkLoop:
             if active and not self._halted() and self._idle_s is not None:
                 self._active -= 1
                 active = False
-            self._work_call.engaged -= 1
+            self._work_call.active_tasks -= 1
             if not self._active:
                 self._notify()
 
     async def _run_from(self, delivery: Delivery | None) -> None:
         """Runs this job and the following ones, until the task is idle or halted."""
         isolation = self._isolation
-        suspect: Suspect | None = None
+        suspect: CrashSuspect | None = None
         try:
             while delivery is not None:
                 isolation.release(suspect)
@@ -220,8 +220,9 @@ class WorkLoop:
         finally:
             isolation.release(suspect)
 
-    async def _isolate(self, delivery: Delivery, suspect: Suspect) -> None:
-        """Waits up to ISOLATE_S for the process's other jobs to end, so that a crash is blamed on this one (Q13)."""
+    async def _isolate(self, delivery: Delivery, suspect: CrashSuspect) -> None:
+        """Waits up to ISOLATION_MAX_S for the process's other jobs to end, so that a crash is blamed on this one
+        (Q13)."""
         try:
             await self._failures.settled()
             while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
@@ -243,15 +244,15 @@ class WorkLoop:
         except (Exception, asyncio.CancelledError):
             task = worker.held.get(delivery.number)
             error = task.exception() if task is not None and task.done() and not task.cancelled() else None
-            if delivery.finishing is not None:  # The function has finished the job itself.
+            if delivery.finish_task is not None:  # The function has finished the job itself.
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
-                self._failures.charge(delivery, describe(error))
+                self._failures.count_failed_attempt(delivery, describe(error))
             else:
                 self._unfinished.append(delivery)
             raise
-        if delivery.finishing is not None:
-            await asyncio.wait((delivery.finishing,))
+        if delivery.finish_task is not None:
+            await asyncio.wait((delivery.finish_task,))
         if delivery.number not in worker.held:  # The function has finished the job itself.
             self._succeeded += delivery.done
             return False
@@ -260,7 +261,7 @@ class WorkLoop:
         elif isinstance(failure, BaseException):
             await self._failures.add(delivery, describe(failure))
         elif worker.check_lease():
-            await outcome_of(self._failures.charge(delivery, failure))
+            await outcome_of(self._failures.count_failed_attempt(delivery, failure))
         return failure is None
 
     async def _run_job(self, delivery: Delivery) -> BaseException | str | None:
@@ -308,10 +309,10 @@ class WorkLoop:
 
 
 async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:
-    return await awaited(function(delivery))
+    return await require_awaitable(function(delivery))
 
 
-def awaited(result: object) -> Awaitable[object]:
+def require_awaitable(result: object) -> Awaitable[object]:
     """Returns `result`, the return value of a job's function. Raises WrongFunctionKind unless it is awaitable."""
     if not inspect.isawaitable(result):
         raise WrongFunctionKind

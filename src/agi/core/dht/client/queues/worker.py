@@ -18,7 +18,7 @@ from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.queue_store import QueueTraffic
-from agi.core.dht.client.queues.isolation import PROCESS, Isolation
+from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION, Isolation
 from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.client.queues.outcomes import OutcomeWatcher
 from agi.core.dht.client.queues.view import Heads, QueueView
@@ -42,7 +42,7 @@ LISTEN_S = 1.0
 WATCH_RETRY_S = 1.0
 CLOSE_WAIT_S = 1.0
 """How long `close` waits to requeue this client's jobs. Any that remain are redelivered when the lease expires."""
-RELAYS_AT_ONCE = 256
+CONCURRENT_RELAYS = 256
 """How many of its transactions a client relays at a time. The others wait, because relays bypass admission control."""
 
 
@@ -57,7 +57,7 @@ class QueueManager:
         closed: whether the client is closing, so that no new worker may start.
         simulated: whether the client runs on a simulated clock, and therefore leaves signals and processes alone.
         relays: the background operations that move outbox entries into their queues.
-        relay_turns: limits the relays of this client's own transactions to RELAYS_AT_ONCE.
+        relay_turns: limits the relays of this client's own transactions to CONCURRENT_RELAYS.
         isolation: the suspects of this process. A simulated client counts as a process of its own.
         opened_lanes: the head keys of lanes that exist, each with the time until which that is assumed.
     """
@@ -69,10 +69,10 @@ class QueueManager:
         self.traffic = QueueTraffic(self.core)
         self.closed = False
         self.simulated = type(self.core.clock) is not SystemClock
-        self.isolation = Isolation() if self.simulated else PROCESS
+        self.isolation = Isolation() if self.simulated else PROCESS_ISOLATION
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
         self.relays: dict[asyncio.Task[None], None] = {}
-        self.relay_turns = asyncio.Semaphore(RELAYS_AT_ONCE)
+        self.relay_turns = asyncio.Semaphore(CONCURRENT_RELAYS)
         self.opened_lanes: dict[str, float] = {}
         self.outcomes = OutcomeWatcher(client)
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -95,7 +95,7 @@ class QueueManager:
         return task
 
     def has_relay_backlog(self) -> bool:
-        return len(self.relays) > RELAYS_AT_ONCE
+        return len(self.relays) > CONCURRENT_RELAYS
 
     async def end_relays(self) -> None:
         """Stops the relays. Each finishes its current outbox entry, and leaves the rest to other processes (Q12)."""
@@ -181,7 +181,7 @@ class _Lease:
             self._extend(self._kept.kept_at)
         return now >= self._until
 
-    def protect(self) -> None:
+    def register_with_keeper(self) -> None:
         """Registers the lease with the lease keeper, which renews it while a job blocks this process."""
         renewed_at = self._until - (1 - MARGIN) * self.seconds
         self._kept = self._manager.keeper.register(self._steps.keys.worker(self._worker), self.seconds, renewed_at)
@@ -191,10 +191,10 @@ class _Lease:
         """Registers the lease again if the keeper process was restarted and no longer knows it."""
         if self._kept is not None and now >= self._check_keeper_at:
             self._check_keeper_at = now + RESTART_S
-            if self._manager.keeper.has_lost(self._kept, self.seconds):
-                self.protect()
+            if self._manager.keeper.needs_registration(self._kept, self.seconds):
+                self.register_with_keeper()
 
-    def unprotect(self) -> None:
+    def unregister_from_keeper(self) -> None:
         if self._kept is not None:
             self._kept.release()
             self._kept = None
@@ -256,7 +256,7 @@ class QueueWorker:
         await self.requeue_dead()  # If the queue cannot be read, this also fails before anything is written.
         self._used_at = self._manager.core.clock.boottime()
         await self._lease.renew()
-        self._lease.protect()
+        self._lease.register_with_keeper()
         self.spawn(self._keep(), "keep")
         self.spawn(self._relay(), "relay")
         self.spawn(self._listen(), "listen")
@@ -286,7 +286,7 @@ class QueueWorker:
         task.add_done_callback(self._finishing.discard)
         return task
 
-    def at_release(self, number: int, action: Callable[[], object]) -> None:
+    def on_release(self, number: int, action: Callable[[], object]) -> None:
         """Registers an action to run when the job or ticket with this number is released."""
         self._at_release.setdefault(number, []).append(action)
 
@@ -355,7 +355,7 @@ class QueueWorker:
 
     def _end(self) -> None:
         self.ended = True
-        self._lease.unprotect()
+        self._lease.unregister_from_keeper()
 
     async def _maintain_leases(self) -> None:
         try:

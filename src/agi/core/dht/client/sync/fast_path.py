@@ -46,7 +46,7 @@ REST_S = 10.0
 """The sockets close when no thread has used them for this long."""
 CHECK_S = 0.2
 """How often the event loop services the sockets."""
-FALLBACK_S = 0.1
+FALLBACK_AFTER_S = 0.1
 """If no replica replies within this time, the event loop takes over, because it can fail over to other nodes."""
 CROWD_S = 0.1
 """After a concurrent call, all calls go through the event loop for this long."""
@@ -55,8 +55,8 @@ PAUSE_S = 1.0
 VALUE_BYTES_MAX = 16 * 1024
 """A frame with a value of this size fits into a socket's buffer, so that sending it never waits."""
 READ_BYTES_MAX = 2 * 1024 * 1024
-"""Larger records are read through the event loop, because they might not arrive within FALLBACK_S."""
-_FALLBACK_MS = int(FALLBACK_S * 1000)
+"""Larger records are read through the event loop, because they might not arrive within FALLBACK_AFTER_S."""
+_FALLBACK_AFTER_MS = int(FALLBACK_AFTER_S * 1000)
 
 
 class UseEventLoop:
@@ -139,7 +139,7 @@ class BlockingCalls:
         self._writer: int = xxhash.xxh3_64_intdigest(name.encode())
         self._in_use = threading.Lock()
         """Held by the thread that uses the sockets."""
-        self._usable = timeout_s > 2 * FALLBACK_S and system.can_poll() and not greenlets.are_threads()
+        self._usable = timeout_s > 2 * FALLBACK_AFTER_S and system.can_poll() and not greenlets.are_threads()
         self._wires = Wires(session, name)
         self._puts: dict[int, ThreadPut] = {}
         self._last = 0
@@ -231,9 +231,9 @@ class BlockingCalls:
             if is_large:
                 frame = encode(ReplicaRead(number, self._cluster.epoch, f"{self._trace}:{number}", [key], headers=True))
         answers: dict[Remote, bytes | None] = {}
-        until, now_ms = SystemClock.monotonic() + FALLBACK_S, 0
+        until, now_ms = SystemClock.monotonic() + FALLBACK_AFTER_S, 0
         while len(answers) < len(wires):
-            heard = self._wires.receive(_FALLBACK_MS)
+            heard = self._wires.receive(_FALLBACK_AFTER_MS)
             for node, message in heard:
                 if isinstance(message, ReplicaPutReply):
                     self._take(node, message)
@@ -247,7 +247,7 @@ class BlockingCalls:
                     return _AT_ONCE
                 if SystemClock.monotonic() >= until:
                     self._resume_at = until + PAUSE_S
-                    return UseEventLoop(self._timeout_s - FALLBACK_S)
+                    return UseEventLoop(self._timeout_s - FALLBACK_AFTER_S)
         record, others = answers.pop(wires[0].node), answers.values()
         if record and is_large:  # No other node sent the record, so only its checksum shows damage.
             if any(not other or other[:HEADER] != record[:HEADER] for other in others) or not is_sound(key, record):
@@ -287,7 +287,7 @@ class BlockingCalls:
         """Waits for a quorum of acknowledgements. Returns False if the event loop must finish the put."""
         needed, until = put.level.needed(len(put.nodes)), put.sent + min(LATE_S, self._timeout_s / 2)
         while True:
-            heard = self._wires.receive(_FALLBACK_MS)
+            heard = self._wires.receive(_FALLBACK_AFTER_MS)
             for node, message in heard:
                 if isinstance(message, ReplicaPutReply):
                     self._take(node, message)

@@ -19,12 +19,12 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self
 
 from agi.core.dht.client.api.cache import Cache, lookup_of
-from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, steps_of, write_all
+from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, split_at_chunks, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
-from agi.core.dht.client.api.semaphores import OpenBlocks, Permit, Semaphore
+from agi.core.dht.client.api.semaphores import Permit, PermitsByOwner, Semaphore
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
-from agi.core.dht.client.queues.isolation import PROCESS
+from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
 from agi.core.dht.client.queues.job import Job, delivery_of
 from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, attribute_calls_to
 from agi.core.dht.client.queues.signals import sigterm_handler
@@ -148,7 +148,7 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
     def __init__(self, semaphore: Semaphore, call: CoroutineRunner) -> None:
         super().__init__(semaphore, call)
         self.name, self.n = semaphore.name, semaphore.n
-        self._blocks = OpenBlocks[SyncPermit]()
+        self._blocks = PermitsByOwner[SyncPermit]()
 
     def acquire(self) -> SyncPermit:
         """Waits for a permit. Release it with `release`, or use it as a context manager.
@@ -185,7 +185,7 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
         return SyncPermit(taken[0], self._call) if taken else None
 
     def __enter__(self) -> SyncPermit:
-        self._blocks.check_free(thread := threading.get_ident())
+        self._blocks.check_has_no_permit(thread := threading.get_ident())
         self._blocks.begin(thread, permit := self.acquire().__enter__())
         return permit
 
@@ -511,7 +511,7 @@ class _JobThreads:
         finally:
             self._running -= 1
             if not done.done():
-                PROCESS.add_stray(done)
+                PROCESS_ISOLATION.add_stray_thread(done)
                 self._stuck.append(done)
 
     def end(self) -> None:
@@ -743,7 +743,7 @@ class SyncValueReader(ValueReaderForwarders):
         Raises the errors of `read` and of the file, which may then be partly written.
         """
         count = 0
-        for start, step in steps_of(self.size, offset, size):
+        for start, step in split_at_chunks(self.size, offset, size):
             write_all(file, self.read(start, step))
             count += step
         return count

@@ -17,7 +17,7 @@ import weakref
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import IO, Any, NoReturn, Self, TypeVar, cast
 
-from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter, read_back, steps_of
+from agi.core.dht.client.api.large_values import CHUNK_BYTES, STEP_BYTES, ValueWriter, read_back, split_at_chunks
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.store import Expiry, FileStore, changed, checked, failure
 from agi.core.dht.types import Entry
@@ -31,13 +31,13 @@ _log = logging.getLogger("agi.core.dht.integrations")
 
 BUFFER_BYTES = 4 << 20
 """Writes up to this size are collected before they are handed to the client's thread."""
-SPOOL_BYTES = 32 << 20
+IN_MEMORY_BYTES_MAX = 32 << 20
 """A file with random access moves from memory to a local temporary file at this size."""
 LINE_BYTES = 4096
 
-_unfinished: weakref.WeakSet[WritingFile] = weakref.WeakSet()
+_unfinished_files: weakref.WeakSet[WritingFile] = weakref.WeakSet()
 """The files that have been neither stored nor discarded."""
-_pinned: set[object] = set()
+_protected_from_gc: set[object] = set()
 """Objects that only their owner may finalize. In a reference cycle, the garbage collector could close them first."""
 
 
@@ -104,7 +104,7 @@ class ReadingFile(AbstractBufferedFile):
         return bytes(line)
 
 
-class _Output:
+class _CompressorOutput:
     """Collects what a compressor writes."""
 
     def __init__(self) -> None:
@@ -144,13 +144,13 @@ def _is_failure(kind: type[BaseException] | None) -> bool:
 
 def _close_wrappers(file: io.IOBase) -> None:
     """Closes the text and compression wrappers around a file, because they buffer the end of its content."""
-    for wrapper in _holders(file, io.IOBase):
-        for text in _holders(wrapper, io.TextIOWrapper):
+    for wrapper in _find_wrappers(file, io.IOBase):
+        for text in _find_wrappers(wrapper, io.TextIOWrapper):
             text.close()
         wrapper.close()
 
 
-def _holders(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
+def _find_wrappers(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
     """Searches the heap for the objects of a class that have a file as an attribute."""
     found = gc.get_referrers(file)
     found += gc.get_referrers(*[each for each in found if type(each) is dict])
@@ -163,7 +163,7 @@ class _AfterExitHandlers:
     is still running are dropped, as if it had been killed."""
 
     def __del__(self) -> None:
-        for file in list(_unfinished):
+        for file in list(_unfinished_files):
             is_abandoned = file._thread is threading.current_thread() or not file._thread.is_alive()
             if file._upload.pid == os.getpid() and is_abandoned:
                 file._store_abandoned(_close_wrappers)
@@ -217,7 +217,7 @@ class _Upload:
         """Writes the content so far to a local file, and starts again with nothing."""
         if (writer := self._writer) is not None:
             self.check_process()
-            for start, size in steps_of(writer.size, 0, None):
+            for start, size in split_at_chunks(writer.size, 0, None):
                 file.write(self._wait(read_back(writer, start, size)))
             self._wait(writer.abort())
         file.write(self.buffer)
@@ -262,7 +262,7 @@ class WritingFile(io.BufferedIOBase):
     _is_ended = True
     """Whether the file has been committed or discarded."""
     _is_stored = False
-    _is_collected = False
+    _is_closed_by_gc = False
     """Whether the garbage collector is closing it, which can happen in any thread."""
     _is_superseded = False
     """Whether another file has been stored at its path since it was opened."""
@@ -280,12 +280,12 @@ class WritingFile(io.BufferedIOBase):
         self._store, self._upload = store, _Upload(store, path, expiry, version, appends="a" in mode)
         self._spool: tempfile.SpooledTemporaryFile[bytes] | None = None
         self._compressor: Any = None
-        self._compressed, self._uncompressed_bytes = _Output(), 0
+        self._compressed, self._uncompressed_bytes = _CompressorOutput(), 0
         self._thread = threading.current_thread()
         self._earlier_error = _exit_error()
         self._handled_error = sys.exception()
         self._has_failed = self._is_ended = False
-        _unfinished.add(self)
+        _unfinished_files.add(self)
         if "+" in mode:
             self._local()
 
@@ -329,12 +329,14 @@ class WritingFile(io.BufferedIOBase):
 
     def _write(self, data: Any, size: int) -> None:
         if self._spool is not None:
-            if self._spool.tell() + size > SPOOL_BYTES:  # Otherwise a write far past the end fills the gap in memory.
+            if (
+                self._spool.tell() + size > IN_MEMORY_BYTES_MAX
+            ):  # Otherwise a write far past the end fills the gap in memory.
                 self._spool.rollover()
             self._spool.write(data)
         elif size <= BUFFER_BYTES:
             self._upload.buffer += memoryview(data)
-            if len(self._upload.buffer) > BUFFER_BYTES and not self._is_collected:
+            if len(self._upload.buffer) > BUFFER_BYTES and not self._is_closed_by_gc:
                 self._upload.flush()
         else:
             self._upload.send(data)
@@ -369,9 +371,9 @@ class WritingFile(io.BufferedIOBase):
         """Stores the file, unless it is being closed because a `with` block has failed. Raises OSError."""
         if self.closed:
             return
-        if self._is_in_block and (self._is_collected or sys.exception() not in (None, self._handled_error)):
+        if self._is_in_block and (self._is_closed_by_gc or sys.exception() not in (None, self._handled_error)):
             super().close()  # By a text wrapper, whose block may have failed. Only `__exit__` will know.
-        elif self._is_collected:
+        elif self._is_closed_by_gc:
             self.__del__() if self.autocommit else self._finish()
         elif (error := _exit_error()) not in (None, self._earlier_error):
             _log.warning("dht://%s is unchanged, because its `with` block raised %r", self.path, error)
@@ -408,7 +410,7 @@ class WritingFile(io.BufferedIOBase):
                     self._upload.buffer += data
             self._upload.commit()
             self._is_stored = True
-            for other in list(_unfinished):
+            for other in list(_unfinished_files):
                 other._is_superseded |= other._store is self._store and other.path == self.path
         finally:
             self.discard()
@@ -436,7 +438,7 @@ class WritingFile(io.BufferedIOBase):
 
         A TextIOWrapper calls this in that case, before it closes the file.
         """
-        self._is_collected = True
+        self._is_closed_by_gc = True
 
     def _store_abandoned(self, prepare: Callable[[io.IOBase], None] = lambda file: None) -> None:
         """Stores a file that was never closed. No caller could receive an error, so it is logged.
@@ -464,8 +466,8 @@ class WritingFile(io.BufferedIOBase):
     def _end(self) -> ValueWriter | None:
         writer = self._upload.drop()
         self._is_ended, self._earlier_error, self._handled_error = True, None, None
-        _unfinished.discard(self)
-        _pinned.difference_update((self, self._spool))
+        _unfinished_files.discard(self)
+        _protected_from_gc.difference_update((self, self._spool))
         for local in (self._spool, self._compressor):
             if local is not None:
                 with contextlib.suppress(OSError, ValueError):  # Its content is no longer needed.
@@ -493,8 +495,8 @@ class WritingFile(io.BufferedIOBase):
         if self._compressor is not None or "a" in self.mode:
             raise io.UnsupportedOperation("a file has no random access while it is compressed or appended to")
         if self._spool is None:
-            self._spool = tempfile.SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115  # `_end` closes it
-            _pinned.add(self._spool)
+            self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES_MAX)  # noqa: SIM115  # `_end` closes it
+            _protected_from_gc.add(self._spool)
             try:
                 self._upload.move_to(self._spool)
             except BaseException:
@@ -509,13 +511,13 @@ class TextFile(io.TextIOWrapper):
     def __init__(self, file: WritingFile, **options: Any) -> None:
         super().__init__(cast("IO[bytes]", file), **options)
         self._file = file
-        _pinned.add(file)
+        _protected_from_gc.add(file)
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self.discard() if _is_failure(kind) else self.close()
 
     def detach(self) -> Any:
-        _pinned.discard(self._file)
+        _protected_from_gc.discard(self._file)
         return super().detach()
 
     def commit(self) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from agi.core.dht.client.api.large_values import STEP_BYTES, steps_of, write_all
+from agi.core.dht.client.api.large_values import STEP_BYTES, split_at_chunks, write_all
 from agi.core.dht.client.arguments import CONNECT_VARIABLE, addresses_of
 from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_arguments
 from agi.core.dht.integrations.frameworks import needs
@@ -30,7 +30,7 @@ from agi.core.dht.integrations.fsspec.store import (
     expiry_of,
     failure,
     file_info,
-    normalized,
+    normalize_path,
 )
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.parts.large import size_of
@@ -44,7 +44,7 @@ with needs("fsspec"):
     from fsspec.core import get_compression
     from fsspec.spec import make_instance
 
-BATCH_FILES = 16
+CONCURRENT_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
 _COMMON_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
 _TUNING_KEYWORDS = {
@@ -76,14 +76,14 @@ class _Environment:
 
 
 @dataclass(slots=True)
-class _Caller:
+class _TransactionState:
     """The transaction state of one thread or asyncio task."""
 
     transaction: Any = None
     has_started: bool = False
 
 
-class _RootedView:
+class _AbsolutePathView:
     """A view of a file system whose expanded paths start with a slash. fsspec's `copy` and `get` treat a path that
     contains no slash as its own parent, and so would drop a top-level name from their targets."""
 
@@ -129,12 +129,12 @@ class DHTFileSystem(AsyncFileSystem):
         identity: str | os.PathLike[str] | None = None,
         prefix: str | None = None,
         ttl_seconds: _Ttl = None,
-        batch_size: int = BATCH_FILES,
+        batch_size: int = CONCURRENT_FILES,
         **options: Any,
     ) -> None:
         refuse_arguments(options.keys() - _COMMON_OPTIONS, "the dht:// file system")
         ttl_to_ms(ttl_seconds)
-        self._callers: dict[int, WeakKeyDictionary[object, _Caller]] = {}
+        self._callers: dict[int, WeakKeyDictionary[object, _TransactionState]] = {}
         """By process ID, because a fork keeps the thread object but cannot end the thread's transaction."""
         super().__init__(batch_size=batch_size, **options)
         addresses, certificate = addresses_of(connect), identity or self._environment[1]
@@ -177,11 +177,11 @@ class DHTFileSystem(AsyncFileSystem):
     def _strip_protocol(cls, path: Any) -> Any:
         if isinstance(path, list):
             return [cls._strip_protocol(each) for each in path]
-        return normalized(super()._strip_protocol(path))
+        return normalize_path(super()._strip_protocol(path))
 
     # --- transactions. fsspec keeps their state in the file system, which all threads and tasks share.
 
-    def _caller(self) -> _Caller:
+    def _caller(self) -> _TransactionState:
         task = None
         with contextlib.suppress(RuntimeError):  # No event loop is running.
             task = asyncio.current_task()
@@ -189,7 +189,7 @@ class DHTFileSystem(AsyncFileSystem):
         callers = self._callers.setdefault(os.getpid(), WeakKeyDictionary())
         caller = callers.get(owner)
         if caller is None or (caller.transaction and caller.transaction.fs is None):  # It may have ended elsewhere.
-            caller = callers[owner] = _Caller()
+            caller = callers[owner] = _TransactionState()
         return caller
 
     @property
@@ -358,7 +358,7 @@ class DHTFileSystem(AsyncFileSystem):
         if isinstance(path1, list) and isinstance(path2, list):  # `copy` would not enter these directories.
             for source, target in zip(self._strip_protocol(path1), self._strip_protocol(path2), strict=True):
                 found = await self._find(source, maxdepth, withdirs=True) if recursive else []
-                pairs += [(each, normalized(target + each.removeprefix(source))) for each in found or [source]]
+                pairs += [(each, normalize_path(target + each.removeprefix(source))) for each in found or [source]]
             return pairs
         await self._copy(path1, path2, recursive=recursive, maxdepth=maxdepth, on_error="raise", _plan=pairs)
         if not pairs:
@@ -420,7 +420,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _copy(self, path1: Any, path2: Any, *arguments: Any, **options: Any) -> None:
         if isinstance(path2, str) and not self._strip_protocol(path2):  # fsspec would create the directory "dht:".
             path2 = "/"
-        await AsyncFileSystem._copy(_RootedView(self), path1, path2, *arguments, **options)
+        await AsyncFileSystem._copy(_AbsolutePathView(self), path1, path2, *arguments, **options)
 
     async def _cp_file(
         self,
@@ -450,7 +450,7 @@ class DHTFileSystem(AsyncFileSystem):
             await self._upload(target, self._blocks(source, entry), self._ttl(ttl_seconds), None)
 
     async def _put(self, *arguments: Any, **options: Any) -> Any:
-        token = _current_put.set((asyncio.Semaphore(BATCH_FILES), options.get("ttl_seconds")))
+        token = _current_put.set((asyncio.Semaphore(CONCURRENT_FILES), options.get("ttl_seconds")))
         try:
             return await super()._put(*arguments, **options)
         finally:
@@ -483,7 +483,7 @@ class DHTFileSystem(AsyncFileSystem):
     async def _get(self, *arguments: Any, **options: Any) -> Any:
         token = _current_get.set({})
         try:
-            return await AsyncFileSystem._get(_RootedView(self), *arguments, **options)
+            return await AsyncFileSystem._get(_AbsolutePathView(self), *arguments, **options)
         finally:
             _current_get.reset(token)
 
@@ -513,7 +513,7 @@ class DHTFileSystem(AsyncFileSystem):
             await in_thread(download.finish)
 
     async def _blocks(self, path: str, entry: Entry) -> AsyncIterator[bytes]:
-        for start, size in steps_of(size_of(entry.value), 0, None):
+        for start, size in split_at_chunks(size_of(entry.value), 0, None):
             yield await self._store.run(path, self._store.read(path, entry, start, size))
 
     async def _upload(self, path: str, blocks: AsyncIterator[bytes], expiry: Expiry, version: int | None) -> None:
@@ -618,7 +618,7 @@ class DHTFileSystem(AsyncFileSystem):
         file = WritingFile(store, path, mode, expiry, version, autocommit)
         if old is not None:
             try:
-                for start, count in steps_of(size_of(old.value), 0, None):
+                for start, count in split_at_chunks(size_of(old.value), 0, None):
                     file.write(store.wait(path, store.read(path, old, start, count)))
                 if mode == "r+b":
                     file.seek(0)

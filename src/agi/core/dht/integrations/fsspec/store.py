@@ -47,7 +47,7 @@ Expiry: TypeAlias = float | datetime | None
 
 PAGE_KEYS_MIN = 8
 """The smallest page of a listing, which is all that it reads of a large subdirectory."""
-DELETE_KEYS = 1000
+KEYS_PER_DELETE = 1000
 _ERRNO_BY_ERROR = (
     (AccessDenied, errno.EACCES),
     (ReadOnly, errno.EROFS),
@@ -56,7 +56,7 @@ _ERRNO_BY_ERROR = (
 )
 
 
-def normalized(path: str) -> str:
+def normalize_path(path: str) -> str:
     """Returns a path without outer or repeated slashes, `.` and `..`. The root is the empty path."""
     return posixpath.normpath(f"/{path.lstrip('/')}")[1:]
 
@@ -192,8 +192,8 @@ class FileStore(KeepsValues):
             return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
         expires_ms = round(expiry.timestamp() * 1000)
         left_s = max(1, expires_ms - core_of(self._dht).time.expiry_ms()) / 1000
-        terms = LargeValues(self._dht).terms(key, left_s, None, version)
-        return ValueWriter(self._dht, key, replace(terms, expires_ms=expires_ms, may_put=True))
+        terms = LargeValues(self._dht).write_terms(key, left_s, None, version)
+        return ValueWriter(self._dht, key, replace(terms, expires_ms=expires_ms, allows_plain_put=True))
 
     async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> None:
         """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
@@ -207,8 +207,8 @@ class FileStore(KeepsValues):
     async def delete(self, names: list[str]) -> set[str]:
         """Deletes files or markers, and returns those that existed. The nodes free the chunks if they can."""
         start, existed = await self._keys.start(), set[str]()
-        for first in range(0, len(names), DELETE_KEYS):
-            batch = names[first : first + DELETE_KEYS]
+        for first in range(0, len(names), KEYS_PER_DELETE):
+            batch = names[first : first + KEYS_PER_DELETE]
             some = await self._keys.delete_many([name for name in batch if is_collectable(start + name)], whole=False)
             some |= await self._keys.delete_many([name for name in batch if name not in some])
             existed.update(name for name, was_there in some.items() if was_there)
@@ -282,7 +282,7 @@ class FileStore(KeepsValues):
             before, skipped = len(directories) + len(files), ""
             for entry in await self._keys.call_with_retries(lambda client, _: next_summaries(core_of(client), cursor)):
                 name, skipped = entry.key[len(start) :], ""
-                if not self._keys.owns_key(entry.key) or normalized(name) != name.removesuffix("/"):
+                if not self._keys.owns_key(entry.key) or normalize_path(name) != name.removesuffix("/"):
                     continue  # No path leads to this key.
                 *parents, last = name[len(under) :].split("/")
                 directories.update(under + "/".join(parents[: end + 1]) for end in range(len(parents[:depth])))

@@ -15,7 +15,7 @@ from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, OPERATORS, 
 
 ANY_VALUE = "*"
 PROVIDER_MODULE, ENTITIES_SUFFIX = "mem0.vector_stores.langchain", "_entities"
-INSTANT = "\0instant:"
+TIMESTAMP_FIELD_PREFIX = "\0instant:"
 """In a filter, this prefix selects the point in time that a field denotes, rather than its text."""
 
 _ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
@@ -32,11 +32,11 @@ def adapt_provider(store_type: type) -> None:
     """
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
     if provider is not None:
-        _adapt(provider, store_type)
+        _patch_provider(provider, store_type)
 
 
 @functools.cache
-def _adapt(provider: Any, store_type: type) -> None:
+def _patch_provider(provider: Any, store_type: type) -> None:
     def override(name: str, ours: Callable[..., Any]) -> None:
         theirs = getattr(provider, name)
 
@@ -76,19 +76,19 @@ def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, Metad
     mem0 stores times as text, which the nodes would compare regardless of time zones."""
     plain, timed, fields = dict[str, Any](), dict[str, Any](), set[str]()
     for name, wanted in (where or {}).items():
-        _translate({name: wanted}, found := set[str]())
+        _translate_filter({name: wanted}, found := set[str]())
         (timed if found else plain)[name] = wanted
-    ranges = Filter(_translate(timed, fields))
+    ranges = Filter(_translate_filter(timed, fields))
 
     def in_range(metadata: Mapping[str, Any]) -> bool:
         return ranges.matches(
-            {**metadata, **{INSTANT + name: _instant(value_at(metadata, (name,))) for name in fields}}
+            {**metadata, **{TIMESTAMP_FIELD_PREFIX + name: _parse_time(value_at(metadata, (name,))) for name in fields}}
         )
 
-    return _translate(plain, set()), in_range if timed else None
+    return _translate_filter(plain, set()), in_range if timed else None
 
 
-def _translate(where: Mapping[str, Any] | None, timed: set[str]) -> dict[str, Any] | None:
+def _translate_filter(where: Mapping[str, Any] | None, timed: set[str]) -> dict[str, Any] | None:
     """Converts a filter from mem0's syntax, in which operators have no `$`, `*` matches any value, and a list matches
     any of its values. Adds the fields that have a time range to `timed`."""
     if not where:
@@ -98,12 +98,12 @@ def _translate(where: Mapping[str, Any] | None, timed: set[str]) -> dict[str, An
         logical = f"${name.lower()}" if name in ("AND", "OR", "NOT") else name
         if logical in LOGICAL:
             listed = [wanted] if isinstance(wanted, Mapping) else wanted
-            parts.append({logical: [_translate(each, timed) for each in listed]})
+            parts.append({logical: [_translate_filter(each, timed) for each in listed]})
         elif isinstance(wanted, Mapping):
             others = {f"${key}" if f"${key}" in OPERATORS else key: each for key, each in wanted.items()}
-            if bounds := {key: time for key in ORDER if (time := _instant(others.get(key)))}:
+            if bounds := {key: time for key in ORDER if (time := _parse_time(others.get(key)))}:
                 timed.add(name)
-                parts.append({INSTANT + name: bounds})
+                parts.append({TIMESTAMP_FIELD_PREFIX + name: bounds})
             if not bounds or len(bounds) < len(others):
                 parts.append({name: {key: each for key, each in others.items() if key not in bounds}})
         elif isinstance(wanted, list):
@@ -114,7 +114,7 @@ def _translate(where: Mapping[str, Any] | None, timed: set[str]) -> dict[str, An
     return merged if len(merged) == len(parts) else {AND: parts}
 
 
-def _instant(value: object) -> datetime | None:
+def _parse_time(value: object) -> datetime | None:
     """Returns the time that a date or an ISO 8601 string denotes, or None. Without a time zone, it is in UTC."""
     text = value.isoformat() if isinstance(value, date) else value
     if isinstance(text, str) and _ISO_DATE.match(text):

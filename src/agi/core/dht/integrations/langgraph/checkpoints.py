@@ -23,8 +23,8 @@ import msgspec
 
 from agi.core.dht.errors import InvalidRequest, StorageCorrupt
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.integrations.langgraph.leases import MARKERS, Lease, Leases, has_lapsed, read_markers
-from agi.core.dht.integrations.langgraph.writes import PAGE_LINK, Typed, Write, WriteLists, opened, typed
+from agi.core.dht.integrations.langgraph.leases import LEASE_KEY_SUFFIXES, Lease, Leases, has_lapsed, read_markers
+from agi.core.dht.integrations.langgraph.writes import PAGE_LINK_CHANNEL, Typed, Write, WriteLists, opened, typed
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
 from agi.core.dht.runtime.decoders import msgpack_decoder
@@ -41,7 +41,7 @@ FIRST_SCAN_ANCESTORS = 64
 PARENTS_MAX = 1000
 """How many ancestors of a checkpoint with missing channel values are checked, to tell a deleted thread from data
 loss."""
-EXPIRING_MAX = 10_000
+EXPIRING_THREADS_MAX = 10_000
 """How many loaded threads with a TTL are remembered by a saver that has no TTL. Beyond that, the saver checks for a TTL
 at every save."""
 READS_MAX = 4
@@ -108,7 +108,7 @@ class Steps:
     def __init__(self, keys: OwnKeys) -> None:
         self._keys = keys
         self._writes = WriteLists(keys)
-        self._leases = Leases(keys, _drop_uncovered)
+        self._leases = Leases(keys, _delete_outside_lease)
         self._expiring: set[str] | None = set()
         """If this saver has no TTL, the threads with a TTL that it has loaded, or None if there were too many. Saving
         to such a thread removes its TTL."""
@@ -248,7 +248,7 @@ class Steps:
         lapsed = has_lapsed(head, min(self._keys.now_ms()))
         return lambda _, written_under: not written_under and not lapsed
 
-    async def _unexpired(self, steps: Mapping[str, CheckpointStep]) -> set[str]:
+    async def _unexpired_steps(self, steps: Mapping[str, CheckpointStep]) -> set[str]:
         """Returns the names of those steps that have not expired."""
         threads = [*{step.thread for step in steps.values() if step.lease or self._keys.ttl_seconds}]
         shows = dict(zip(threads, await all_of(map(self._unexpired_predicate, threads)), strict=True))
@@ -262,7 +262,9 @@ class Steps:
 
     async def ids(self, thread: str) -> set[str]:
         """Returns the ids of a thread's checkpoints in all namespaces."""
-        return {_id(name) async for steps in self._by_namespace(thread) for name in await self._unexpired(steps)}
+        return {
+            _id(name) async for steps in self._steps_by_namespace(thread) for name in await self._unexpired_steps(steps)
+        }
 
     async def _ids(self, thread: str) -> set[str]:
         """Like `ids`, but includes expired checkpoints."""
@@ -281,12 +283,12 @@ class Steps:
             if found := await self._load_values(steps):
                 if found[0].step.lease and not self._keys.ttl_seconds and self._expiring is not None:
                     self._expiring.add(thread)
-                    if len(self._expiring) > EXPIRING_MAX:
+                    if len(self._expiring) > EXPIRING_THREADS_MAX:
                         self._expiring = None
                 return found[0]
             if not steps and checkpoint is not None:
                 return None
-            if steps and not await self._unexpired({name: step for name, (step, _) in steps.items()}):
+            if steps and not await self._unexpired_steps({name: step for name, (step, _) in steps.items()}):
                 return None
         if not steps:
             markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, namespace))
@@ -348,7 +350,11 @@ class Steps:
         for first in range(0, len(ids), SCAN_LIMIT_MAX):
             stored = await self._keys.get_many([under + id for id in ids[first : first + SCAN_LIMIT_MAX]])
             lists = {
-                name: [each for each in opened(value) if each.channel in wanted[_id(name)] or each.channel == PAGE_LINK]
+                name: [
+                    each
+                    for each in opened(value)
+                    if each.channel in wanted[_id(name)] or each.channel == PAGE_LINK_CHANNEL
+                ]
                 for name, value in stored.items()
                 if value
             }
@@ -356,7 +362,7 @@ class Steps:
                 if some := [each for each in some if each[0].channel in wanted[_id(name)]]:
                     writes.append((StepPlace(place.thread, place.namespace, _id(name)), some))
         stored = await self._keys.get_many(seeds.values())
-        if target is not None and not await self._unexpired({self._step(place): target}):
+        if target is not None and not await self._unexpired_steps({self._step(place): target}):
             raise InvalidRequest(f"thread {place.thread!r} expired or was deleted while it was being loaded")
         return History({channel: typed(value) for channel, name in seeds.items() if (value := stored[name])}, writes)
 
@@ -426,7 +432,7 @@ class Steps:
         wanted = {value for each in values.values() for value in each.values()}
         stored = {key: typed(value) for key, value in (await self._keys.get_many(wanted)).items() if value}
         written = await self._writes.load({self._writes_name(name): writes for name, (_, writes) in steps.items()})
-        unexpired = await self._unexpired({name: step for name, (step, _) in steps.items()})
+        unexpired = await self._unexpired_steps({name: step for name, (step, _) in steps.items()})
         return [
             Found(
                 StepPlace(step.thread, step.namespace, _id(name)),
@@ -451,7 +457,7 @@ class Steps:
         lease: Lease | None = None
         copied: dict[str, str] = {}
         async for page in self._keys.iterate_stored(old):
-            stored = {entry.key: entry.value for entry in page if self._kind(entry.key) not in MARKERS}
+            stored = {entry.key: entry.value for entry in page if self._kind(entry.key) not in LEASE_KEY_SUFFIXES}
             for name, value in [*stored.items()]:
                 if value.startswith(MARK):
                     stored[name] = value = await self._keys.get(name) or b""
@@ -478,13 +484,13 @@ class Steps:
     async def drop(self, thread: str | None, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
         """Deletes selected checkpoints of one thread, or of all threads if `thread` is None. `chosen` receives the
         checkpoints of one thread and namespace by id, and returns the ids to delete."""
-        async for steps in self._by_namespace(thread):
+        async for steps in self._steps_by_namespace(thread):
             await self._drop(steps, {*chosen({_id(name): step for name, step in steps.items()})})
 
     async def prune(self, thread: str, chosen: Callable[[Mapping[str, CheckpointStep]], Iterable[str]]) -> None:
         """Like `drop`, but `chosen` receives only the checkpoints up to the head, the newest one that was saved
         completely. Later ones are still being saved, or their writer has died."""
-        async for steps in self._by_namespace(thread):
+        async for steps in self._steps_by_namespace(thread):
             head = (await self._keys.get(self._head(thread, next(iter(steps.values())).namespace)) or b"").decode()
             saved = {_id(name): step for name, step in steps.items() if _id(name) <= head}
             last = head if head in saved else await self._newest_complete(saved)  # The head has moved since the scan.
@@ -498,7 +504,7 @@ class Steps:
                 return id
         return None
 
-    def _by_namespace(self, thread: str | None) -> AsyncIterator[dict[str, CheckpointStep]]:
+    def _steps_by_namespace(self, thread: str | None) -> AsyncIterator[dict[str, CheckpointStep]]:
         return self._steps_under("" if thread is None else f"{self._thread(thread)}s:")
 
     async def _steps_under(self, under: str) -> AsyncIterator[dict[str, CheckpointStep]]:
@@ -552,7 +558,7 @@ class Steps:
         await self._keys.delete_prefix(under, only=lambda name: name[len(under) :].partition(":")[0] in gone)
 
 
-async def _drop_uncovered(keys: OwnKeys, thread: str, lease: Lease) -> None:
+async def _delete_outside_lease(keys: OwnKeys, thread: str, lease: Lease) -> None:
     """Deletes the checkpoints under the prefix `thread` that do not belong to `lease`.
 
     An expired thread with the same id has left them behind.

@@ -27,7 +27,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
-from agi.core.dht.client.core.base import UPKEEP_S
+from agi.core.dht.client.core.base import BACKGROUND_WORK_TIMEOUT_S
 from agi.core.dht.errors import DHTError, Unavailable
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.runtime.decoders import msgpack_decoder
@@ -36,13 +36,13 @@ from agi.core.dht.types import Entry
 log = logging.getLogger("agi.core.dht.integrations")
 
 DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
-FRESH_TTLS = 1.47
+SKIP_RENEWAL_TTL_FACTOR = 1.47
 """A renewal skips keys that have this many TTLs left, so it continues where an interrupted renewal stopped."""
 URGENT, URGENT_S = 0.05, 600.0
 """Saving a checkpoint waits for the renewal if the lease ends within URGENT TTLs or URGENT_S, whichever is shorter."""
-UNFINISHED_MAX = 2
+UNFINISHED_RENEWALS_MAX = 2
 """Saving also waits once this many renewals were left unfinished, for example because the process is always killed."""
-MARKERS = ("e", "l", "r")
+LEASE_KEY_SUFFIXES = ("e", "l", "r")
 """The suffixes of the three keys of a thread's lease."""
 
 
@@ -122,10 +122,12 @@ class Leases:
 
     async def keep(self, thread: str, lease: Lease, markers: Markers) -> None:
         """Starts renewing the lease in the background if that is due. Waits for the renewal only if the thread is about
-        to expire, or UNFINISHED_MAX earlier renewals were left unfinished."""
+        to expire, or UNFINISHED_RENEWALS_MAX earlier renewals were left unfinished."""
         if not markers.is_due:
             return
-        is_overdue = markers.unfinished >= UNFINISHED_MAX and (os.getpid(), thread, lease.id) not in self._tasks
+        is_overdue = (
+            markers.unfinished >= UNFINISHED_RENEWALS_MAX and (os.getpid(), thread, lease.id) not in self._tasks
+        )
         task = self._renewal(thread, lease)
         urgent_ms = max(self._keys.now_ms()) + 1000 * min(URGENT * self._ttl_s, URGENT_S)
         if is_overdue or (markers.ends_ms is not None and markers.ends_ms < urgent_ms):
@@ -140,7 +142,7 @@ class Leases:
         lease = markers.lease or markers.intact
         if lease is None or markers.ends_ms is None:
             return
-        names = [thread + marker for marker in MARKERS]
+        names = [thread + marker for marker in LEASE_KEY_SUFFIXES]
         async for page in self._keys.iterate_stored(thread):
             await self._keys.renew((each for each in page if each.expires_at and each.key not in names), math.inf)
         await self._keys.update(f"{thread}e", lambda _: _encode(lease))
@@ -149,8 +151,8 @@ class Leases:
     def _renewal(self, thread: str, lease: Lease) -> asyncio.Task[None]:
         name = os.getpid(), thread, lease.id
         if name not in self._tasks:
-            keys = self._keys.pinned()  # A closing integration has already given up its client.
-            self._tasks[name] = task = keys.start_upkeep(self._renew_or_log(keys, thread, lease))
+            keys = self._keys.bound_to_client()  # A closing integration has already given up its client.
+            self._tasks[name] = task = keys.start_background_task(self._renew_or_log(keys, thread, lease))
             _running[task] = os.getpid()
             task.add_done_callback(lambda _: (self._tasks.pop(name), _running.pop(task)))
         return self._tasks[name]
@@ -165,7 +167,7 @@ class Leases:
 
     async def _renew(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
         ttl_s, began = self._ttl_s, keys.elapsed_s()
-        markers = {thread + marker for marker in MARKERS}
+        markers = {thread + marker for marker in LEASE_KEY_SUFFIXES}
 
         def own(value: bytes | None) -> _Renewals:
             if value is None or (renewals := _renewals(value)).lease != lease:
@@ -188,7 +190,7 @@ class Leases:
         if counted is None:
             raise _ThreadGone
         fresh_ms = (
-            counted.updated_at + 1000 * FRESH_TTLS * ttl_s
+            counted.updated_at + 1000 * SKIP_RENEWAL_TTL_FACTOR * ttl_s
         )  # Only the nodes' clocks can tell which keys are fresh.
         if lease.floor:
             await self._tidy(keys, thread, lease)
@@ -208,7 +210,7 @@ class Leases:
 
 async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
     """Reads the state of a thread's lease and the entry named `other` in one request, and returns both."""
-    names = [thread + marker for marker in MARKERS]
+    names = [thread + marker for marker in LEASE_KEY_SUFFIXES]
     stored = await keys.get_entries([*names, other])
     return Markers(*(stored[name] for name in names)), stored[other]
 
@@ -233,4 +235,4 @@ def _finish_renewals() -> None:
         if pid == os.getpid() and task.get_loop().is_running():
             with contextlib.suppress(RuntimeError):  # The loop has just been closed.
                 waits.append(asyncio.run_coroutine_threadsafe(asyncio.wait([task]), task.get_loop()))
-    concurrent.futures.wait(waits, UPKEEP_S)
+    concurrent.futures.wait(waits, BACKGROUND_WORK_TIMEOUT_S)

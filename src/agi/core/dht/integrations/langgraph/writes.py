@@ -31,7 +31,7 @@ TINY_BYTES = 256
 FIRST_PAGE_WRITES, PAGE_WRITES = 1000, 64
 """A list is moved to a page when it has more writes than this. The first page is larger because older versions cannot
 read pages."""
-PAGE_LINK = "agi.dht.writes"
+PAGE_LINK_CHANNEL = "agi.dht.writes"
 """The channel name of a link to a page, and also the page's type name. Older versions raise an error when they read
 it."""
 
@@ -110,8 +110,8 @@ class WriteLists:
     async def _move_to_page(self, key: str, value: bytes) -> None:
         """Shortens a list of writes: stores `value`, an earlier state of the list, under a key of its own (a page), and
         replaces those writes in the list with a link to the page."""
-        page, moved = _encode((PAGE_LINK, value)), opened(value)
-        link = Write(PAGE_LINK, 0, PAGE_LINK, "", None, hashlib.sha256(page).hexdigest())
+        page, moved = _encode((PAGE_LINK_CHANNEL, value)), opened(value)
+        link = Write(PAGE_LINK_CHANNEL, 0, PAGE_LINK_CHANNEL, "", None, hashlib.sha256(page).hexdigest())
         await self._keys.put_many({f"{key}:{link.hash}": page})
 
         def linked(old: bytes | None) -> bytes | None:
@@ -131,7 +131,7 @@ class WriteLists:
                 while _is_paged(pages[-1]) and (page := stored.get(f"{key}:{pages[-1][0].hash}")):
                     pages.append(opened(typed(page)[1]))
                 whole[key] = _deduplicated(
-                    each for page in reversed(pages) for each in page if each.channel != PAGE_LINK
+                    each for page in reversed(pages) for each in page if each.channel != PAGE_LINK_CHANNEL
                 )
         large = {f"{key}:{each.hash}" for key, writes in whole.items() for each in writes if each.hash}
         stored |= await self._keys.get_many(sorted(large - stored.keys()))
@@ -162,7 +162,7 @@ def _is_large(write: Write) -> bool:
 
 
 def _is_paged(writes: list[Write]) -> bool:
-    return bool(writes) and writes[0].channel == PAGE_LINK
+    return bool(writes) and writes[0].channel == PAGE_LINK_CHANNEL
 
 
 def _deduplicated(writes: Iterable[Write]) -> list[Write]:

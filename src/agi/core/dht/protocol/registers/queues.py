@@ -237,7 +237,7 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
         back: sequence numbers of jobs to requeue at the front without counting an attempt.
         waits: whether to wake the worker later if there are not enough jobs.
         shared: marks the worker's jobs as sharing their process with other workers (Q13).
-        skips: leaves requeued jobs with at least this many crashes to other workers. 0 skips none.
+        crash_limit: leaves requeued jobs with at least this many crashes to other workers. 0 crash_limit none.
     """
 
     worker: str
@@ -248,7 +248,7 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
     back: list[int] = []
     waits: bool = False
     shared: bool = False
-    skips: int = 0
+    crash_limit: int = 0
 
 
 class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
@@ -481,7 +481,7 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     """Takes the first waiting job, and records its worker in the same write (Q1)."""
     if len(head.taken) >= IN_FLIGHT_MAX:
         return None
-    if head.again and (place := _first_unskipped_job(head, command.skips)) is not None:
+    if head.again and (place := _first_unskipped_job(head, command.crash_limit)) is not None:
         run, attempts = head.again.pop(place)
         taken = InFlightJob(command.worker, number, run, attempts, now_ms, reported=head.reported.pop(place_of(run), 0))
     elif (first := take_first(head.runs)) is not None:
@@ -493,9 +493,9 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
     return taken
 
 
-def _first_unskipped_job(head: QueueHead, skips: int) -> int | None:
+def _first_unskipped_job(head: QueueHead, crash_limit: int) -> int | None:
     crashes = (job.tries - head.reported.get(place_of(job.run), 0) for job in head.again)
-    return next((place for place, count in enumerate(crashes) if not 0 < skips <= count), None)
+    return next((place for place, count in enumerate(crashes) if not 0 < crash_limit <= count), None)
 
 
 def _unnamed(head: QueueHead, chunks: set[bytes]) -> list[bytes]:
