@@ -101,7 +101,7 @@ async def put_redis_list(caller: Caller) -> None:
     for _ in range(3):
         members = [caller.value() for _ in range(3)]
         runs = [Segment(1, PIECE, b"\x10" + caller.rng.randbytes(8)) for _ in members]
-        names = [redis_lists.chunks_under(key) + run.id.hex() for run in runs]
+        names = [redis_lists.chunk_prefix(key) + run.id.hex() for run in runs]
         chunks = {name: encode_chunk([member]) for name, member in zip(names, members, strict=True)}
         await client.put_many(chunks, timeout=timeout)
         manifest = redis_lists.MARK + redis_lists.LONG_LIST + msgspec.msgpack.encode(redis_lists.SequenceHead(runs))

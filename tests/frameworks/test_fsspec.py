@@ -29,7 +29,7 @@ from fsspec.implementations.local import LocalFileSystem
 from agi.core.dht import InvalidRequest, InvalidTTL, Unavailable
 from agi.core.dht.integrations.fsspec import store
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.parts.large import MARK, chunks_under, work_under
+from agi.core.dht.parts.large import MARK, chunk_prefix, work_under
 
 MIB = 1 << 20
 LARGE = random.Random(1).randbytes(21 * MIB + 5)
@@ -54,7 +54,7 @@ def root(nodes, prefix, monkeypatch):
 
 
 def leftovers(client, key):
-    return [*client.iterate_keys(chunks_under(key)), *client.iterate_keys(work_under(key))]
+    return [*client.iterate_keys(chunk_prefix(key)), *client.iterate_keys(work_under(key))]
 
 
 # --- libraries

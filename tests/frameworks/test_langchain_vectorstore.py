@@ -23,7 +23,7 @@ from langchain_tests.integration_tests.vectorstores import VectorStoreIntegratio
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.langchain import DHTCache, DHTVectorStore
-from agi.core.dht.parts.large import chunks_under
+from agi.core.dht.parts.large import chunk_prefix
 from agi.core.dht.protocol.formats.metadata import is_scalar
 from agi.core.dht.protocol.formats.vectors import pack_item, vectors_of
 
@@ -145,7 +145,7 @@ def test_large_documents_are_searched_and_filtered(client: Any, prefix: str, cap
     large = Document("x" * (9 << 20), id="large", metadata={"owner": "ada"})
     store.add_documents([large])
     assert store.similarity_search("x", filter={"owner": "ada"}) == store.get_by_filter() == [large]
-    (chunks,) = map(chunks_under, client.iterate_keys(prefix))
+    (chunks,) = map(chunk_prefix, client.iterate_keys(prefix))
     assert [*client.iterate_keys(chunks)]
     store.delete(filter={"owner": "ada"})
     assert not store.get_by_ids(["large"]) and not [*client.iterate_keys(chunks)]

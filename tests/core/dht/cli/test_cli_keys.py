@@ -17,7 +17,7 @@ from agi.core.dht import InvalidKey, Json, SyncDHTClient, SyncValueReader
 from agi.core.dht.cli.output import exact
 from agi.core.dht.cli.transfer import streams
 from agi.core.dht.cognitive import SyncPlanCache, SyncSessions
-from agi.core.dht.parts.large import chunks_under, work_under
+from agi.core.dht.parts.large import chunk_prefix, work_under
 
 
 def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
@@ -260,7 +260,7 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     assert dht("put", "d:big", "--large", "--json", stdin=value[:-1]).json == {"key": "d:big", "bytes": len(value) - 1}
     assert dht("delete", "d:big", "--large", "--json").json == {"existed": {"d:big": True}}
     assert dht("get", "d:big").code == 3
-    assert dht("scan", chunks_under("d:big")) == dht("scan", work_under("d:big")) == (0, b"", "")
+    assert dht("scan", chunk_prefix("d:big")) == dht("scan", work_under("d:big")) == (0, b"", "")
 
 
 def test_get_never_mixes_versions_of_a_concurrently_replaced_value(

@@ -27,7 +27,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
         client.connect(cluster.connect)
         yield client
         client.delete_large(KEY)
-        client.delete_prefix(large.chunks_under(KEY))
+        client.delete_prefix(large.chunk_prefix(KEY))
 
 
 def test_exports_stream_a_value_and_restart_if_it_is_replaced(

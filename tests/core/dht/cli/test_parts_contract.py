@@ -167,7 +167,7 @@ def test_a_dump_has_the_parts_that_the_layout_names_and_restores_the_value(value
     assert value.run(value.case.read) == value.content
 
 
-@cases(lambda layout: layout.renamed)
+@cases(lambda layout: layout.with_new_ids)
 def test_a_loaded_value_survives_the_deletion_of_the_parts_that_were_live(value: Dumped) -> None:
     value.delete([value.key])
     assert value.load(value.rows) == 0
@@ -180,8 +180,8 @@ def test_a_prefix_moves_the_parts_of_a_movable_layout_and_makes_the_others_plain
     value.delete([value.key, *value.parts])
     assert value.load(value.rows, "--prefix", "50%:") == 0
     plain = value.run(lambda client, _: client.get_many([f"50%:{part}" for part in value.parts]))
-    assert all((found is None) == value.case.layout.movable for found in plain.values())
-    if value.case.layout.movable or not value.parts:
+    assert all((found is None) == value.case.layout.follow_manifest_key for found in plain.values())
+    if value.case.layout.follow_manifest_key or not value.parts:
         assert value.run(value.case.read, "50%:") == value.content
 
 
@@ -189,7 +189,7 @@ def test_a_prefix_moves_the_parts_of_a_movable_layout_and_makes_the_others_plain
 def test_a_manifest_without_its_parts_is_loaded_only_if_they_may_have_expired(value: Dumped) -> None:
     value.delete([value.key, *value.parts])
     assert value.load(value.rows[-1:]) == 26
-    assert value.load([value.rows[-1] | {"ttl_seconds": 3600}]) == (26 if value.case.layout.lasting else 0)
+    assert value.load([value.rows[-1] | {"ttl_seconds": 3600}]) == (26 if value.case.layout.outlive_manifest else 0)
 
 
 @cases()

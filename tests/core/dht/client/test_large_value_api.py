@@ -344,7 +344,7 @@ async def test_only_a_slow_failure_fails_the_transfers_behind_it(failing_s: int)
     window = transfer_window.TransferWindow(lambda: now[0], 1)
 
     async def transfer(seconds: float, error: Exception | None = None) -> None:
-        async with window.room(1, 10):
+        async with window.reserve_bytes(1, 10):
             await asyncio.sleep(0)
             now[0] += seconds
             if error is not None:

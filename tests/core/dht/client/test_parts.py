@@ -17,7 +17,7 @@ from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.parts import EntryWithParts
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.cognitive import Sessions
-from agi.core.dht.parts.large import CHUNKS, MARK, chunks_under, new_id
+from agi.core.dht.parts.large import CHUNKS, MARK, chunk_prefix, new_id
 
 PACKAGE = """
 import json
@@ -196,13 +196,13 @@ def test_an_invalid_declaration_is_named_in_the_error(package: Path, told: str) 
 
 @pytest.mark.parametrize("key", ["a", "a:b", "100%3A:~:%", "é\0\n", "x" * 900])
 def test_a_chunk_name_identifies_its_key(key: str) -> None:
-    piece = f"{chunks_under(key)}{new_id(key, '0123456789abcdef')}:00000001"
+    piece = f"{chunk_prefix(key)}{new_id(key, '0123456789abcdef')}:00000001"
     assert CHUNKS.head(piece) == key and len(piece.encode()) <= 1024
 
 
 def test_a_chunk_name_does_not_identify_a_long_key() -> None:
     for key in ("x" * 1024, ":" * 400):
-        piece = f"{chunks_under(key)}{new_id(key, '0123456789abcdef')}:00000001"
+        piece = f"{chunk_prefix(key)}{new_id(key, '0123456789abcdef')}:00000001"
         assert CHUNKS.head(piece) is None and len(piece.encode()) <= 1024
 
 

@@ -34,7 +34,7 @@ def _small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
     monkeypatch.setattr(large_values, "GROUP", 4)
     monkeypatch.setattr(large_values, "STEP_BYTES", 300)
-    monkeypatch.setattr(large, "READ_GROUP", 3)
+    monkeypatch.setattr(large, "CHUNKS_PER_READ", 3)
 
 
 def some(size: int, seed: int = 0) -> bytes:

@@ -12,7 +12,7 @@ from cluster import Cluster, until
 from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.node import chunk_gc
 from agi.core.dht.node.orphan_gc import OrphanCollector
-from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, chunks_under, new_id, packed, work_under
+from agi.core.dht.parts.large import CHUNK_PREFIX, MARK, LargeHead, chunk_prefix, new_id, packed, work_under
 
 GRACE_MS = int(chunk_gc.GRACE_S * 1000)
 
@@ -112,7 +112,7 @@ async def test_replacements_that_exceed_one_reply_are_read(monkeypatch: pytest.M
 
 
 async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.MonkeyPatch) -> None:
-    unreadable, *others = keys = sorted("abc", key=chunks_under)
+    unreadable, *others = keys = sorted("abc", key=chunk_prefix)
     read = OrphanCollector._read
 
     async def failing(self: OrphanCollector, names: list[str], **options: Any) -> Any:

@@ -125,7 +125,7 @@ async def test_a_prefix_that_overlaps_another_within_a_word_is_refused() -> None
         for prefix in ("c", "c10"):
             _, detail = await failure(served.stub.Collection(pb.CollectionRequest(collection=prefix, dims=1)))
             assert detail.code == InvalidRequest.code
-        with mock.patch.object(DefinitionStore, "_overlapping", side_effect=[[], ["d1"]]):
+        with mock.patch.object(DefinitionStore, "_overlapping_collections", side_effect=[[], ["d1"]]):
             await failure(served.stub.Collection(pb.CollectionRequest(collection="d", dims=1)))
         assert [key for key, _ in await client.scan()] == ["vectors:c1"]
 

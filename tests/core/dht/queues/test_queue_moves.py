@@ -107,7 +107,7 @@ def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) 
         async def skewed(store: NodeQueueStore, key: str) -> int | None:
             """The commit creates the later entries first."""
             found = await created_ms(store, key)
-            return found and found - queue._keys.first_place(key) // queue_keys.ENTRY_PLACES
+            return found and found - queue._keys.first_sequence_number(key) // queue_keys.SEQUENCE_NUMBERS_PER_ENTRY
 
         relay = mock.AsyncMock() if kind == "abandoned" else queue._adding.relay
         with (
@@ -125,8 +125,17 @@ def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) 
 
 
 def test_the_keys_of_delayed_jobs_sort_by_place() -> None:
-    places = [0, 15, 16, 4095, 4096, 70_000, queue_keys.ENTRY_PLACES, 127 * queue_keys.ENTRY_PLACES]
-    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(additions._sortable_place, places)))
+    places = [
+        0,
+        15,
+        16,
+        4095,
+        4096,
+        70_000,
+        queue_keys.SEQUENCE_NUMBERS_PER_ENTRY,
+        127 * queue_keys.SEQUENCE_NUMBERS_PER_ENTRY,
+    ]
+    assert all(a + "f" < b + "0" for a, b in itertools.pairwise(map(additions._sortable_sequence, places)))
 
 
 @pytest.mark.parametrize("first", ["runs", "succeeds", "fails"])
@@ -189,7 +198,7 @@ async def test_the_longest_name_leaves_room_for_every_key(cluster: Cluster) -> N
     client = await cluster.client()
     queue, too_long = (client.queue("n" * (queue_keys.NAME_BYTES_MAX + extra)) for extra in (0, 1))
     job: Any = operations.StoredJob(bytes(16), b"job", tries=1)
-    await queue._adding._add([job], 1, bytes(8), 0, queue_keys.ENTRY_PLACES)
+    await queue._adding._add([job], 1, bytes(8), 0, queue_keys.SEQUENCE_NUMBERS_PER_ENTRY)
     await queue._adding.wake(["w" * 64])
     for call in (too_long.add(b"job"), too_long.add(b"job", key="k"), client.transact(lambda _: too_long.add(b"job"))):
         with pytest.raises(InvalidKey, match="queue name must be at most 941 bytes"):

@@ -273,7 +273,7 @@ async def test_a_cancelled_job_stops_soon_although_its_notice_is_lost(cluster: C
             await asyncio.sleep(idle_s)
             handle = await queue.submit(b"job")
             await asyncio.sleep(0.1)
-            with mock.patch("agi.core.dht.queues.submitted.NOTICE", b""):
+            with mock.patch("agi.core.dht.queues.submitted.REFRESH_WAKE_PREFIX", b""):
                 assert await handle.cancel()
             cancelled_at = now()
             assert await stopped.get() - cancelled_at <= CANCEL_POLL_S
@@ -686,7 +686,7 @@ async def test_an_idle_worker_is_woken_after_its_queue_was_deleted(cluster: Clus
 
 
 async def write_blindly(self, entry, transition, known=None):
-    record = transition(known or await self.of_entry(entry))
+    record = transition(known or await self.record_of_entry(entry))
     await self._store.put({self.key_of(job_id_of(entry)): record.encode()})
     return record
 

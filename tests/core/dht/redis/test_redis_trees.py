@@ -518,4 +518,4 @@ async def test_native_clients_read_collections_of_any_size() -> None:
 
 def test_a_role_may_read_the_chunks_of_its_own_lists_only() -> None:
     role, keys = Permissions(read=(b"team:a",)), ("team:a:x", "team:b", "team", "team%3Aa")
-    assert [role.reads(f"{redis_lists.chunks_under(key)}00".encode()) for key in keys] == [True, False, False, False]
+    assert [role.reads(f"{redis_lists.chunk_prefix(key)}00".encode()) for key in keys] == [True, False, False, False]

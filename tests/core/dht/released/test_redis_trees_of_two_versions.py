@@ -14,7 +14,7 @@ from released.test_upgrade import Mixed
 from released.unpacked import package
 
 from agi.core.dht import DHTClient
-from agi.core.dht.parts.redis_lists import chunks_under
+from agi.core.dht.parts.redis_lists import chunk_prefix
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.redis import read
 from agi.core.dht.redis.engine.endpoints import PREFIX
@@ -46,7 +46,7 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
         return bool(await keys(NODE_PREFIX))
 
     async def has_no_orphans() -> bool:
-        return not await keys(chunks_under("gone"))
+        return not await keys(chunk_prefix("gone"))
 
     cluster = Mixed(tmp_path, old := package("0.7.1", tmp_path), None)
     cluster._settings |= {"replication.factor": "2", "expiry.parts_interval_ms": "1000"}
@@ -64,6 +64,6 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
         await eventually(becomes_a_tree)
         await ask(1, "RENAME", "h", "renamed")
         for _ in range(2):  # Each node collects its share of these, so both have swept since the tree was written.
-            await client.put_many({f"{chunks_under('gone')}{number:02x}": b"" for number in range(64)})
+            await client.put_many({f"{chunk_prefix('gone')}{number:02x}": b"" for number in range(64)})
             await eventually(has_no_orphans)
         assert read(await client.get("renamed")) == FIELDS

@@ -27,7 +27,9 @@ def test_filters_match_a_plain_python_model() -> None:
     for _ in range(500):
         where = random_filter(rng)
         parsed = Filter.unpack(Filter(where).packed)
-        lists_in_07, lists_in_08 = (decode(parsed.with_lists(basic=each) or b"\x80") for each in (True, False))
+        lists_in_07, lists_in_08 = (
+            decode(parsed.filter_for_list_fields(basic=each) or b"\x80") for each in (True, False)
+        )
         for fields, older in zip(items, flat, strict=True):
             assert parsed.matches(fields) == holds(where, fields), (where, fields)
             basic = holds(parsed.basic_part(), older)
@@ -57,7 +59,7 @@ def test_a_scalar_is_compared_with_the_elements_of_a_list(wanted: Any, matches: 
 
 
 def test_older_nodes_propose_every_item_if_too_many_fields_may_be_lists() -> None:
-    assert Filter({f"f{n}": 1 for n in range(100)}).with_lists(basic=False) == b""
+    assert Filter({f"f{n}": 1 for n in range(100)}).filter_for_list_fields(basic=False) == b""
 
 
 def test_numpy_values_are_converted() -> None:

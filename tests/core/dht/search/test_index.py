@@ -46,7 +46,7 @@ async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: p
     monkeypatch.setattr(columns, "COLUMNS_MAX", 3)
     monkeypatch.setattr(columns, "SLICE_ROWS", 16)
     monkeypatch.setattr(columns, "SLICE_BYTES", 100)
-    monkeypatch.setattr(columns, "SHARED_BYTES", 20)
+    monkeypatch.setattr(columns, "SHARED_METADATA_BYTES_MIN", 20)
     monkeypatch.setattr(key_order, "SORT_KEYS", 16)
     monkeypatch.setattr(key_order, "STALE_SHARE", 4)
     rng, numbers = random.Random(metric), np.random.default_rng(7)

@@ -70,7 +70,7 @@ async def test_an_idle_index_makes_room(cluster: Cluster, monkeypatch: pytest.Mo
 
 
 async def test_expired_items_under_consensus_take_no_memory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(manager, "HORIZON_MS", 0)
+    monkeypatch.setattr(manager, "EXPIRED_ITEM_GRACE_MS", 0)
     client, indexes = await cluster.client(), cluster.node(0).indexes
     items = await filled(client, "a:", 20)
     await items.search(VECTOR)

@@ -169,7 +169,7 @@ def slots_are_ignored() -> AbstractContextManager[Any]:
 
 def relay_is_cut_short() -> AbstractContextManager[Any]:
     """Q12: a relay that is stopped finishes its current entry. Here it ends at once."""
-    return mock.patch.object(outbox, "RELAY_END_S", 0.0)
+    return mock.patch.object(outbox, "RELAY_CANCEL_TIMEOUT_S", 0.0)
 
 
 def number_is_enough() -> AbstractContextManager[Any]:

@@ -22,7 +22,7 @@ def _first_net_alone(bug: Any) -> AbstractContextManager[Any]:
     """Applies a mutant and also disables the recheck for writes that a read missed (W4), which would mask most
     cases."""
     planted = ExitStack()
-    planted.enter_context(mock.patch.object(reconcile, "OVERRULED_REREAD_S", float("inf")))
+    planted.enter_context(mock.patch.object(reconcile, "UNCONFIRMED_REREAD_S", float("inf")))
     planted.enter_context(mock.patch.object(Reconciler, "recheck", lambda self, now: None))
     planted.enter_context(bug)
     return planted

@@ -321,15 +321,19 @@ def test_a_read_at_all_ends_the_rereads_of_earlier_reports_only(told: Told) -> N
     reconciler = told.reconciler
     told.report("a", _put(5))
     reconciler.settled(KEY, None, 1.0)
-    assert reconciler.to_verify(10.9) == [] and reconciler.to_verify(11.0) == [KEY] and not reconciler.to_verify(11.1)
+    assert (
+        reconciler.keys_to_verify(10.9) == []
+        and reconciler.keys_to_verify(11.0) == [KEY]
+        and not reconciler.keys_to_verify(11.1)
+    )
     told.report("a", _put(6), 11.2)
     reconciler.settled(KEY, None, 11.3)
     reconciler.verified(KEY, 11.0, 11.4)
-    assert reconciler.overruled and reconciler.to_verify(22.0) == [KEY]
+    assert reconciler.overruled and reconciler.keys_to_verify(22.0) == [KEY]
     reconciler.verified(KEY, 22.0, 22.1)
     assert not reconciler.overruled and reconciler.to_read(22.2) == [KEY]  # The read may have spread the value.
     reconciler.settled(KEY, _put(6), 22.2)
-    assert told.events == [(6, b"6")] and reconciler.to_read(99) == reconciler.to_verify(99) == []
+    assert told.events == [(6, b"6")] and reconciler.to_read(99) == reconciler.keys_to_verify(99) == []
 
 
 def test_reconcilers_that_delivered_the_same_state_can_merge(told: Told) -> None:

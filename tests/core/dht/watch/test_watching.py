@@ -45,7 +45,7 @@ from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
 from agi.core.dht.watch.reader import Watch
-from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_S
+from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_INTERVAL_S
 from agi.core.dht.watch.subscriptions import WatchIntervals
 
 
@@ -627,10 +627,10 @@ async def test_a_watch_stops_rereading_a_key_that_no_replica_has(cluster: Cluste
         subscription.reconciler.report("n0", b"k", record.pack(b"k", b"v", 5, 7), manager.clock.monotonic())
         manager.wake(subscription)
         await cluster.down(2)
-        await asyncio.sleep(VERIFY_S + 1)
+        await asyncio.sleep(VERIFY_INTERVAL_S + 1)
         assert subscription.reconciler.overruled  # The replica that is down may have it.
         await cluster.up(2)
-        await asyncio.sleep(VERIFY_S + 1)
+        await asyncio.sleep(VERIFY_INTERVAL_S + 1)
         before = manager.reads
         await asyncio.sleep(5)
         assert manager.reads == before and not subscription.reconciler.overruled and not copy.changes

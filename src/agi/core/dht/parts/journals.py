@@ -155,7 +155,7 @@ def _head(part: str) -> str | None:
     return found and unescaped(found["key"])
 
 
-def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     def renamed_id(id: str) -> str:  # The last character is the chunk's kind, and stays.
         return rename(bytes.fromhex(id[:14])).hex() + id[14:]
 
@@ -174,7 +174,7 @@ CHUNKS = AmbiguousParts(
     head=_head,
     is_inner=_is_index,
     recognizes=_is_part,
-    lasting=True,
-    renamed=_renamed,
-    movable=True,
+    outlive_manifest=True,
+    with_new_ids=_with_new_ids,
+    follow_manifest_key=True,
 )

@@ -79,7 +79,7 @@ async def reassemble(
             return b"", None
         if record[HEADER:] == value:
             if head is not None:
-                raise large.missing_chunks(key)
+                raise large.missing_chunks_error(key)
             raise StorageCorrupt(f"parts of the Redis collection {key[:64]!r} are missing although it has not changed")
         header, value = record[:HEADER], record[HEADER:]
     return header, value

@@ -38,14 +38,14 @@ class SequenceHead(msgspec.Struct, array_like=True):
 _decode = msgpack_decoder(SequenceHead)
 
 
-def chunks_under(key: str) -> str:
+def chunk_prefix(key: str) -> str:
     """Returns the key prefix of the chunks that store the Redis list or stream at `key`."""
     return f"{CHUNK_PREFIX}{escaped(key)}:"
 
 
 def has_room(key: str) -> bool:
     """Whether the key is short enough for its chunk keys to fit within the key size limit."""
-    return len(chunks_under(key).encode()) + 2 * _ID_BYTES_MAX <= KEY_BYTES_MAX
+    return len(chunk_prefix(key).encode()) + 2 * _ID_BYTES_MAX <= KEY_BYTES_MAX
 
 
 def bytes_of(run: Segment) -> int:
@@ -66,14 +66,14 @@ def flattened(key: str, value: bytes, chunks: Mapping[str, bytes]) -> bytes:
     members: list[bytes] = []
     for run in segments_of(value):
         is_stored = run.level == PIECE
-        members += decoded[chunks_under(key) + run.id.hex()][run.start :][: run.count] if is_stored else run.members
+        members += decoded[chunk_prefix(key) + run.id.hex()][run.start :][: run.count] if is_stored else run.members
     return MARK + LONG_LIST.lower() + encode_chunk(members)
 
 
 def _named(key: str, value: bytes) -> list[str]:
     if not value.startswith(_HEADS):
         return []
-    return list(dict.fromkeys(chunks_under(key) + run.id.hex() for run in segments_of(value) if run.level == PIECE))
+    return list(dict.fromkeys(chunk_prefix(key) + run.id.hex() for run in segments_of(value) if run.level == PIECE))
 
 
 def _head(chunk: str) -> str | None:
@@ -88,7 +88,7 @@ def with_first_field(manifest: bytes, field: object) -> bytes:
     return manifest[:start] + msgspec.msgpack.encode([field, *rest])
 
 
-def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     if _head(key) is not None:
         prefix, _, name = key.rpartition(":")
         return f"{prefix}:{rename(bytes.fromhex(name)).hex()}", value
@@ -99,4 +99,12 @@ def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     return key, with_first_field(value, runs)
 
 
-CHUNKS = Parts(prefix=CHUNK_PREFIX, heads="", named=_named, head=_head, lasting=True, renamed=_renamed, movable=True)
+CHUNKS = Parts(
+    prefix=CHUNK_PREFIX,
+    heads="",
+    named=_named,
+    head=_head,
+    outlive_manifest=True,
+    with_new_ids=_with_new_ids,
+    follow_manifest_key=True,
+)

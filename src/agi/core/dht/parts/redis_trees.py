@@ -140,14 +140,14 @@ def _head(part: str) -> str | None:
     return found and unescaped(found["key"])
 
 
-def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     if _head(key) is not None:  # Nodes reference each other without the tree's id.
         prefix, _, name = key.rpartition(":")
         return f"{prefix}:{rename(bytes.fromhex(name)).hex()}", value
     return key, with_first_field(value, rename(decode_head(value[len(MARK) + 1 :]).id))
 
 
-def _pinned(value: bytes) -> str:
+def _describe_if_unmovable(value: bytes) -> str:
     with contextlib.suppress(msgspec.DecodeError):
         if (head := head_of(value)) is not None and head.home:  # A copy would share the original's nodes.
             return "a large Redis collection that has been renamed"
@@ -161,9 +161,9 @@ NODES = Parts(
     head=_head,
     is_inner=_is_inner,
     claims=_claims,
-    lasting=True,
-    renamed=_renamed,
-    siblings=_tree_of,
-    movable=True,
-    pinned=_pinned,
+    outlive_manifest=True,
+    with_new_ids=_with_new_ids,
+    sibling_prefix=_tree_of,
+    follow_manifest_key=True,
+    describe_if_unmovable=_describe_if_unmovable,
 )

@@ -67,7 +67,7 @@ def _incarnation_of(part: str) -> str:
     return part[: part.removesuffix(":i").rfind(":") + 1]
 
 
-def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     if _head(key) is not None:
         end = len(_incarnation_of(key)) - 1
         return key[: end - 16] + rename(bytes.fromhex(key[end - 16 : end])).hex() + key[end:], value
@@ -77,5 +77,10 @@ def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
 
 
 CHUNKS = Parts(
-    prefix=CHUNK_PREFIX, heads=HEAD_PREFIX, named=_named, head=_head, renamed=_renamed, siblings=_incarnation_of
+    prefix=CHUNK_PREFIX,
+    heads=HEAD_PREFIX,
+    named=_named,
+    head=_head,
+    with_new_ids=_with_new_ids,
+    sibling_prefix=_incarnation_of,
 )

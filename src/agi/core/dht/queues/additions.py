@@ -101,7 +101,7 @@ class AdditionSteps(CommandSteps):
         except (InvalidRequest, StorageFull):  # The head key does not contain a queue, or the job does not fit.
             await store.remove(record, NEW + name)
             raise
-        with _unavailable_as_unknown():
+        with _unavailable_as_outcome_unknown():
             await self._elect(record, known, name)
 
     async def _await_change(self, key: str, value: bytes, seconds: float) -> bytes | None:
@@ -125,35 +125,35 @@ class AdditionSteps(CommandSteps):
         delay_s: float,
         name: bytes,
         since_ms: int = 0,
-        first_place: int = 0,
+        first_sequence_number: int = 0,
         *,
         moved: bool = False,
     ) -> list[str]:
         """Adds jobs. Delayed jobs are stored under keys of their own, which this returns. The delay starts at
-        `since_ms`, or else now. Jobs that are due together are ordered by sequence numbers that start at `first_place`.
-        `moved` is as in `append`."""
+        `since_ms`, or else now. Jobs that are due together are ordered by sequence numbers that start at
+        `first_sequence_number`. `moved` is as in `append`."""
         if delay_s <= 0:
             await self.append(list(map(pack, jobs)), name, moved=moved)
             return []
         # Take the start of the delay from the node that will decide its end, so that clock skew cannot stretch it.
         due_ms = (since_ms or await self.now_ms()) + int(delay_s * 1000)
-        marks = await self.mark_retries(jobs, due_ms, delay_s) if jobs[0].tries else []
+        marks = await self.store_retry_markers(jobs, due_ms, delay_s) if jobs[0].tries else []
         prefix, unique = f"{self.keys.later}{due_ms:013d}:", name[-4:].hex()  # The key is never reused (Q10).
         items = {
-            f"{prefix}{_sortable_place(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
-            for place, job in enumerate(jobs, first_place)
+            f"{prefix}{_sortable_sequence(place)}{job.id.hex()}:{unique}": pack(enqueued_at(job, due_ms))
+            for place, job in enumerate(jobs, first_sequence_number)
         }
         with (
-            _unavailable_as_unknown() if len(items) > 1 else contextlib.nullcontext()
+            _unavailable_as_outcome_unknown() if len(items) > 1 else contextlib.nullcontext()
         ):  # A put may fail for only some keys.
             await self.store.put({key: as_moved(value) for key, value in items.items()} if moved else items)
-        with _unavailable_as_unknown():
+        with _unavailable_as_outcome_unknown():
             # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
             if not 0 < (await self.head()).due_ms <= due_ms:
                 await self.change(JobsDue(due_ms))
         return [*items, *marks]
 
-    async def mark_retries(self, jobs: list[StoredJob], due_ms: int = 0, delay_s: float = 0.0) -> list[str]:
+    async def store_retry_markers(self, jobs: list[StoredJob], due_ms: int = 0, delay_s: float = 0.0) -> list[str]:
         """Stores a mark for each failed job that will be retried, so that a dump or `join` expects it to return to the
         queue. Returns the marks' keys, which are unique."""
         keys = [f"{self.keys.retry}{due_ms:013d}:{job.id.hex()}:{self.store.new_id()[:4].hex()}" for job in jobs]
@@ -183,7 +183,7 @@ class AdditionSteps(CommandSteps):
 
 
 @contextlib.contextmanager
-def _unavailable_as_unknown() -> Iterator[None]:
+def _unavailable_as_outcome_unknown() -> Iterator[None]:
     """Wraps the steps that follow the write of a job, and turns their Unavailable into OutcomeUnknown, because
     Unavailable promises that nothing was written."""
     try:
@@ -192,7 +192,7 @@ def _unavailable_as_unknown() -> Iterator[None]:
         raise OutcomeUnknown(f"the job may have been added, but a later step failed: {error.message}") from error
 
 
-def _sortable_place(place: int) -> str:
+def _sortable_sequence(place: int) -> str:
     """Formats a delayed job's sequence number (its place) for its key, so that keys sort by it. Small numbers have the
     form that older clients write."""
     return f"{place:03x}" if place < 1 << 12 else f"g{place:010x}"

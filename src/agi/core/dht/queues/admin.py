@@ -26,7 +26,7 @@ from agi.core.dht.queues.additions import enqueued_at
 from agi.core.dht.queues.keys import ID_SIZE, MISSING
 from agi.core.dht.queues.leases import lease_of
 from agi.core.dht.queues.operations import QueueSteps, dead_record_of
-from agi.core.dht.queues.outbox import RELAY_S
+from agi.core.dht.queues.outbox import RELAY_GRACE_S
 from agi.core.dht.runtime.tasks import all_of
 
 COUNT_MAX = 10_000
@@ -124,7 +124,7 @@ async def status(steps: QueueSteps, head: QueueHead) -> QueueStatus:
     )
 
 
-def combined(lanes: list[QueueStatus]) -> QueueStatus:
+def combine_statuses(lanes: list[QueueStatus]) -> QueueStatus:
     """Combines the statuses of a queue's lanes into one. An idle worker appears in every lane, and is counted once."""
     return QueueStatus(
         waiting=sum(lane.waiting for lane in lanes),
@@ -179,7 +179,7 @@ async def dead_jobs(steps: QueueSteps) -> AsyncIterator[tuple[str, StoredJob, De
             yield key, job, DeadJob(steps.public_id(job), job.body, job.key, job.tries, error, died_at)
 
 
-async def _change_dead(
+async def _change_dead_letters(
     steps: QueueSteps, change: Callable[[dict[str, bytes], QueueHead, int], Awaitable[int | None]]
 ) -> int:
     """Calls `change` with each page of dead-letter records, the head record and a sweep's id, and returns the sum of
@@ -238,13 +238,13 @@ async def retry_dead(steps: QueueSteps) -> int:
             jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
         if jobs:
             await all_of(map(steps.before_retry, jobs.values()))
-            await steps.mark_retries(list(jobs.values()))
+            await steps.store_retry_markers(list(jobs.values()))
             if not await steps.enqueue_stored({key: pack(job) for key, job in jobs.items()}, head, sweep):
                 return None
             retried = set(map(steps.keys.dead_job, jobs.values()))
         return count + len(jobs)
 
-    return await _change_dead(steps, retry)
+    return await _change_dead_letters(steps, retry)
 
 
 async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name: bytes) -> bool:
@@ -270,7 +270,7 @@ async def drop_dead(steps: QueueSteps) -> int:
         await steps.store.delete(list(found))
         return len(found)
 
-    return await _change_dead(steps, drop)
+    return await _change_dead_letters(steps, drop)
 
 
 async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, int]:
@@ -281,11 +281,11 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
     if await steps.store.first_key(steps.keys.prefix, steps.keys.prefix[:-1] + ";") is None:  # ";" follows ":".
         return 0, 0  # The queue does not exist, and a command would create it.
     dead = await steps.free_dead(await steps.head())
-    left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_S
+    left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_GRACE_S
     while left and steps.store.boottime() < until:
         await steps.relay_abandoned()
         left &= set(await steps.store.list_keys(steps.keys.outbox))
-        await asyncio.sleep(RELAY_S / 20 if left else 0)  # Their clients may still be relaying them.
+        await asyncio.sleep(RELAY_GRACE_S / 20 if left else 0)  # Their clients may still be relaying them.
     answer = await steps.change(JobsDue(0, sweeps=True))  # The clock of this machine may be wrong.
     await (steps.sweep(answer.now_ms, answer.sweep) if answer.sweep else steps.schedule_sweep())
     return len(dead), await delete_orphans(steps, answer.now_ms - 1000 * older_than_s)

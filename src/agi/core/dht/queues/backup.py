@@ -64,7 +64,7 @@ def queue_of(key: str, value: bytes, within: str = "") -> QueueKeys | None:
     return keys
 
 
-class LoadedMeanwhile(Exception):
+class ConcurrentLoad(Exception):
     """Signals that another load has merged jobs into the queue, so this load must work out again which of its jobs are
     new."""
 
@@ -78,9 +78,9 @@ class NewJobs:
     loaded: bytes
 
     def merged_into(self, value: bytes | None, name: bytes) -> bytes:
-        """Adds the jobs to the queue's head record, as `merged` does. Raises LoadedMeanwhile."""
+        """Adds the jobs to the queue's head record, as `merged` does. Raises ConcurrentLoad."""
         if head_of(value).loaded not in (self.loaded, name):
-            raise LoadedMeanwhile
+            raise ConcurrentLoad
         return merged(value, self.head, name)
 
 
@@ -197,11 +197,13 @@ class QueueDump:
             return NewJobs(dumped, own.loaded)
         head = head_of(dumped)
         _remove_workers(head)
-        head.again = [RequeuedJob(run, each.tries) for each in head.again for run in await self._absent(each.run)]
-        head.runs = [run for each in head.runs for run in await self._absent(each)]
+        head.again = [
+            RequeuedJob(run, each.tries) for each in head.again for run in await self._absent_segments(each.run)
+        ]
+        head.runs = [run for each in head.runs for run in await self._absent_segments(each)]
         return NewJobs(_encode(head), own.loaded)
 
-    async def _absent(self, run: Segment) -> list[Segment]:
+    async def _absent_segments(self, run: Segment) -> list[Segment]:
         """Returns the parts of a dumped segment whose jobs are not among those read from the live queue."""
         if run.level == MEMBERS:
             jobs = [job for job in run.members if job_of(job).id not in self._jobs]
@@ -211,7 +213,7 @@ class QueueDump:
             return [run]
         if run.level > PIECE:
             below = decode_index(chunk.value)
-            kept = [part for each in below for part in await self._absent(each)]
+            kept = [part for each in below for part in await self._absent_segments(each)]
             return [run] if kept == below else kept
         jobs = members_of(chunk.value)
         stretches = groupby(range(run.start, run.start + run.count), lambda at: job_of(jobs[at]).id in self._jobs)
@@ -337,7 +339,7 @@ def _head_of_chunk(key: str) -> str | None:
     return None if keys is None else keys.head
 
 
-def _index_in(chunk: bytes) -> list[Segment]:
+def _decode_if_index(chunk: bytes) -> list[Segment]:
     try:
         return decode_index(chunk)
     except UNREADABLE:  # It has jobs.
@@ -347,13 +349,13 @@ def _index_in(chunk: bytes) -> list[Segment]:
 def _named(key: str, value: bytes) -> list[str]:
     if (keys := QueueKeys.of(key)[0]) is None or not (key == keys.head or _CHUNK.fullmatch(key)):
         return []
-    runs = head_of(value).segments if key == keys.head else _index_in(value)
+    runs = head_of(value).segments if key == keys.head else _decode_if_index(value)
     return [keys.chunk_key(run.id) for run in runs if run.level != MEMBERS]
 
 
-def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
+def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     if _CHUNK.fullmatch(key):
-        runs = [msgspec.structs.replace(run, id=rename(run.id)) for run in _index_in(value)]
+        runs = [msgspec.structs.replace(run, id=rename(run.id)) for run in _decode_if_index(value)]
         return key[:-16] + rename(bytes.fromhex(key[-16:])).hex(), _encode(runs) if runs else value
     head = head_of(value)
     _remove_workers(head)
@@ -366,7 +368,9 @@ def _renamed(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     return key, _encode(head)
 
 
-CHUNKS = Parts(prefix=KEYS, heads=KEYS, named=_named, head=_head_of_chunk, is_inner=lambda part: True, renamed=_renamed)
+CHUNKS = Parts(
+    prefix=KEYS, heads=KEYS, named=_named, head=_head_of_chunk, is_inner=lambda part: True, with_new_ids=_with_new_ids
+)
 """The layout of a queue's chunks. It is not among the `declared` ones, because a queue's jobs move: `QueueDump` reads
 them, and the queue deletes its own chunks (Q5)."""
 

@@ -21,7 +21,7 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 
 WAKE_UP_S = 60.0
-NOTICE = b"notice:"
+REFRESH_WAKE_PREFIX = b"notice:"
 """A wake-up that starts with this also tells the worker to read the queue's settings and its jobs' records again."""
 SPILL_WAIT_S = 0.5
 """How long a producer waits for the spill that its addition has caused."""
@@ -65,10 +65,10 @@ class CommandSteps:
         if answer.gone and not isinstance(command, IndexRead | ChunkStored):
             self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
         if answer.move:
-            await self._spill(answer)
+            await self._spill_to_chunk(answer)
         return answer
 
-    async def _spill(self, answer: QueueAnswer) -> None:
+    async def _spill_to_chunk(self, answer: QueueAnswer) -> None:
         """Moves jobs from the head record into a chunk (a spill) in the background. Waits briefly for that, because the
         process may exit as soon as its call returns. The command has succeeded even if the spill fails."""
         ended = asyncio.Event()

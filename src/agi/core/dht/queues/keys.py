@@ -42,7 +42,7 @@ KEYS = "queue:"
 """The keys of all queues begin with this."""
 NAME_BYTES_MAX = KEY_BYTES_MAX - 83
 """The longest queue name. It leaves room in a queue's longest keys, those of delayed jobs and of gRPC workers."""
-ENTRY_PLACES = 1 << 24
+SEQUENCE_NUMBERS_PER_ENTRY = 1 << 24
 """Delayed jobs that are due together are ordered by a sequence number, their place. Each outbox entry of a transaction
 gets this many places, which is more than any entry has jobs."""
 ID_SIZE = 8
@@ -147,10 +147,10 @@ class QueueKeys:
         """Returns the key of an outbox entry's lease, which all entries of a transaction share."""
         return self.relay + ":".join(entry.removeprefix(self.outbox).split(":")[:2])
 
-    def first_place(self, entry: str) -> int:
+    def first_sequence_number(self, entry: str) -> int:
         """Returns the sequence number of an outbox entry's first job, which orders it among its transaction's jobs."""
         _, _, *number = entry.removeprefix(self.outbox).split(":")
-        return int(number[0], 16) * ENTRY_PLACES if number else 0
+        return int(number[0], 16) * SEQUENCE_NUMBERS_PER_ENTRY if number else 0
 
     def done(self, job: StoredJob) -> str:
         return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from agi.core.dht.protocol.registers.queues import JobsDue, QueueHead, head_of
 from agi.core.dht.queues import admin
-from agi.core.dht.queues.commands import NOTICE, WAKE_UP_S
+from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX, WAKE_UP_S
 from agi.core.dht.queues.keys import PRIORITIES
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.settings import QueueSettings, settings_of
@@ -55,7 +55,7 @@ class Lanes:
         heads |= {self.lane(priority): head_of(found[key]) for priority, key in lanes.items() if found[key] is not None}
         return QueueState(heads, settings_of(found[keys.settings]))
 
-    async def existing(self) -> list[QueueSteps]:
+    async def existing_lanes(self) -> list[QueueSteps]:
         return list((await self.read()).heads)
 
     async def open(self, priority: str) -> None:
@@ -71,13 +71,15 @@ class Lanes:
         keys, store = self.plain.keys, self.plain.store
         workers = [key.removeprefix(keys.worker("")) for key in await store.list_keys(keys.worker(""))]
         if workers:
-            await store.put({keys.wake_key(worker): NOTICE + store.new_id() for worker in workers}, WAKE_UP_S)
+            await store.put(
+                {keys.wake_key(worker): REFRESH_WAKE_PREFIX + store.new_id() for worker in workers}, WAKE_UP_S
+            )
 
     # --- the tools of queues/admin.py, for all lanes together
 
     async def status(self) -> admin.QueueStatus:
         heads = (await self.read()).heads
-        status = admin.combined([await admin.status(steps, head) for steps, head in heads.items()])
+        status = admin.combine_statuses([await admin.status(steps, head) for steps, head in heads.items()])
         return replace(status, idle=len({worker for head in heads.values() for worker in head.waiting}))
 
     async def is_drained(self, now_ms: int, ignored: Collection[tuple[str, int]] = ()) -> bool:
@@ -104,27 +106,27 @@ class Lanes:
         return is_same and not is_busy(after)
 
     async def dead_jobs(self) -> AsyncIterator[admin.DeadJob]:
-        for steps in await self.existing():
+        for steps in await self.existing_lanes():
             async for _, _, job in admin.dead_jobs(steps):
                 yield job
 
     async def retry_dead(self) -> int:
-        return sum([await admin.retry_dead(steps) for steps in await self.existing()])
+        return sum([await admin.retry_dead(steps) for steps in await self.existing_lanes()])
 
     async def drop_dead(self) -> int:
-        return sum([await admin.drop_dead(steps) for steps in await self.existing()])
+        return sum([await admin.drop_dead(steps) for steps in await self.existing_lanes()])
 
     async def repair(self) -> tuple[int, int]:
         """Runs `admin.repair` on every lane. Returns the number of dead workers (the maximum over the lanes) and the
         total number of deleted chunks."""
-        repaired = [await admin.repair(steps) for steps in await self.existing()]
+        repaired = [await admin.repair(steps) for steps in await self.existing_lanes()]
         return max(workers for workers, _ in repaired), sum(chunks for _, chunks in repaired)
 
     async def delete(self) -> None:
         """Deletes the whole queue. Schedules are deleted first, so that they add no more jobs. Job records are deleted
         before the jobs, so that an interrupted call leaves no record that waits forever."""
         keys, store = self.plain.keys, self.plain.store
-        lanes = await self.existing()
+        lanes = await self.existing_lanes()
         if has_more := await store.first_key(keys.extras, keys.extras + "~") is not None:
             for prefix in (keys.settings, keys.schedule(""), keys.record(""), keys.results, keys.tickets):
                 await admin.delete_keys(self.plain, await store.list_keys(prefix))

@@ -19,7 +19,7 @@ Lane = TypeVar("Lane", bound="LeaseSteps")
 
 SPARED_CRASHES = 3
 """Only a job's first crashes can be excused, because workers that call `take` do not isolate suspects."""
-REDELIVERY_S = 30 * 86400.0
+REDELIVERY_MARK_TTL_S = 30 * 86400.0
 """The TTL of the marks that must last until a crashed worker's job is delivered again: those that excuse the crash, and
 those that record that a transaction has completed the job."""
 
@@ -66,7 +66,7 @@ class LeaseObserver:
         self._heartbeats: dict[str, tuple[int, float]] = {}
         """For each worker, its last heartbeat and when this process first saw it."""
 
-    async def dead_among(self, workers: Iterable[str]) -> list[str]:
+    async def find_dead_workers(self, workers: Iterable[str]) -> list[str]:
         keys = {worker: self._keys.worker(worker) for worker in workers}
         sent_at = self._store.boottime()  # This process may stall while the reply is on its way.
         leases = await self._store.get(list(keys.values())) if keys else {}
@@ -97,13 +97,15 @@ class LeaseSteps(CommandSteps):
 
     async def free_dead(self, head: QueueHead) -> list[str]:
         """Requeues the jobs of workers whose leases have expired, and returns those workers' ids."""
-        return await self.free_dead_in({self: head})
+        return await self.free_dead_in_lanes({self: head})
 
-    async def free_dead_in(self, heads: Mapping[Lane, QueueHead], alive: str = "") -> list[str]:
+    async def free_dead_in_lanes(self, heads: Mapping[Lane, QueueHead], alive: str = "") -> list[str]:
         """Like `free_dead`, for several lanes and with one read of the leases. The lease of the worker `alive` is not
         read."""
         workers = {lane: [*(taken.worker for taken in head.taken), *head.waiting] for lane, head in heads.items()}
-        dead = await self._observer.dead_among(each for names in workers.values() for each in names if each != alive)
+        dead = await self._observer.find_dead_workers(
+            each for names in workers.values() for each in names if each != alive
+        )
         for lane, head in heads.items():
             if gone := [worker for worker in dead if worker in workers[lane]]:
                 await lane._spare([taken for taken in head.taken if taken.worker in gone])
@@ -116,7 +118,9 @@ class LeaseSteps(CommandSteps):
         counts = Counter(job.worker for job in jobs)
         shared = [job for job in jobs if (job.shared or counts[job.worker] > 1) and job.crashes < SPARED_CRASHES]
         if shared:
-            await self.store.put({self.keys.spared(job.run, job.crashes + 1): b"" for job in shared}, REDELIVERY_S)
+            await self.store.put(
+                {self.keys.spared(job.run, job.crashes + 1): b"" for job in shared}, REDELIVERY_MARK_TTL_S
+            )
 
     async def leave(self, worker: str) -> None:
         """Requeues all jobs of a worker that is shutting down, and deletes its lease."""

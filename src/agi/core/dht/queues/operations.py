@@ -35,15 +35,15 @@ from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW, RETRY_MARK_S
 from agi.core.dht.queues.keys import ID_SIZE, MISSING, QueueKeys
 from agi.core.dht.queues.leases import SPARED_CRASHES, LeaseSteps
 from agi.core.dht.queues.outbox import OutboxSteps
-from agi.core.dht.queues.records import shortened
+from agi.core.dht.queues.records import truncate_error
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.sweeps import SweepSteps
 
 _log = logging.getLogger("agi.core.dht.queues")
 
-EXCUSES_MAX = 10
+EXEMPT_FAILURES_MAX = 10
 """How many of a job's failures during a shutdown use up no attempt. The job itself may be what stops its workers."""
-EXCUSES_KEPT_S = 7 * 24 * 3600.0
+EXEMPT_FAILURES_TTL_S = 7 * 24 * 3600.0
 """How long the count of those failures is kept after the last one."""
 INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
@@ -182,7 +182,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self._dead_letter(written[0], requeued, error)
         elif taken_ms:
             name = xxhash.xxh3_64_digest(msgspec.msgpack.encode([job.worker, job.claim, taken_ms]))
-            written = await self._add([requeued], delay_s, name, await self._failed_ms(name))
+            written = await self._add([requeued], delay_s, name, await self._first_failure_ms(name))
         else:
             written = await self._add([requeued], delay_s, self.store.new_id())
         if await self._remove_job(job.worker, job.claim):
@@ -192,21 +192,21 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self.store.delete(written)
         return False
 
-    async def excuse(self, job: LoadedJob) -> bool:
+    async def try_exempt_failure(self, job: LoadedJob) -> bool:
         """Counts a failure of the job during a worker's shutdown. Returns whether the failure is excused, so that it
         uses up no attempt (Q15)."""
         key = f"{self.keys.failed}{job.id}:stop"
         before = (await self.store.get([key]))[key]
-        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSES_KEPT_S)
-        return count <= EXCUSES_MAX
+        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXEMPT_FAILURES_TTL_S)
+        return count <= EXEMPT_FAILURES_MAX
 
-    async def _failed_ms(self, attempt: bytes) -> int:
+    async def _first_failure_ms(self, attempt: bytes) -> int:
         """Returns when an attempt was first reported as failed. The key of its retry depends on that time."""
         now = b"%d" % await self.now_ms()
         return int(await self.store.replace(self.keys.failed + attempt.hex(), None, now, RETRY_MARK_S) or now)
 
     async def _dead_letter(self, key: str, job: StoredJob, error: str) -> None:
-        await self.store.put({key: msgspec.msgpack.encode([pack(job), shortened(error), self.store.wall_ms()])})
+        await self.store.put({key: msgspec.msgpack.encode([pack(job), truncate_error(error), self.store.wall_ms()])})
 
     async def _report_missing(self, run: Segment) -> None:
         """Dead-letters a reference to jobs whose chunk is missing, so that they can be retried once it is restored."""

@@ -24,14 +24,14 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.store import QueueStore
 from agi.core.dht.queues.sweeps import LEASE_RENEWAL_S, SWEEP_JOBS
 from agi.core.dht.runtime.decoders import msgpack_decoder
-from agi.core.dht.runtime.retry import essential
-from agi.core.dht.runtime.tasks import all_of, first_of, stopping_gracefully
+from agi.core.dht.runtime.retry import exempt_from_load_shedding
+from agi.core.dht.runtime.tasks import all_of, first_of, run_with_graceful_stop
 from agi.core.dht.types import encode_key
 
-RELAY_S = 5.0
+RELAY_GRACE_S = 5.0
 """How long other processes leave an outbox entry alone: after its commit, so that its own client can relay it, and
 after each renewal of a relay's lease."""
-RELAY_END_S = 5.0
+RELAY_CANCEL_TIMEOUT_S = 5.0
 """How long a cancelled relay may take to finish its current entry, whose jobs a successor might add again."""
 
 
@@ -100,7 +100,7 @@ class OutboxSteps(AdditionSteps):
     async def relay(self, key: str, value: bytes, committed_ms: int | None = None) -> None:
         """Moves the jobs of a committed outbox entry into the queue. A delay starts at the commit, so that two
         processes which relay the entry write the same keys."""
-        entry, place = outbox_entry_of(value), self.keys.first_place(key)
+        entry, place = outbox_entry_of(value), self.keys.first_sequence_number(key)
         committed_ms = committed_ms or (await self.store.created_ms(key) if entry.delay_s else 0)
         if committed_ms is None:
             return
@@ -114,7 +114,7 @@ class OutboxSteps(AdditionSteps):
 
     async def relay_committed(self, entries: Mapping[str, OutboxEntry], added_at: float) -> None:
         """Moves the outbox entries of a transaction that this client has committed into the queue. `added_at` is when
-        the last one was written. No other process takes them until RELAY_S after that, so a prompt relay needs no
+        the last one was written. No other process takes them until RELAY_GRACE_S after that, so a prompt relay needs no
         lease."""
         values = {key: entry.encode() for key, entry in entries.items()}
         lease, free_s = self.keys.relay_lease(next(iter(entries))), added_at + LEASE_RENEWAL_S - self.store.boottime()
@@ -165,7 +165,7 @@ class OutboxSteps(AdditionSteps):
         async def renew() -> bool:
             nonlocal held
             heartbeat = self.store.new_id()
-            while guard.has_written(found := await self.store.replace(key, held, heartbeat, RELAY_S)):
+            while guard.has_written(found := await self.store.replace(key, held, heartbeat, RELAY_GRACE_S)):
                 held = found
             held = heartbeat if found == heartbeat else None
             guard.renewed()
@@ -180,12 +180,12 @@ class OutboxSteps(AdditionSteps):
         async def run() -> None:
             await first_of(relay(stop), keep())
 
-        with essential():
+        with exempt_from_load_shedding():
             if free_s <= 0 and not await renew():
                 return
             guard, stop = self.guard(key), asyncio.Event()
             try:
-                await stopping_gracefully(run(), stop.set, RELAY_END_S)
+                await run_with_graceful_stop(run(), stop.set, RELAY_CANCEL_TIMEOUT_S)
             finally:
                 guard.release()
             if held is not None:
@@ -198,7 +198,7 @@ class OutboxSteps(AdditionSteps):
         # The time in the record is not enough, because its writer's clock may have been ahead.
         def is_overdue(what: str | bytes) -> bool:
             self._outbox_seen[what] = since = seen.get(what, self.store.boottime())
-            return self.store.boottime() - since >= RELAY_S
+            return self.store.boottime() - since >= RELAY_GRACE_S
 
         async def relay(transaction: str, stop: asyncio.Event) -> None:
             entries: dict[str, bytes] = {}
@@ -208,7 +208,9 @@ class OutboxSteps(AdditionSteps):
 
         async for found in self.pages(outbox, f"{outbox}~", SWEEP_JOBS):
             # An entry is created by the commit, which may be long after the time in its key.
-            old = set(await self.store.older(found[0][0], found[-1][0] + "\0", await self.now_ms() - 1000 * RELAY_S))
+            old = set(
+                await self.store.older(found[0][0], found[-1][0] + "\0", await self.now_ms() - 1000 * RELAY_GRACE_S)
+            )
             for lease, keys in itertools.groupby((key for key, _ in found), self.keys.relay_lease):
                 if any(key in old or is_overdue(key) for key in keys):
                     heartbeat = (await self.store.get([lease]))[lease]

@@ -81,7 +81,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
         return self.state in ("waiting", "running")
 
     @property
-    def is_over(self) -> bool:
+    def is_final(self) -> bool:
         """Whether the job can never run again. A failed one can, for as long as it is in the dead-letter queue."""
         return self.state in ("done", "cancelled")
 
@@ -90,7 +90,7 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
             return self
         return replace(self, state="running", attempts=self.attempts + 1, run=run, progress=b"")
 
-    def progressed(self, run: Run, progress: bytes) -> JobRecord:
+    def with_progress(self, run: Run, progress: bytes) -> JobRecord:
         return replace(self, progress=progress) if self.state == "running" and self.run == run else self
 
     def finished(self, result: Result) -> JobRecord:
@@ -100,15 +100,15 @@ class JobRecord(msgspec.Struct, array_like=True, frozen=True):
     def cancelled(self) -> JobRecord:
         return replace(self, state="cancelled") if self.is_pending else self
 
-    def retried(self, run: Run, error: str) -> JobRecord:
+    def awaiting_retry(self, run: Run, error: str) -> JobRecord:
         if self.state != "running" or self.run != run:
             return self
-        return replace(self, state="waiting", error=shortened(error))
+        return replace(self, state="waiting", error=truncate_error(error))
 
     def failed(self, error: str) -> JobRecord:
-        return replace(self, state="failed", error=shortened(error)) if self.is_pending else self
+        return replace(self, state="failed", error=truncate_error(error)) if self.is_pending else self
 
-    def revived(self) -> JobRecord:
+    def requeued_if_failed(self) -> JobRecord:
         return replace(self, state="waiting") if self.state == "failed" else self
 
     def encode(self) -> bytes:
@@ -155,5 +155,5 @@ def checked_state(state: str | None) -> str | None:
     return state
 
 
-def shortened(error: str) -> str:
+def truncate_error(error: str) -> str:
     return error.encode(errors="replace")[:ERROR_BYTES].decode(errors="ignore")

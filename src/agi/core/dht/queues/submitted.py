@@ -12,7 +12,7 @@ import msgspec
 
 from agi.core.dht.errors import NotFound
 from agi.core.dht.protocol.registers.queues import InFlightJob, NextJobs, StoredJob
-from agi.core.dht.queues.commands import NOTICE, WAKE_UP_S
+from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX, WAKE_UP_S
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.queues.records import JobRecord, Result, Run, job_id_of, record_of
@@ -57,12 +57,12 @@ class JobRecords:
         record = await self.get(job_id)
         if record.state != "running":
             return record
-        if record.run in await self._runs(record.priority):
+        if record.run in await self._runs_in_flight(record.priority):
             return record
         later = await self.get(job_id)
         return msgspec.structs.replace(later, state="waiting") if later == record else later
 
-    async def _runs(self, priority: str) -> set[Run]:
+    async def _runs_in_flight(self, priority: str) -> set[Run]:
         head = await QueueSteps(self._store, self._keys.of_lane(priority), 1).head()
         return {Run(taken.worker, taken.number) for taken in head.taken}
 
@@ -72,7 +72,7 @@ class JobRecords:
         async for page in steps.pages(prefix + first_id, prefix + "~", SCAN_LIMIT_MAX):
             records = {key.removeprefix(prefix): record_of(value) for key, value in page}
             busy = sorted({record.priority for record in records.values() if record.state == "running"})
-            runs = {run for priority in busy for run in await self._runs(priority)}
+            runs = {run for priority in busy for run in await self._runs_in_flight(priority)}
             for job_id, record in records.items():
                 if record.state == "running" and record.run not in runs:
                     with suppress(NotFound):
@@ -87,11 +87,11 @@ class JobRecords:
             Backoff(DEAD_LETTER_WAIT_S / 256, DEAD_LETTER_WAIT_S / 8),
         )
         while self._store.boottime() < until:
-            if record.run not in await self._runs(record.priority):
+            if record.run not in await self._runs_in_flight(record.priority):
                 return
             await asyncio.sleep(backoff.next_s())
 
-    async def of_entry(self, entry: bytes) -> JobRecord | None:
+    async def record_of_entry(self, entry: bytes) -> JobRecord | None:
         """Returns the record of the job whose queue entry has the id `entry`, or None if the record has expired, was
         deleted or belongs to a later submission."""
         job_id = job_id_of(entry)
@@ -101,19 +101,19 @@ class JobRecords:
     async def change(
         self, entry: bytes, transition: Callable[[JobRecord], JobRecord], known: JobRecord | None = None
     ) -> JobRecord | None:
-        """Atomically applies `transition` to a job's record (J1), and returns the record as `of_entry` does. Passing
-        the `known` record saves a read."""
-        key, record = self._keys.record(job_id_of(entry)), known or await self.of_entry(entry)
+        """Atomically applies `transition` to a job's record (J1), and returns the record as `record_of_entry` does.
+        Passing the `known` record saves a read."""
+        key, record = self._keys.record(job_id_of(entry)), known or await self.record_of_entry(entry)
         # If a later release has stored more fields, the first compare-and-swap fails and returns the exact bytes.
         value = None if record is None else record.encode()
         while record is not None and (new := transition(record)) != record:
-            value = await self._store.replace(key, value, new.encode(), new.keep_s if new.is_over else None)
+            value = await self._store.replace(key, value, new.encode(), new.keep_s if new.is_final else None)
             record = None if value is None or (stored := record_of(value)).entry != entry else stored
         return record
 
     async def finish(self, record: JobRecord, result: Result) -> JobRecord | None:
         """Stores a job's result, unless the job has an outcome already."""
-        result, values = self.split(record, result)
+        result, values = self.split_result(record, result)
         if values:
             await self._store.put(values, record.keep_s + RESULT_MARGIN_S)
         after = await self.change(record.entry, lambda each: each.finished(result), record)
@@ -121,7 +121,7 @@ class JobRecords:
             await self._store.delete(list(values))
         return after
 
-    def split(self, record: JobRecord, result: Result) -> tuple[Result, dict[str, bytes]]:
+    def split_result(self, record: JobRecord, result: Result) -> tuple[Result, dict[str, bytes]]:
         """Splits a result into the part that the job's record stores and, if it is large, a separate key and value that
         must be stored first."""
         if len(result.value) <= INLINE_RESULT_BYTES:
@@ -145,11 +145,11 @@ class JobRecords:
         if (record := await self.change(known.entry, JobRecord.cancelled, known)) is None:
             raise self.not_found(job_id)
         if known.is_pending and record.state == "cancelled" and record.run is not None:
-            notice = {self._keys.wake_key(record.run.worker): NOTICE + self._store.new_id()}
+            notice = {self._keys.wake_key(record.run.worker): REFRESH_WAKE_PREFIX + self._store.new_id()}
             self._store.later(self._store.put(notice, WAKE_UP_S))  # The worker also polls.
         return record.state == "cancelled"
 
-    async def let_expire(self, entry: bytes) -> None:
+    async def start_record_ttl(self, entry: bytes) -> None:
         """Starts the TTL of a failed job's record, which has none while the job is in the dead-letter queue."""
         value = (await self._store.get([key := self._keys.record(job_id_of(entry))]))[key]
         if value is not None and (record := record_of(value)).entry == entry and record.state == "failed":
@@ -191,21 +191,21 @@ class LaneSteps(QueueSteps):
     async def _load(self, taken: InFlightJob) -> LoadedJob | None:
         if (job := await super()._load(taken)) is None:
             return None
-        record = await self.records.of_entry(job.stored.id)
+        record = await self.records.record_of_entry(job.stored.id)
         if record is not None and record.is_pending:
             return SubmittedJob(job.worker, job.claim, job.stored, job.tries, job.crashes, record=record)
         await self._settle(job, record, "", 0)
         return None
 
     async def is_committed(self, job: StoredJob) -> bool:
-        return (record := await self.records.of_entry(job.id)) is not None and record.state == "done"
+        return (record := await self.records.record_of_entry(job.id)) is not None and record.state == "done"
 
     async def acknowledge_committed(self, job: LoadedJob) -> bool:
         return not (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost
 
     async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:
         if job.tries + 1 < self.attempts:
-            record = await self.records.change(job.stored.id, lambda each: each.retried(run_of(job), error))
+            record = await self.records.change(job.stored.id, lambda each: each.awaiting_retry(run_of(job), error))
         elif (await self.head()).is_assigned(job.worker, job.claim):
             record = await self.records.change(job.stored.id, lambda each: each.failed(error))
         else:
@@ -224,7 +224,7 @@ class LaneSteps(QueueSteps):
         return await super().fail(job, error, delay_s)
 
     async def before_retry(self, job: StoredJob) -> None:
-        await self.records.change(job.id, JobRecord.revived)
+        await self.records.change(job.id, JobRecord.requeued_if_failed)
 
     async def before_drop(self, job: StoredJob) -> None:
-        await self.records.let_expire(job.id)
+        await self.records.start_record_ttl(job.id)

@@ -16,7 +16,7 @@ from agi.core.dht.errors import UNREADABLE, InvalidRequest
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
-TAKE_AHEAD_MS = 100
+PREFETCH_MS = 100
 """How long before its permitted start a job may be taken, so that the time to fetch it does not lower the rate."""
 
 
@@ -60,13 +60,13 @@ class TicketLine(msgspec.Struct, array_like=True):
         ahead = self.tickets[: self.tickets.index(ticket)]
         turns = 0 if limits.running is None else len(ahead) + 1 - limits.running
         if limits.per_second is not None:
-            takers = math.ceil(limits.per_second * TAKE_AHEAD_MS / 1000)
+            takers = math.ceil(limits.per_second * PREFETCH_MS / 1000)
             turns = max(turns, sum(not each.started for each in ahead) + 1 - takers)
         return max(turns, 0)
 
     def next_take_ms(self, limits: QueueLimits) -> float:
         """Returns the earliest time at which the rate limit allows the next job to be taken."""
-        return 0 if limits.per_second is None else self.last_start_ms + 1000 / limits.per_second - TAKE_AHEAD_MS
+        return 0 if limits.per_second is None else self.last_start_ms + 1000 / limits.per_second - PREFETCH_MS
 
     def reserve_start(self, per_second: float, now_ms: int) -> float:
         """Reserves and returns the time at which a job may start. Starts are evenly spaced, so no burst follows an idle

@@ -30,7 +30,7 @@ JOB_MEMORY = {
 }
 """Maps each Slurm memory variable (in MiB) to the variable that holds its per-host multiplier."""
 JOB_VARIABLES = frozenset([*JOB_MEMORY, *filter(None, JOB_MEMORY.values())])
-SHARERS_VARIABLE = "AGI_DHT_NODES_ON_HOST"
+NODES_ON_HOST_VARIABLE = "AGI_DHT_NODES_ON_HOST"
 """The environment variable in which `agi-dht launch` tells a node how many nodes share its memory limit."""
 
 _aside_bytes = 0
@@ -87,7 +87,7 @@ def has_room(size: int) -> bool:
 
 @cache
 def _allowed_bytes() -> int:
-    launched = os.environ.get(SHARERS_VARIABLE, "")
+    launched = os.environ.get(NODES_ON_HOST_VARIABLE, "")
     return memory_bytes() // max(_processes, int(launched) if launched.isdecimal() else 1)
 
 

@@ -19,10 +19,10 @@ class _CopyInProgress(threading.local):
     copy: tuple[object, tuple[FrameType, int] | None, dict[str, Any]] | None = None
 
 
-_copying = _CopyInProgress()
+_copy_in_progress = _CopyInProgress()
 
 
-def _instruction() -> tuple[FrameType, int] | None:
+def _calling_instruction() -> tuple[FrameType, int] | None:
     """Identifies the bytecode instruction that has called this function's caller."""
     frame = sys._getframe(1).f_back
     return None if frame is None else (frame, frame.f_lasti)
@@ -44,11 +44,11 @@ class PairedMapping(Mapping[str, V]):
     def _pairs(self) -> Iterator[tuple[str, V]]: ...
 
     def __getitem__(self, key: str) -> V:
-        if _copying.copy is not None:
-            mapping, instruction, values = _copying.copy
-            is_part = mapping is self and instruction == _instruction() and key in values
+        if _copy_in_progress.copy is not None:
+            mapping, instruction, values = _copy_in_progress.copy
+            is_part = mapping is self and instruction == _calling_instruction() and key in values
             if not is_part or len(values) == 1:
-                _copying.copy = None
+                _copy_in_progress.copy = None
             if is_part:
                 value: V = values.pop(key)
                 return value
@@ -57,7 +57,7 @@ class PairedMapping(Mapping[str, V]):
     def keys(self) -> KeysView[str]:
         """Returns the keys. Concurrent deletions never make `dict(mapping)` fail."""
         keys = _Keys(self)
-        keys.made_by = hash(_instruction())  # The frame itself would keep its variables alive.
+        keys.creating_instruction = hash(_calling_instruction())  # The frame itself would keep its variables alive.
         return keys
 
     def items(self) -> ItemsView[str, V]:
@@ -71,13 +71,13 @@ class PairedMapping(Mapping[str, V]):
 
 class _Keys(KeysView[str]):
     _mapping: PairedMapping[Any]
-    made_by = 0
+    creating_instruction = 0
 
     def __iter__(self) -> Iterator[str]:
-        if hash(instruction := _instruction()) != self.made_by:
+        if hash(instruction := _calling_instruction()) != self.creating_instruction:
             return iter(self._mapping)
         values = dict(self._mapping._pairs())
-        _copying.copy = (self._mapping, instruction, values) if values else None
+        _copy_in_progress.copy = (self._mapping, instruction, values) if values else None
         return iter(list(values))
 
 

@@ -94,7 +94,7 @@ async def first_of(*work: Coroutine[Any, Any, object]) -> None:
         await cancel_all(tasks)
 
 
-async def stopping_gracefully(work: Coroutine[Any, Any, None], stop: Callable[[], object], grace_s: float) -> None:
+async def run_with_graceful_stop(work: Coroutine[Any, Any, None], stop: Callable[[], object], grace_s: float) -> None:
     """Runs a coroutine. If cancelled, calls `stop` and gives the coroutine `grace_s` to end before it cancels it."""
     task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
     try:

@@ -29,7 +29,7 @@ class TransferWindow:
         self._freed = asyncio.Event()
 
     @contextlib.asynccontextmanager
-    async def room(self, size: int, timeout_s: float) -> AsyncIterator[None]:
+    async def reserve_bytes(self, size: int, timeout_s: float) -> AsyncIterator[None]:
         """Waits until `size` more bytes fit in the window, and reserves them for the block.
 
         Raises TimedOut if the wait took over `timeout_s` and the last transfer stalled, failing only after half of

@@ -7,39 +7,41 @@ import os
 import sys
 from pathlib import Path
 
-_original: Path | None = None
+_original_directory: Path | None = None
 
 
 def enter(directory: Path) -> None:
     """Makes this the working directory until `leave`. Raises OSError."""
-    global _original
+    global _original_directory
     try:
-        original = _original or Path.cwd()
+        original = _original_directory or Path.cwd()
     except FileNotFoundError:  # It was deleted, so no relative path can be in use.
         original = Path(os.sep)
     sys.path[:] = [entry or str(original) for entry in sys.path]  # `python -c` imports from the working directory.
     os.chdir(directory)
-    _original = original
+    _original_directory = original
 
 
 def leave() -> None:
     """Returns to the original working directory, if that is still possible."""
-    global _original
-    if _original is not None:
+    global _original_directory
+    if _original_directory is not None:
         os.chdir(child_cwd() or os.sep)
         with contextlib.suppress(OSError):
-            if Path.cwd() == _original:
-                _original = None
+            if Path.cwd() == _original_directory:
+                _original_directory = None
 
 
 def absolute(path: str | Path) -> Path:
     """Makes a user's path absolute, relative to the original working directory, and expands `~`."""
-    return Path(_original or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
+    return Path(_original_directory or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
 
 
 def child_cwd() -> Path | None:
     """Returns the `cwd` for child processes: the original working directory, so that they find the same modules."""
-    return _original if _original is None or os.access(_original, os.X_OK) else Path(os.sep)
+    return (
+        _original_directory if _original_directory is None or os.access(_original_directory, os.X_OK) else Path(os.sep)
+    )
 
 
 def module_command(module: str) -> list[str]:

@@ -42,7 +42,7 @@ SLICE_ROWS = 2048
 """A filter yields to the event loop after decoding this many rows, and after each condition on more rows than this."""
 SLICE_BYTES = 1 << 20
 """A filter also yields after decoding or searching this much metadata."""
-SHARED_BYTES = 256
+SHARED_METADATA_BYTES_MIN = 256
 """Metadata of this size or more is decoded only once for all rows of its item. Smaller metadata is cheaper to decode
 again than to track."""
 ROW_BYTES, VALUE_BYTES = 48, 120
@@ -140,7 +140,7 @@ class Metadata:
                         await pace.pause()
                     pace.spent += len(packed)
                     code = column.code_of(_value_in(packed, condition.path))
-                    if len(packed) >= SHARED_BYTES:
+                    if len(packed) >= SHARED_METADATA_BYTES_MIN:
                         shared[id(packed)] = code
                 codes.append(code)
             column.fill(rows, codes)

@@ -118,14 +118,14 @@ class Filter:
 
     def basic_part(self) -> dict[str, Any]:
         """Returns the top-level conditions that version 0.7 evaluates correctly (M11). Every item that matches the
-        whole filter matches either these conditions or the filter from `with_lists`."""
+        whole filter matches either these conditions or the filter from `filter_for_list_fields`."""
         return {
             name: wanted
             for name, wanted in self.where.items()
             if name not in LOGICAL and (self._flat or "." not in name) and _is_basic(wanted)
         }
 
-    def with_lists(self, *, basic: bool) -> bytes:
+    def filter_for_list_fields(self, *, basic: bool) -> bytes:
         """Returns an encoded filter that selects the items that an older node, one without `Hello.list_filters`, may
         match wrongly: at least those with a list in a compared field (M11). `basic` selects the syntax of version
         0.7."""

@@ -71,7 +71,7 @@ class Candidates(NamedTuple):
     floor: Rank | None
 
 
-class _ListedAhead(NamedTuple):
+class _PrefetchedMatches(NamedTuple):
     """The matching keys that a listing found at the time `now_ms`, kept to serve its next pages. They begin at `start`.
     `floor` is the rank of the first match after them, or None if there is none."""
 
@@ -116,7 +116,7 @@ class Index:
         self._searches: dict[int, None] = {}
         self._next = 1
         self._vectors_max = 1
-        self._ahead: _ListedAhead | None = None
+        self._ahead: _PrefetchedMatches | None = None
         self._fills = 0
 
     def __len__(self) -> int:
@@ -134,7 +134,7 @@ class Index:
         free = len(self._free)
         return 4 * free > 3 * len(self._keys) and (free >= ROWS_LEAST or not self._rows)
 
-    def spare_share(self, horizon_ms: int) -> float:
+    def unused_row_fraction(self, horizon_ms: int) -> float:
         """Returns the share of the rows that are free, or whose items have expired by this time."""
         expired = np.count_nonzero(self._used & (self._expires > 0) & (self._expires <= horizon_ms))
         return (len(self._free) + int(expired)) / max(1, len(self._keys))
@@ -323,7 +323,7 @@ class Index:
 
         This serves a search without a vector.
         """
-        keys = [key for key, _ in islice(groupby(self._order.ascending(moment.fitting, limit + 1)), limit + 1)]
+        keys = [key for key, _ in islice(groupby(self._order.sorted_keys(moment.fitting, limit + 1)), limit + 1)]
         return _page(keys, limit, None)
 
     async def page(self, start: bytes, end: bytes, now_ms: int, where: Filter, limit: int) -> Candidates:
@@ -349,7 +349,7 @@ class Index:
         finally:
             self.end(moment)
         if len(keys) > limit and fills == self._fills:
-            self._ahead = _ListedAhead(where.packed, start, end, now_ms, keys, floor)
+            self._ahead = _PrefetchedMatches(where.packed, start, end, now_ms, keys, floor)
         return _page(keys, limit, floor)
 
     def end(self, moment: IndexSnapshot) -> None:

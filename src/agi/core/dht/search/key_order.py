@@ -48,7 +48,7 @@ class KeyOrder:
                 if len(keys) > SORT_KEYS:
                     await asyncio.sleep(0)
 
-    def ascending(self, mask: Array, count: int) -> Iterator[bytes]:
+    def sorted_keys(self, mask: Array, count: int) -> Iterator[bytes]:
         """Yields the keys of the rows that a mask selects, in order. They are sorted lazily, about `count` at a time,
         so keys that the caller never reaches cost almost nothing. The bounds of each batch come from merging samples of
         the sorted blocks."""

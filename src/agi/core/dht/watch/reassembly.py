@@ -61,11 +61,11 @@ class Reassembler:
             self._queue.complete()
             self._start()
         else:
-            self._pass_complete()
+            self._forward_complete()
 
     def caught_up(self, since: float) -> None:
         if self._task is None and not self._queue:
-            self._pass_caught_up(since)
+            self._forward_caught_up(since)
         else:
             self._catch_ups.append((self._taken + len(self._queue), since))
 
@@ -100,7 +100,7 @@ class Reassembler:
                 self._taken += 1
                 await self._deliver(self._queue.take())
                 while self._catch_ups and self._catch_ups[0][0] <= self._taken:
-                    self._pass_caught_up(self._catch_ups.popleft()[1])
+                    self._forward_caught_up(self._catch_ups.popleft()[1])
                 if self._queue.has_room():
                     self._manager.has_room(self)
         except DHTError as error:
@@ -108,11 +108,11 @@ class Reassembler:
         finally:
             self._task, self._is_queueing = None, bool(self._queue or self._ahead)
 
-    def _pass_complete(self) -> None:
+    def _forward_complete(self) -> None:
         self._retry_for_s = inf  # A running watch survives node failures.
         self._inbox.complete()
 
-    def _pass_caught_up(self, since: float) -> None:
+    def _forward_caught_up(self, since: float) -> None:
         """Tells the inbox that it has caught up to `since`. First delivers a deletion for each value that was read and
         delivered ahead of the subscription (`_ahead`) by then: the subscription would have reported the value by now if
         it still existed."""
@@ -123,7 +123,7 @@ class Reassembler:
     async def _deliver(self, event: WatchEvent) -> None:
         key, value, version, is_complete = event
         if is_complete:
-            self._pass_complete()
+            self._forward_complete()
             return
         ahead, _ = self._ahead.get(key, (0, 0.0))
         if version < ahead:

@@ -42,7 +42,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import Link
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.ranges import of_key
-from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_S, Reconciler, Sets
+from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_INTERVAL_S, Reconciler, Sets
 
 WATCHES_MAX = 1024
 REQUEST_INTERVAL_S = 0.3
@@ -55,7 +55,7 @@ READ_TIMEOUT_S = 1.0
 READ_TIMEOUT_S_MAX = 60.0
 STALL_S = 0.5
 """A longer gap between two ticks is a stall of the watcher itself, and does not count towards its timeout."""
-LATE_REPLY_S = 600.0
+LATE_REPLY_GRACE_S = 600.0
 """How long the reply to a read that has timed out is still accepted. It may be large, and the link slow."""
 DOUBTS_MAX = 4096
 """Maximum number of keys whose reported changes await confirmation by a majority of replicas."""
@@ -415,7 +415,7 @@ class Subscription:
         up = frozenset(names)
         return has_quorum(ring.replicas(self.start), up) if self._is_of_key else has_all_quorums(ring, up)
 
-    def _reached_by_enough(self, times: Mapping[str, float], names: Collection[str]) -> float:
+    def _time_reached_by_quorum(self, times: Mapping[str, float], names: Collection[str]) -> float:
         """Returns the latest time that enough nodes have reached (W2), given each node's time. Enough means either all
         nodes except the number that may be missing (`spare`), or all nodes in `names`, provided that every write
         reaches one of them."""
@@ -491,7 +491,7 @@ class Subscription:
         if self._until is None and self.feeds:
             proven = {name: feed.proven if self._counts(feed) else -inf for name, feed in self.feeds.items()}
             answered = [name for name, at in proven.items() if self._is_awaited(at)] if by_ring else []
-            until = self._reached_by_enough(proven, answered)
+            until = self._time_reached_by_quorum(proven, answered)
             if self._is_awaited(until):
                 self.reconciler.recheck(now)
                 self.reconciler.await_reports(until)
@@ -617,7 +617,7 @@ class Subscription:
             keys = [key for key in reconciler.to_read(now) if key not in self.reading]
             if keys:
                 owner.read(self, keys, now)
-            if keys := reconciler.to_verify(now):
+            if keys := reconciler.keys_to_verify(now):
                 owner.verify(self, keys, now)
         if self.overdue:
             undecided = (key for key in self.overdue if key in reconciler.due or key in reconciler.overruled)
@@ -625,7 +625,7 @@ class Subscription:
         if reconciler.gone:
             fresh = {name: max(feed.proven, feed.fresh_since) for name, feed in self.feeds.items()}
             # A minority of replicas cannot cause an older state to be delivered.
-            reconciler.forget(self._reached_by_enough(fresh, self._linked_nodes()), self.reading, self.overdue)
+            reconciler.forget(self._time_reached_by_quorum(fresh, self._linked_nodes()), self.reading, self.overdue)
 
     def read_failed(self, keys: list[bytes], error: WireError, now: float) -> None:
         """Records failed reads. Fails a watch that is still starting if a key has been unreadable for the whole
@@ -633,7 +633,7 @@ class Subscription:
         if not self.begun:
             self.starting.read_failed((key for key in keys if key in self.reconciler.due), error, now)
 
-    def read_took(self, took_s: float) -> None:
+    def note_read_duration(self, took_s: float) -> None:
         """Adapts the read timeout to the duration of a read that has finished or timed out."""
         wanted_s = max(2 * took_s, 0.75 * self.read_timeout_s)
         self.read_timeout_s = max(READ_TIMEOUT_S, min(wanted_s, self.timeout_s, READ_TIMEOUT_S_MAX))
@@ -698,7 +698,7 @@ class WatchManager:
             raise Overloaded(f"this client has {WATCHES_MAX} watches already: close some, or watch a common prefix")
         self._add(subscription, [listener])
 
-    def follow_now(self, listener: RangeListener) -> None:
+    def send_first_requests(self, listener: RangeListener) -> None:
         """Sends a new watch's first requests without waiting for the next tick."""
         self._tick(self._of[listener], self.clock.monotonic())
 
@@ -859,11 +859,11 @@ class WatchManager:
     def verify(self, subscription: Subscription, keys: list[bytes], now: float) -> None:
         """Reads these keys at ALL. Nothing waits for the result, because the read fails while any replica is down."""
         number = self.number()
-        if self.view.read(Get(number, Consistency.ALL, int(VERIFY_S * 1000), keys)):
+        if self.view.read(Get(number, Consistency.ALL, int(VERIFY_INTERVAL_S * 1000), keys)):
             self.reads += 1
-            self._verifying[number] = _Read(subscription, keys, now, now + VERIFY_S)
+            self._verifying[number] = _Read(subscription, keys, now, now + VERIFY_INTERVAL_S)
 
-    def _take_verified(self, read: _Read, reply: GetReply) -> None:
+    def _on_verify_reply(self, read: _Read, reply: GetReply) -> None:
         if reply.error is None:
             now, failed = self.clock.monotonic(), dict(reply.errors or ())
             for place, key in enumerate(read.keys):
@@ -874,7 +874,7 @@ class WatchManager:
     def take_read(self, reply: GetReply) -> bool:
         """Passes a read's reply to the watch that issued the read. Returns False if no watch is waiting for it."""
         if reply.id in self._verifying:
-            self._take_verified(self._verifying.pop(reply.id), reply)
+            self._on_verify_reply(self._verifying.pop(reply.id), reply)
             return True
         is_late = reply.id in self._overdue
         read = (self._overdue if is_late else self._reading).pop(reply.id, None)
@@ -882,7 +882,7 @@ class WatchManager:
             return False
         subscription, keys, began, _ = read
         now, reconciler, overdue = self.clock.monotonic(), subscription.reconciler, subscription.overdue
-        subscription.read_took(now - began)
+        subscription.note_read_duration(now - began)
         if not is_late:
             subscription.reading.difference_update(keys)
         if reply.error is not None or len(reply.records) != len(keys):
@@ -913,10 +913,10 @@ class WatchManager:
         arrives before the reply to the retry."""
         for number in [number for number, read in self._reading.items() if now > read.until]:
             subscription, keys, began, until = self._overdue[number] = self._reading.pop(number)
-            subscription.read_took(until - began)
+            subscription.note_read_duration(until - began)
             subscription.reading.difference_update(keys)
             for key in keys:
                 subscription.overdue.setdefault(key, began)
         for reads in (self._overdue, self._verifying):
-            for number in [number for number, read in reads.items() if now > read.until + LATE_REPLY_S]:
+            for number in [number for number, read in reads.items() if now > read.until + LATE_REPLY_GRACE_S]:
                 del reads[number]

@@ -298,7 +298,7 @@ def _commit(client: SyncDHTClient, found: dict[str, LoadItem]) -> None:
 
     while True:  # Each repetition means that another load has finished.
         new = {key: _new_jobs(client, queue, found[key].value) for key, queue in queues.items()}
-        with contextlib.suppress(backup.LoadedMeanwhile):
+        with contextlib.suppress(backup.ConcurrentLoad):
             return client.transact(functools.partial(put, new))
 
 

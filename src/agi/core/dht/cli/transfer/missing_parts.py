@@ -8,7 +8,7 @@ from dataclasses import replace
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import InvalidValue
-from agi.core.dht.parts import has_lasting_parts, is_part, parts_below, parts_of
+from agi.core.dht.parts import is_part, parts_below, parts_of, parts_outlive_manifest
 
 LOOKUP_BATCH = 32
 """How many keys to fetch per request when checking that the chunks referenced by imported values exist in the
@@ -51,7 +51,7 @@ class MissingParts:
                 for part, value in found.items():
                     lacking += value is None
                     unseen += [] if value is None else referenced_parts(LoadItem("", part, value))
-            if lacking and item.ttl_seconds is not None and not has_lasting_parts(item.key, item.value):
+            if lacking and item.ttl_seconds is not None and not parts_outlive_manifest(item.key, item.value):
                 lacking *= get_many([item.key])[item.key] not in (None, item.value)  # They may just have expired.
             yield replace(item, error=describe_missing(lacking)) if lacking else item
 

@@ -13,7 +13,7 @@ from agi.core.dht.cli.transfer.redis_servers import Server, fields_of, is_error,
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.errors import AccessDenied, ConnectFailed, DHTError, InvalidRequest
-from agi.core.dht.parts.redis_lists import chunks_under, has_room
+from agi.core.dht.parts.redis_lists import chunk_prefix, has_room
 from agi.core.dht.redis.datatypes.stream_pending import PendingEntry, give
 from agi.core.dht.redis.datatypes.streams import packed_fields, parse_id
 from agi.core.dht.redis.engine.chunks import new_chunks
@@ -277,7 +277,7 @@ def _items(item: LoadItem, kind: str, held: Any, *, uses_trees: bool) -> Iterato
     for new in new_chunks(value) if has_room(item.key) else []:
         new.put_in(sequences_in(value))
         for name, chunk in new.packed.items():
-            yield LoadItem(item.source, chunks_under(item.key) + name.hex(), chunk, is_part=True)
+            yield LoadItem(item.source, chunk_prefix(item.key) + name.hex(), chunk, is_part=True)
     if is_full(value) and has_room(item.key) and (uses_trees or len(dump(value)) > VALUE_BYTES_MAX):
         value = as_large(value)
         value.tree.flush()

@@ -29,7 +29,7 @@ def copy_shared_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
     original parts are imported too, for any other manifest.
     """
     rename = partial(_renamed_id, os.urandom(8))
-    layouts = [(each, each.renamed) for each in (*declared(), backup.CHUNKS) if each.renamed is not None]
+    layouts = [(each, each.with_new_ids) for each in (*declared(), backup.CHUNKS) if each.with_new_ids is not None]
     in_use: dict[str, bool] = {}
     can_scan = True
 
@@ -48,7 +48,7 @@ def copy_shared_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
         for layout, renamed in () if item.error or item.skipped or item.blocks is not None else layouts:
             with contextlib.suppress(DHTError, ValueError):  # An unparsable value is stored as is.
                 if layout.has_part(key, value):
-                    if is_in_use(layout.siblings(key)):
+                    if is_in_use(layout.sibling_prefix(key)):
                         new_key, new_value = renamed(key, value, rename)
                         copied[key] = layout.references(key, value) if layout.is_inner and layout.is_inner(key) else []
                         stored = [replace(item, key=new_key, value=new_value, is_part=True), item]

@@ -36,7 +36,7 @@ from agi.core.dht.errors import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.parts.large import WORK_PREFIX, ChunkNames, chunks_under, head_of, is_collectable, new_id, work_under
+from agi.core.dht.parts.large import WORK_PREFIX, ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
@@ -119,7 +119,9 @@ class ChunkStore:
         """Stores chunks. Returns the time in milliseconds by which their manifest must expire, so that it does not
         outlive them, or 0 if they have no TTL."""
         try:
-            async with self._core.uploads.room(sum(map(len, chunks.values())), self._core.seconds(self._timeout)):
+            async with self._core.uploads.reserve_bytes(
+                sum(map(len, chunks.values())), self._core.seconds(self._timeout)
+            ):
                 left_s, ttl_seconds = self.left_s(terms), None
                 if left_s is not None and not terms.chunks_without_ttl:
                     ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
@@ -322,7 +324,7 @@ class ChunkStore:
     async def delete_orphans(self, key: str) -> None:
         """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
         client, level, timeout = self._client, Consistency.QUORUM, self._timeout
-        chunks = [name async for name in client.iterate_keys(chunks_under(key), consistency=level, timeout=timeout)]
+        chunks = [name async for name in client.iterate_keys(chunk_prefix(key), consistency=level, timeout=timeout)]
         work, now_ms = await self._announce_delete(key)
         needed = set()
         async for other in client.iterate_entries(work_under(key), consistency=level, timeout=timeout):

@@ -246,7 +246,7 @@ class ValueReader(Unsendable):
     async def _raise_missing(self) -> NoReturn:
         now = await self._core.read_entry(self.key, Consistency.LINEARIZABLE, self._timeout)
         if now is not None and now.version == self.version:
-            raise large.missing_chunks(self.key)
+            raise large.missing_chunks_error(self.key)
         what = "deleted or has expired" if now is None else "replaced"
         raise VersionConflict(
             f"{self.key[:64]!r} was {what} since the reader was opened", version=0 if now is None else now.version
@@ -516,7 +516,7 @@ async def read_back(writer: ValueWriter, offset: int, size: int) -> bytes:
     read = partial(writer._core.read_quorum_many, timeout=writer._core.seconds(writer._terms.timeout))
     uploaded = await large.read_range(read, writer.key, head, offset, max(0, min(end, head.size) - offset))
     if uploaded is None:
-        raise large.missing_chunks(writer.key)
+        raise large.missing_chunks_error(writer.key)
     held = b"".join([*writer._chunks, writer._rest]) if end > head.size else b""
     return uploaded + held[max(0, offset - head.size) : end - head.size]
 

@@ -16,7 +16,7 @@ from agi.core.dht.client.api.large_values import LargeValues, ValueReader
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
-from agi.core.dht.parts import SHARED, claims_on, declared, is_inner, is_part, parts_below, parts_of
+from agi.core.dht.parts import SHARED_PREFIXES, claims_on, declared, is_inner, is_part, parts_below, parts_of
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
@@ -236,7 +236,7 @@ class PartsStore:
             encode_key(prefix)  # A scan would take None for the empty prefix, which matches every key.
         span = replace(start_scan(self._core, prefix, timeout=timeout), wants_manifests=True)
         parts = [encode_key(each.prefix) for each in declared() if not prefix.startswith(each.prefix)]
-        shared = [encode_key(each) for each in SHARED if each.startswith(prefix) and each != prefix]
+        shared = [encode_key(each) for each in SHARED_PREFIXES if each.startswith(prefix) and each != prefix]
         listed = deque(replace(span, low=low, high=prefix_end(low)) for low in shared)
         return PartsScan(deque(span.without(parts)), timeout, prefix=prefix, shared=listed)
 
@@ -250,7 +250,7 @@ class PartsStore:
         entries = await self._next_entries(cursor.spans[0])
         if cursor.spans[0].over:
             cursor.spans.popleft()
-        hidden = tuple(each for each in SHARED if not cursor.prefix.startswith(each))
+        hidden = tuple(each for each in SHARED_PREFIXES if not cursor.prefix.startswith(each))
         return [entry for entry in entries if not (entry.key.startswith(hidden) and is_part(entry.key, entry.value))]
 
     async def _next_key_ranges(self, span: ScanCursor) -> list[ScanCursor]:

@@ -131,7 +131,7 @@ class Admission:
         """Rereads the line of tickets, in case the watch is broken, and removes the tickets of dead workers."""
         self._adopt_if_newer((await self._store.get([self._keys.tickets]))[self._keys.tickets])
         others = dict.fromkeys(each.worker for each in self._line.tickets if each.worker != self.worker.name)
-        if dead := await self._observer.dead_among(others):
+        if dead := await self._observer.find_dead_workers(others):
             await self._write(dead=dead)
 
     def _adopt_if_newer(self, value: bytes | None) -> None:

@@ -37,7 +37,7 @@ class Attempt:
 
     async def report(self, progress: object) -> None:
         encoded = encode_progress(progress)
-        await self._change(lambda each: each.progressed(run_of(self.job), encoded))
+        await self._change(lambda each: each.with_progress(run_of(self.job), encoded))
 
     async def finish(self, result: Result) -> None:
         """Stores the result, unless the job has an outcome already."""
@@ -60,7 +60,7 @@ class Attempt:
             raise self.cancellation()
         if not record.is_pending and not is_repeat:
             raise JobLost(f"job {self.job.id} was already finished by another attempt")
-        result, values = self._records.split(record, result)
+        result, values = self._records.split_result(record, result)
         for key, large in values.items():
             tx.put(key, large, record.keep_s + RESULT_MARGIN_S)
         tx.put(self._key, record.finished(result).encode(), record.keep_s)

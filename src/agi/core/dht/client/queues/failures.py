@@ -1,7 +1,7 @@
 """Decides whether a job that has raised an exception uses up an attempt (Q15).
 
 It does, unless its worker is shutting down. A shutdown excuses neither a job that has called `stop` itself, nor one
-that shutdowns have already excused EXCUSES_MAX times.
+that shutdowns have already excused EXEMPT_FAILURES_MAX times.
 """
 
 from __future__ import annotations
@@ -101,7 +101,7 @@ class FailureRecorder:
     async def _try_exempt_failure(self, delivery: Delivery) -> bool:
         with contextlib.suppress(DHTError, TimeoutError):
             async with asyncio.timeout(EXEMPTION_TIMEOUT_S):
-                return await delivery.steps.excuse(delivery.job)
+                return await delivery.steps.try_exempt_failure(delivery.job)
         return True
 
     def _on_recorded(self, task: asyncio.Task[None]) -> None:

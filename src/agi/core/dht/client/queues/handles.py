@@ -123,7 +123,7 @@ class JobHandle(Unsendable):
             raise TimedOut(f"job {self.id} did not finish within {seconds:g} s") from None
         if record.state == "failed":  # The caller may go on to retry or drop it.
             await access.records.await_dead_letter(record)
-        self._final = record if record.is_over else None
+        self._final = record if record.is_final else None
         return record
 
 

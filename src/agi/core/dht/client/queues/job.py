@@ -25,7 +25,7 @@ from agi.core.dht.client.queues.work_loop import require_awaitable
 from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
-from agi.core.dht.queues.leases import REDELIVERY_S
+from agi.core.dht.queues.leases import REDELIVERY_MARK_TTL_S
 from agi.core.dht.queues.records import Result
 from agi.core.dht.runtime.loop_affinity import Unsendable
 
@@ -136,7 +136,7 @@ class Job(Unsendable):
             worker.finish(consumer.acknowledge_if_committed(delivery))  # What was read may not be committed yet.
             raise JobLost(f"job {self.id} was already completed by a transaction")
         else:
-            tx.put(mark, DONE, REDELIVERY_S)
+            tx.put(mark, DONE, REDELIVERY_MARK_TTL_S)
             effects.marks.add(mark)
         effects.completed[delivery] = consumer
         before_commit(tx, self._check_running)

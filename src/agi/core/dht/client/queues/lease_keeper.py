@@ -25,7 +25,7 @@ from agi.core.dht.client.queues import lease_keeper_process as shared
 from agi.core.dht.protocol.registers.locks import MARGIN
 from agi.core.dht.queues.keys import ID_SIZE
 from agi.core.dht.queues.leases import lease_of
-from agi.core.dht.queues.outbox import RELAY_S, RelayGuard
+from agi.core.dht.queues.outbox import RELAY_GRACE_S, RelayGuard
 from agi.core.dht.security.job_certificates import identity_for
 
 _log = logging.getLogger("agi.core.dht.client")
@@ -151,7 +151,7 @@ class LeaseKeeper:
         """Has the keeper renew the lease of a relay, the task that moves an outbox entry into its queue. A blocking job
         could otherwise stall the relay after it has added the jobs and before it deletes the entry."""
         now = self._core.clock.boottime
-        if len(self._relays) >= RELAYS_MAX or (lease := self.register(key, RELAY_S, now())) is None:
+        if len(self._relays) >= RELAYS_MAX or (lease := self.register(key, RELAY_GRACE_S, now())) is None:
             return RelayGuard()
         lease.set_deadline(now() + RELAY_KEPT_S)
         return _RelayLease(lease, now, self._relays)

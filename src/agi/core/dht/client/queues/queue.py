@@ -599,7 +599,7 @@ async def restore_head(queue: Queue, dumped: bytes, priority: str = "") -> None:
         new = await backup.QueueDump(store, steps.keys).new_jobs(dumped)
         try:
             await queue._manager.client.update(steps.keys.head, partial(new.merged_into, name=name))
-        except backup.LoadedMeanwhile:
+        except backup.ConcurrentLoad:
             continue
         break
     await steps.change(NextJobs(""))  # This wakes a worker.

@@ -25,7 +25,7 @@ from agi.core.dht.client.queues.view import Heads, QueueView
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.registers.locks import MARGIN, RENEW_AFTER
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
-from agi.core.dht.queues.commands import NOTICE
+from agi.core.dht.queues.commands import REFRESH_WAKE_PREFIX
 from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.tasks import cancel_all
@@ -368,7 +368,7 @@ class QueueWorker:
         """Requeues the jobs of workers whose leases have expired. Returns whether there were such workers."""
         heads = await self._view.read()
         has_others = any(taken.worker != self.name for head in heads.values() for taken in head.taken)
-        return has_others and bool(await self._view.lanes.plain.free_dead_in(heads, alive=self.name))
+        return has_others and bool(await self._view.lanes.plain.free_dead_in_lanes(heads, alive=self.name))
 
     async def _requeue_abandoned(self) -> None:
         idle = [*self._waiting]  # A task that begins to wait later has newer news than this read.
@@ -376,7 +376,7 @@ class QueueWorker:
         for waiting in idle:
             if not waiting.done():
                 waiting.set_result(heads)
-        await self._view.lanes.plain.free_dead_in(heads, alive=self.name)
+        await self._view.lanes.plain.free_dead_in_lanes(heads, alive=self.name)
         for steps, head in heads.items():
             # A delayed duplicate of a retried command may have given this worker a job that it does not know of (Q2).
             mine = [taken.number for taken in head.taken if taken.worker == self.name]
@@ -438,7 +438,7 @@ class QueueWorker:
                     async for event in watch:
                         self._listening.set()
                         # A notice from before the lease was written has gone to other workers only.
-                        if event.complete or (event.value or b"").startswith(NOTICE):
+                        if event.complete or (event.value or b"").startswith(REFRESH_WAKE_PREFIX):
                             self.noticed.set()
                         if not event.complete and event.value is not None and not self.wake():
                             self._manager.later(self.pass_on())

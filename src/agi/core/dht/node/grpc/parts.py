@@ -20,7 +20,7 @@ def parts_reader(node: ClusterNode, call: ServiceCall) -> ReadRecords:
     async def paced(keys: list[bytes]) -> list[bytes | None]:
         if not (keys and place_of(keys[0])):  # The parts of a Redis collection are small.
             return await read(keys)
-        async with call.downloads.room(len(keys) * UNCHUNKED_BYTES_MAX, call.timeout_ms / 1000):
+        async with call.downloads.reserve_bytes(len(keys) * UNCHUNKED_BYTES_MAX, call.timeout_ms / 1000):
             return await read(keys)
 
     return paced

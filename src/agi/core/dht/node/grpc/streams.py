@@ -112,7 +112,7 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
         if data is None:
             current = await _record(node, call, key)
             if current is not None and large.head_of(current[HEADER:]) == head:
-                raise large.missing_chunks(key)
+                raise large.missing_chunks_error(key)
             what = "deleted or has expired" if current is None else "replaced"
             raise VersionConflict(f"{key[:64]!r} was {what} during the read", version=hlc_of(current) if current else 0)
         for start in range(0, size, CHUNK_BYTES):
@@ -261,7 +261,7 @@ class Upload:
             await self._store.put({self._work: self._key.encode()})
         self._head = LargeHead(head.size + len(data), CHUNK_BYTES, head.id)
         chunks = (bytes(data[at : at + CHUNK_BYTES]) for at in range(0, len(data), CHUNK_BYTES))
-        async with self._call.uploads.room(len(data), self._step_s):
+        async with self._call.uploads.reserve_bytes(len(data), self._step_s):
             ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
             named = dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True))
             await self._store.put(named if head.size else named | large.owner_records(self._key, head.id), ttl_s)

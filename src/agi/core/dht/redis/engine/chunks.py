@@ -16,7 +16,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, StorageFull, Unavailable
-from agi.core.dht.parts.redis_lists import chunks_under, has_room
+from agi.core.dht.parts.redis_lists import chunk_prefix, has_room
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
 from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, as_moved
 from agi.core.dht.protocol.formats.record import HEADER
@@ -154,7 +154,7 @@ class ChunkStore:
 
     async def read(self, name: str, ids: list[bytes]) -> None:
         """Loads chunks or tree nodes that are stored under a key's name into the cache. Raises ChunkGone, DHTError."""
-        prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else chunks_under(name)
+        prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else chunk_prefix(name)
         keys = {prefix + each.hex(): each for each in CHUNK_CACHE.lacking(ids)}
         client, found = await self._own(), dict.fromkeys(keys)
         for level in (Consistency.ONE, Consistency.QUORUM):  # Parts are immutable, so any replica that has one will do.
@@ -249,7 +249,7 @@ class ChunkStore:
             _log.info("pieces_not_moved", reason=error.message)
 
     async def _drop(self, name: str, ids: frozenset[bytes]) -> None:
-        await (await self._own()).delete_many([chunks_under(name) + each.hex() for each in ids])
+        await (await self._own()).delete_many([chunk_prefix(name) + each.hex() for each in ids])
 
     async def _move(self, name: str) -> None:
         """Moves members of a list or stream out of its main record into separate chunks, until the record is small."""
@@ -280,7 +280,7 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any, may_move: bool) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
-        prefix, stored = chunks_under(name), set[str]()
+        prefix, stored = chunk_prefix(name), set[str]()
         try:
             for window in _batches(packed):
                 parts = {prefix + key.hex(): window[key] for key in window}
