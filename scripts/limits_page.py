@@ -111,7 +111,7 @@ described in [configuration.md](configuration.md).
 | Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed | `InvalidRequest` |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,} | `InvalidRequest` |
-| Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.KEPT_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
+| Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.RECEIPT_TTL_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
 | Reply to a gRPC `BatchGet` | about {size(messages.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
 
 Values of {size(types.BULK_VALUE_BYTES)} or more use a separate connection (`network.connection_pool_size`), so they do not delay small ones.
@@ -205,7 +205,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | resource | limit | when exceeded |
 |---|---|---|
 | Accepted links | {node.LINKS_MAX:,}, and at most half of the process's open files (it asks for {limits.OPEN_FILES:,}) | `Overloaded` |
-| gRPC connections | {descriptors.GRPC_DESCRIPTORS} open files each, until they and the links use {descriptors.GRPC_SHARE:.1%} of that half: {int(limits.OPEN_FILES // 2 * descriptors.GRPC_SHARE // descriptors.GRPC_DESCRIPTORS):,} with the default | the connection is closed, and the node logs `link_refused` |
+| gRPC connections | {descriptors.DESCRIPTORS_PER_GRPC_CONNECTION} open files each, until they and the links use {descriptors.GRPC_BUDGET_FRACTION:.1%} of that half: {int(limits.OPEN_FILES // 2 * descriptors.GRPC_BUDGET_FRACTION // descriptors.DESCRIPTORS_PER_GRPC_CONNECTION):,} with the default | the connection is closed, and the node logs `link_refused` |
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |
 | Unsent bytes of a link | 64 MiB | `Overloaded` for the next message |
@@ -255,7 +255,7 @@ fill its memory, with `Overloaded`.
 | Other logs | {size(log_rotation.LOG_BYTES_MAX)} for `dht.log` in local mode, 16 MiB for RocksDB's, {member.LOG_FILE_MB} MiB per node for `launch --logs` | the oldest lines are dropped |
 | Size of a key and its value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
 | Memory that the shared-memory cache must leave its node | {size(memory_limit.BASE_BYTES + memory_limit.SPARE_BYTES)} | the node runs without the cache |
-| Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.PERIOD_S:g} s apart, or more if a node has very many values | they are deleted |
+| Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.SWEEP_INTERVAL_S:g} s apart, or more if a node has very many values | they are deleted |
 | Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
 | Freed memory that the process keeps (glibc) | {size(2 * malloc.KEPT_BYTES)} at the end of the heap; no limit between objects in use | it is returned to the system |

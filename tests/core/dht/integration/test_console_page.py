@@ -133,7 +133,7 @@ async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
     """Opens the console of the cluster's first node."""
     assert BROWSER is not None
     pages = console.Console(NodeSource(cluster.node(0)), CLOCK)
-    server = HttpServer({}, pages=pages, actions=pages.act)
+    server = HttpServer({}, pages=pages, actions=pages.answer_post)
     await server.listen("127.0.0.1", 0)
     more = ("--no-sandbox",) if os.geteuid() == 0 else ()
     process = await asyncio.create_subprocess_exec(

@@ -68,7 +68,7 @@ async def test_a_joiner_that_does_not_know_of_the_restore_cannot_read_or_write()
     """A node of 0.8.0 ignores that field of the Hello."""
     async with Cluster(3, settings=HASTY) as cluster:
         await restore(cluster, HALF, finish=False)
-        with mock.patch("agi.core.dht.membership.bootstrap.Bootstrapper._inherit_restore"):
+        with mock.patch("agi.core.dht.membership.bootstrap.Bootstrapper._store_restore_state"):
             await cluster.add()
         await until(lambda: cluster.node(3).serving)
         client = await cluster.client(3, coordinated=True, retry_count=0, timeout=0.3)

@@ -357,7 +357,7 @@ async def test_users_see_only_the_queues_that_they_may_read(monkeypatch: pytest.
 async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 1)
     permissions = Permissions(read=(b"resp:a", b"z"))
-    monkeypatch.setattr(module, "SEARCH_S", -1)  # Every page ends the search.
+    monkeypatch.setattr(module, "LISTING_TIME_LIMIT_S", -1)  # Every page ends the search.
     monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: permissions.reads(key))
     monkeypatch.setattr(NodeSource, "readable", lambda self, who: permissions.readable)
     async with Cluster(1, factor=1) as cluster:

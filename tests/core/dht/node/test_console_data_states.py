@@ -179,13 +179,13 @@ def test_queue_metrics_are_unknown_during_an_outage_and_return_after_it(survivor
         for place in lost:
             await cluster.down(place)
         assert metric(node, "dht_queues_discovered") == {"": 0}
-        await asyncio.sleep(queue_stats.STALE_S)
+        await asyncio.sleep(queue_stats.STALE_AFTER_S)
         ages = metric(node, "dht_queue_stats_age_seconds")
         assert sorted(ages) == names and {name for name in ages if ages[name] < math.inf} == own.keys()
         assert metric(node, "dht_queue_waiting") == {}
         rows = (await panel(console, "queues"))["queues"]
         assert len(rows) == len(names)
-        assert all(row["age_s"] > queue_stats.STALE_S if row["name"] in own else len(row) == 1 for row in rows)
+        assert all(row["age_s"] > queue_stats.STALE_AFTER_S if row["name"] in own else len(row) == 1 for row in rows)
         for place in lost:
             await cluster.up(place)
         await asyncio.sleep(queue_stats.POLL_S + 1)
@@ -212,7 +212,7 @@ def test_lists_are_filtered_before_they_are_limited(monkeypatch: pytest.MonkeyPa
         async with client.lock("z"):
             found = await panel(cluster, "locks")
             assert ([lock["name"] for lock in found["locks"]], found["all"]) == (["z"], True)
-            with mock.patch.object(module, "SEARCH_S", -1):
+            with mock.patch.object(module, "LISTING_TIME_LIMIT_S", -1):
                 assert await panel(cluster, "locks") == {"locks": [], "all": False}
             async with client.lock("a"), client.lock("b"):
                 assert not (await panel(cluster, "locks"))["all"]

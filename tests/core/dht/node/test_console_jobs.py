@@ -86,7 +86,7 @@ async def test_roles_decide_who_sees_and_cancels_jobs(role: str, statuses: list[
         console, who = Console(NodeSource(cluster.node(0)), CLOCK), Principal("dht", "user", "ann", (role,))
         answers = [
             await handler(PageRequest(f"/console/{name}", f"queue=q&id={handle.id}", OWN_PAGE, "10.0.0.7", who))
-            for name, handler in {"jobs": console, "cancel": console.act}.items()
+            for name, handler in {"jobs": console, "cancel": console.answer_post}.items()
         ]
         assert [answer and answer.status for answer in answers] == statuses
         assert (await handle.status()).state == ("cancelled" if role == "writer" else "waiting")

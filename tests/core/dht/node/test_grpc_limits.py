@@ -18,7 +18,7 @@ from agi.core.dht.node.http.endpoints import admin_server
 from agi.core.dht.node.lifecycle.ports import Ports
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.transport.descriptors import GRPC_DESCRIPTORS
+from agi.core.dht.transport.descriptors import DESCRIPTORS_PER_GRPC_CONNECTION
 from agi.core.dht.watch import subscriptions
 
 OWN_CONNECTION = ("grpc.use_local_subchannel_pool", 1)
@@ -82,7 +82,7 @@ async def test_connections_stay_within_the_descriptor_budget() -> None:
     async with Cluster(1) as cluster, contextlib.AsyncExitStack() as stack:
         node = cluster.node(0)
         budget, before = node.descriptors, node.descriptors.used
-        budget.most = before + 3 * GRPC_DESCRIPTORS
+        budget.most = before + 3 * DESCRIPTORS_PER_GRPC_CONNECTION
         ports, grpc, http = Ports(node.config), service.Service(node, cluster.fatal.append), admin_server(node)
         ports.open(["127.0.0.1"], 0)
         stack.push_async_callback(ports.stop, 0.0)

@@ -164,8 +164,8 @@ async def test_a_long_key_gets_an_owner_record() -> None:
 
 
 async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (streams.LEASE_MS, streams.OUTLIVE_S) == (chunk_store.UPLOAD_LEASE_MS, chunk_store.OUTLIVE_S)
-    monkeypatch.setattr(streams, "LEASE_MS", -60_000)
+    assert (streams.UPLOAD_LEASE_MS, streams.OUTLIVE_S) == (chunk_store.UPLOAD_LEASE_MS, chunk_store.OUTLIVE_S)
+    monkeypatch.setattr(streams, "UPLOAD_LEASE_MS", -60_000)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         assert (await failure(upload(served, VALUE)))[0] == UNAVAILABLE and not (await served.get("k")).found
         await left(await cluster.client(), 0)

@@ -102,7 +102,7 @@ async def test_an_oversized_value_does_not_break_a_watch() -> None:
 
 async def test_a_node_ends_its_watches_once_it_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_relay, "POLL_S", 0.0)
-    monkeypatch.setattr(watch_relay, "CUT_OFF_S", 0.0)
+    monkeypatch.setattr(watch_relay, "NO_QUORUM_TIMEOUT_S", 0.0)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(PATIENT_S):
         stream = _watch(served, key="k")
         assert (await stream.read()).complete

@@ -100,7 +100,7 @@ def _say(writer: Writer, text: bytes) -> None:
 def test_writer_switches_to_the_new_file_after_rotation(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_rotation, "CREATE_AFTER_S", 0.0)
+    monkeypatch.setattr(log_rotation, "RECREATE_DELAY_S", 0.0)
     log, moved = tmp_path / "node.log", tmp_path / "node.log.1"
     writer = _logs_to(log)
     _say(writer, b"1")
@@ -141,7 +141,7 @@ def test_copytruncate_leaves_no_hole(tmp_path: Path) -> None:
 
 
 def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_rotation, "CREATE_AFTER_S", 0.0)
+    monkeypatch.setattr(log_rotation, "RECREATE_DELAY_S", 0.0)
     folder, moved = tmp_path / "logs", tmp_path / "moved"
     folder.mkdir()
     writer = _logs_to(folder / "node.log")

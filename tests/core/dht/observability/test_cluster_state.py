@@ -12,7 +12,7 @@ from agi.core.dht.cli.commands import top
 from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.cluster_state import (
     ClusterState,
-    backlog,
+    backlog_warnings,
     headline,
     remedies,
     summarize,
@@ -128,12 +128,15 @@ def test_the_backlog_is_reported_only_when_something_is_wrong() -> None:
 
     older = {"reclaim": {"tombstones": 5}}
     assert (
-        backlog({"a": node(), "b": older, "c": {"error": "down"}, "d": node(stopped_by=["c"], tombstones=None)}) == []
+        backlog_warnings(
+            {"a": node(), "b": older, "c": {"error": "down"}, "d": node(stopped_by=["c"], tombstones=None)}
+        )
+        == []
     )
-    assert backlog({"a": node(failure="b is full")}) == ["garbage collection keeps failing at a: b is full"]
+    assert backlog_warnings({"a": node(failure="b is full")}) == ["garbage collection keeps failing at a: b is full"]
     late = {"rounds": 7200, "parts": 0}
     troubled = {"a": node(stopped_by=["d"], overdue_s=late), "b": node(slowing_writers=True), "c": node(overdue_s=late)}
-    assert backlog(troubled) == [
+    assert backlog_warnings(troubled) == [
         "garbage collection waits for d, with up to 12,345 deleted and expired keys per node",
         "b is slowing writes, until its garbage collection has caught up",
         "c has overdue background work: rounds by 120 min (agi-dht docs operations)",

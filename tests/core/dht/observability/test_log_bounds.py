@@ -36,7 +36,7 @@ def write_and_trim(log: Path, lines: list[bytes], *, spares_others: bool = True)
 def test_trimming_never_drops_another_programs_line(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, share: float
 ) -> None:
-    monkeypatch.setattr(log_rotation, "_COPY_BYTES", 300)
+    monkeypatch.setattr(log_rotation, "_COPY_BLOCK_BYTES", 300)
     rng = random.Random(1)
     lines = [b"%b %60d\n" % (b"other" if rng.random() < share else b"own", number) for number in range(3000)]
     with capture_logs() as events:

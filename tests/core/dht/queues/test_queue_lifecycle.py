@@ -62,7 +62,10 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
         await client.queue(names[4]).add(b"job", delay=1000)
         await (dead := client.queue(names[5], tries=1)).add(b"job")
         await fail_next(dead)
-        with mock.patch.object(admin, "OLD_S", 0), mock.patch.object(queue_stats.QueueStatsCollector, "_keep_ms", 0):
+        with (
+            mock.patch.object(admin, "OLD_S", 0),
+            mock.patch.object(queue_stats.QueueStatsCollector, "_retention_ms", 0),
+        ):
             await poll(cluster)
             assert await poll(cluster) == {names[3]: (1, 0, 0), names[4]: (0, 1, 0), names[5]: (0, 0, 1)}
         assert {key.split(":")[1] for key in await keys(client)} == set(names[3:])

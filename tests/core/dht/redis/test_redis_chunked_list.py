@@ -169,7 +169,7 @@ def test_many_edits_in_one_transaction_leave_few_segments(edit: str) -> None:
 
 async def test_a_transaction_delivers_claims_and_deletes_many_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(chunked_list, "FRAGMENTS_MAX", 16)
-    monkeypatch.setattr(stream_pending, "TAIL_MAX", 50)
+    monkeypatch.setattr(stream_pending, "LAST_SEGMENT_ENTRIES_MAX", 50)
     async with Cluster(1, factor=1) as cluster:
         ask, ids = Caller(await cluster.client(timeout=60)), range(1, 401)
 
@@ -213,7 +213,7 @@ async def test_deleting_a_list_removes_only_its_own_chunks() -> None:
 
 @pytest.mark.parametrize("push", [[b"RPUSH", b"k"], [b"XADD", b"k", b"*", b"f"]], ids=["list", "stream"])
 async def test_pushes_do_not_depend_on_the_background_move(monkeypatch: pytest.MonkeyPatch, push: list[bytes]) -> None:
-    monkeypatch.setattr(ChunkStore, "must_move", lambda *_: False)
+    monkeypatch.setattr(ChunkStore, "needs_spill", lambda *_: False)
     async with Cluster(1, factor=1) as cluster:
         ask, title = Caller(await cluster.client()), push[0].decode()
         members = [bytes([number]) * size for number, size in enumerate((3 << 20, 5 << 20, 3 << 20, 5 << 20))]

@@ -54,7 +54,7 @@ async def replies_to(caller: Caller, requests: bytes) -> bytes:
 def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "WAITING_BYTES_MAX", 500_000)
     monkeypatch.setattr(connection, "SHARED_WAITING_BYTES_MAX", 1_000_000)
-    monkeypatch.setattr(connection, "PARSE_BYTES", 100_000)
+    monkeypatch.setattr(connection, "PARSE_BATCH_BYTES", 100_000)
 
 
 async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
@@ -253,13 +253,13 @@ async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
         await until(lambda: port.counts["PING"])
         put_many = AsyncMock(side_effect=BatchError({"resp:port:n0": error, "resp:port-knows-pieces:n0": error}))
         monkeypatch.setattr(ask.client, "put_many", put_many)
-        advertising = asyncio.create_task(port.places.advertise(port.dismiss_clients))
-        await until(lambda: put_many.call_count > endpoints.DOWN_AFTER)
+        advertising = asyncio.create_task(port.places.advertise(port.close_clients_when_answered))
+        await until(lambda: put_many.call_count > endpoints.DOWN_AFTER_FAILURES)
         assert [each.is_dismissed for each in port.sessions.values()] in (([], [True]) if is_down else ([False],))
         assert (b"s_down" in (await ask("SENTINEL MASTERS"))[0][b"flags"]) == is_down
         assert (await ask("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster") is NO_LIST) == is_down
         put_many.side_effect = None
         await until(lambda: not port.places.is_down)
-        port.dismiss_clients()
+        port.close_clients_when_answered()
         assert await connected == b"+PONG\r\n"
         await cancel_all([advertising])

@@ -71,8 +71,8 @@ async def test_long_command_is_restarted_in_a_thread(monkeypatch: pytest.MonkeyP
 def test_long_replies_are_recognized_at_any_usual_depth() -> None:
     many = [b"x"] * (connection.LONG_REPLY_MEMBERS + 1)
     for reply in (many, Pairs(zip(many, many, strict=True)), [1, [[b"stream", many]]], set(range(len(many)))):
-        assert connection._is_long([reply])
-    assert not connection._is_long([b"x", [[b"a", 1.0]], {b"f": b"v"}])
+        assert connection._is_slow_to_encode([reply])
+    assert not connection._is_slow_to_encode([b"x", [[b"a", 1.0]], {b"f": b"v"}])
 
 
 @pytest.mark.parametrize("command", ["SUNION", "SDIFF", "SINTER", "SINTERCARD 12"])
@@ -99,7 +99,7 @@ def test_removing_scattered_members_leaves_few_segments(count: int) -> None:
     places = set(random.Random(count).sample(range(1000), count))
     sequence.remove(sorted(places))
     assert sequence[:] == [member for place, member in enumerate(members) if place not in places]
-    assert len(sequence.runs) <= chunked_list.SPLITS_MAX + 1 and all(run.count for run in sequence.runs)
+    assert len(sequence.runs) <= chunked_list.CHUNK_SPLITS_MAX + 1 and all(run.count for run in sequence.runs)
 
 
 async def test_scattered_changes_keep_the_manifest_small(monkeypatch: pytest.MonkeyPatch) -> None:

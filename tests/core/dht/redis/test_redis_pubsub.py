@@ -312,7 +312,7 @@ async def test_publish_flood_is_throttled_by_the_ports_of_other_nodes(
     monkeypatch.setattr(relay, "BUFFERED_MAX", 20_000)
     async with Cluster(2, factor=2) as cluster:
         ask, now, pipe = Caller(await cluster.client()), asyncio.get_running_loop().time, _Pipe(drain_s)
-        cluster.node(1).on_pubsub = relay.PortFeed(pipe, lambda heard: heard[-1000:])
+        cluster.node(1).on_pubsub = relay.SidecarPipeWriter(pipe, lambda heard: heard[-1000:])
         began = now()
         for _ in range(50):
             await ask(f"PUBLISH c {'x' * 1000}")

@@ -90,7 +90,7 @@ def test_lpos_with_early_exit_matches_a_full_search(monkeypatch: pytest.MonkeyPa
     ]
     commands += ["LINSERT k AFTER a x", "LINSERT k AFTER y x", "LREM k -3 a", "LREM k 2 a", "LREM k 0 b", "LREM k 99 a"]
     for size in (1, len(members) + 1):
-        monkeypatch.setattr(lists, "FIRST_SEARCH_MEMBERS", size)
+        monkeypatch.setattr(lists, "INITIAL_SEARCH_MEMBERS", size)
         loaded = LoadedKeys(1, "", {"k": Item(members.copy())})
         results.append([run(loaded, command) for command in (*commands, "LRANGE k 0 -1")])
     assert results[0] == results[1]

@@ -143,7 +143,7 @@ async def _expire(site: Site) -> None:
 async def _drop_the_ca(site: Site) -> None:
     own = site.certificates
     for step in (rotate, rotate, lambda folder, cluster: drop_old(folder)):
-        assert not site.guard.identity.distrusts
+        assert not site.guard.identity.ca_removals
         step(own.folder, "dht")
         own.authority = authority_for_users(own.folder, "dht")
         own.make("n0", kind=NODE)

@@ -111,7 +111,7 @@ def restored_taken_for_empty():
 
 def restore_not_inherited():
     """B7: a node that joins during a restore does not know of it."""
-    return mock.patch.object(Bootstrapper, "_inherit_restore", mock.AsyncMock())
+    return mock.patch.object(Bootstrapper, "_store_restore_state", mock.AsyncMock())
 
 
 def truncated_reads_end_sweeps():

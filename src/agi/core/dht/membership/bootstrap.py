@@ -140,7 +140,7 @@ class Bootstrapper:
             try:
                 topology = self._admitted or await self._unless_admitted(self._round()) or self._admitted
                 if topology is not None:
-                    await self._inherit_restore()
+                    await self._store_restore_state()
                     addresses = [*self.core.addresses, *(member.address for member in topology.members)]
                     await self._node.ledger.store_topology(topology, sorted(set(addresses)))
                     return topology
@@ -148,7 +148,7 @@ class Bootstrapper:
                 self._say(named(error))
             await self._unless_admitted(asyncio.sleep(backoff.next_s()))
 
-    async def _inherit_restore(self) -> None:
+    async def _store_restore_state(self) -> None:
         """Stores whether the cluster is in the middle of a restore, so that this node does not serve half-restored data
         (B7).
 

@@ -39,7 +39,7 @@ SURVIVOR_TIMEOUT_S = 2.0
 PAUSE_S = 0.2
 """The average backoff before a disaster recovery retries a Paxos round that failed or was preempted."""
 
-CountReply = Callable[[str, AcceptorReply], Accept | Chosen | Preempted | None]
+ReplyCounter = Callable[[str, AcceptorReply], Accept | Chosen | Preempted | None]
 
 
 class Recovery(Voter):
@@ -195,7 +195,7 @@ class Recovery(Voter):
             await asyncio.sleep(PAUSE_S * (0.5 + node.rng.random()))
 
     async def _ask(
-        self, names: list[str], request: EpochPrepare | EpochAccept, count_reply: CountReply
+        self, names: list[str], request: EpochPrepare | EpochAccept, count_reply: ReplyCounter
     ) -> Accept | Chosen | Preempted | None:
         """Sends a Paxos request to every surviving member, and passes each reply to `count_reply`. Returns the result
         that decides the phase, or None if there is none or a member has a newer topology. Raises if any request fails.

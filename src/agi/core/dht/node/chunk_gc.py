@@ -33,7 +33,7 @@ from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
 
 NAME = "chunks"
-PERIOD_S = 50.0
+SWEEP_INTERVAL_S = 50.0
 """The shortest pause between sweeps. It is below `chores.STORED_FROM_S`, so that no due time is stored and an idle node
 writes nothing to its disk."""
 GRACE_S = 120.0
@@ -80,7 +80,7 @@ class ChunkCollector(Sweep):
                     orphans.put(name, since_ms, version)
                 else:
                     orphans, self._at = self._found, b"%b%016x" % (_PREFIX, version) if version else b""
-        self._node.chores.add(Chore(NAME, self.sweep, PERIOD_S, PERIOD_S, 0, self._place, parses=True))
+        self._node.chores.add(Chore(NAME, self.sweep, SWEEP_INTERVAL_S, SWEEP_INTERVAL_S, 0, self._place, parses=True))
 
     def _place(self) -> bytes:
         """Encodes the known orphans and the sweep's position for the next process, so that short-lived nodes free them
@@ -101,7 +101,7 @@ class ChunkCollector(Sweep):
         self._finish()
         if failure is not None:
             raise failure
-        return min(PAUSE_MAX_S, max(PERIOD_S, IDLE_FACTOR * self._searched_s))
+        return min(PAUSE_MAX_S, max(SWEEP_INTERVAL_S, IDLE_FACTOR * self._searched_s))
 
     def _begin_page(self) -> None:
         self._page_began = self._node.clock.monotonic()
@@ -137,7 +137,7 @@ class ChunkCollector(Sweep):
         if version := max(version, found):
             self._found.put(name, since_ms, version)
             if abs(now_ms - since_ms) >= GRACE_S * 1000:
-                await self._delete_older(list(filter(self._node.leads, chunks)), version)
+                await self._delete_older_chunks(list(filter(self._node.leads, chunks)), version)
 
     async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
         """Returns the values that have neither a running writer nor a manifest. Each of `values` is a list of chunk
@@ -161,7 +161,7 @@ class ChunkCollector(Sweep):
                 orphans.append((chunks, hlc_of(record) if record else 0))
         return orphans
 
-    async def _delete_older(self, chunks: list[bytes], version: int) -> None:
+    async def _delete_older_chunks(self, chunks: list[bytes], version: int) -> None:
         """Deletes the orphaned chunks that are older than `version`, a version of the user key that they
         belonged to."""
         is_certain = False

@@ -66,7 +66,7 @@ class NodeComponents(NodeBase):
     table: HostTable | None
     exposed = False
     restoring = ""
-    impostor = ""
+    wrong_cluster_reason = ""
     """Why the node serves no requests, if it has taken the place of another cluster's member without having that
     member's data (I1). Otherwise empty."""
     on_pubsub: Callable[[bytes], None] | None = None
@@ -81,7 +81,13 @@ class NodeComponents(NodeBase):
         Calls that need no quorum then work, and the others fail individually. It becomes false when the node stops or
         leaves the cluster: clients fail over, and in-flight requests finish before the connections close.
         """
-        return self._settled and not self.stopping and not self._leaving and not self.restoring and not self.impostor
+        return (
+            self._settled
+            and not self.stopping
+            and not self._leaving
+            and not self.restoring
+            and not self.wrong_cluster_reason
+        )
 
     @cached_property
     def queue_slots(self) -> SlotPool:
@@ -110,11 +116,11 @@ class NodeComponents(NodeBase):
         if self.restoring:
             return f"the restore of snapshot {self.restoring} has not finished; if it was interrupted, run it again"
         if (
-            trouble := self.impostor
+            trouble := self.wrong_cluster_reason
             or self.sweeper.store_away
             or self.epochs.not_stored
             or self.stall.reason
-            or self.cut_off
+            or self.no_quorum_reason
         ):
             return trouble
         me = self.topology.by_id.get(self.node_id)
@@ -123,7 +129,7 @@ class NodeComponents(NodeBase):
         return ""
 
     @property
-    def cut_off(self) -> str:
+    def no_quorum_reason(self) -> str:
         """Why the node reaches too few peers for quorums, or an empty string if it reaches enough."""
         missing = sorted(self.peers.all.keys() - self.peers.usable.keys())
         if (

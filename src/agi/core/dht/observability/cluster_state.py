@@ -29,7 +29,7 @@ COPIED_FIELDS = (
 """The fields of a node's statistics that are copied unchanged into its row in `agi-dht top` and the console."""
 NOT_CHECKED = "not checked, since repair.interval_ms is 0: whether replicas miss anything at "
 SPREAD = "Some keys have several replicas on one host. To spread them over the hosts:"
-OVERDUE_S = 3600
+OVERDUE_AFTER_S = 3600
 """Background work is reported once it is this late. A healthy run on a large store takes minutes."""
 _NUMBERS = ("no", "one", "two", "three", "four", "five", "six", "seven", "eight", "nine")
 
@@ -244,7 +244,7 @@ class ClusterState:
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
                 if not link["connected"] and (line := f"{node['node_id']} to {peer}: {link['error']}") not in reasons:
                     yield line
-        yield from backlog({node["node_id"]: node for node in self.nodes})
+        yield from backlog_warnings({node["node_id"]: node for node in self.nodes})
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
 
@@ -269,7 +269,7 @@ class ClusterState:
         yield from (line for line in self.reasons if not line.startswith(tuple(gone)))
         for node in self.nodes:
             yield from _fast_transports(node)
-        yield from backlog({node["node_id"]: node for node in self.nodes})
+        yield from backlog_warnings({node["node_id"]: node for node in self.nodes})
         yield from self._host_advice()
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
@@ -422,7 +422,7 @@ def damage(states: Answers) -> list[str]:
     return lines
 
 
-def backlog(states: Answers) -> list[str]:
+def backlog_warnings(states: Answers) -> list[str]:
     """Returns a line for each way in which garbage collection or other background work has fallen behind."""
     nodes = {name: state["reclaim"] for name, state in sorted(states.items()) if state.get("reclaim")}
     stopped = [each for each in nodes.values() if each.get("stopped_by")]
@@ -435,7 +435,7 @@ def backlog(states: Answers) -> list[str]:
             lines.append(f"garbage collection keeps failing at {name}: {failure}")
         if each.get("slowing_writers"):
             lines.append(f"{name} is slowing writes, until its garbage collection has caught up")
-        late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_S}
+        late = {chore: late_s for chore, late_s in each.get("overdue_s", {}).items() if late_s >= OVERDUE_AFTER_S}
         if late and not each.get("stopped_by"):
             chores = ", ".join(f"{chore} by {span_text(late_s)}" for chore, late_s in late.items())
             lines.append(f"{name} has overdue background work: {chores} (agi-dht docs operations)")

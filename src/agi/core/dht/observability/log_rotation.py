@@ -19,11 +19,11 @@ from agi.core.dht import system
 
 _log = structlog.get_logger("agi.core.dht.observability.log_rotation")
 
-CREATE_AFTER_S = 0.2
+RECREATE_DELAY_S = 0.2
 """How long to wait before creating a missing file, because logrotate may be about to create it."""
 LOG_BYTES_MAX = 1 << 20
 """The size limit of a log file that no operator rotates, such as that of local mode."""
-_COPY_BYTES = 1 << 20
+_COPY_BLOCK_BYTES = 1 << 20
 
 
 class MovedFile:
@@ -91,7 +91,7 @@ class MovedFile:
                 if os.path.samestat(self._path.stat(), before):
                     return
             elif before.st_nlink and "log_file_not_reopened" not in self._warned:
-                threading.Event().wait(CREATE_AFTER_S)
+                threading.Event().wait(RECREATE_DELAY_S)
             flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | system.O_PLAIN
             present = os.open(self._path, flags, stat.S_IMODE(before.st_mode))
         except OSError as error:  # If the directory is gone or not writable, keep using the old file.
@@ -114,10 +114,10 @@ class MovedFile:
 def _drop_lines(file: BinaryIO, start: int, end: int) -> int:
     """Removes the lines that begin between two offsets, and returns their size."""
     file.seek(end)
-    dropped = end + len(file.readline(_COPY_BYTES)) - start
+    dropped = end + len(file.readline(_COPY_BLOCK_BYTES)) - start
     while True:  # Up to the current end, in case another process has begun to append.
         file.seek(start + dropped)
-        if not (block := file.read(_COPY_BYTES)):
+        if not (block := file.read(_COPY_BLOCK_BYTES)):
             break
         file.seek(start)
         start += file.write(block)

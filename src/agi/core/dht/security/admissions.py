@@ -24,16 +24,16 @@ class Admission:
     Attributes:
         end: ends it, for the given reason.
         who: the authenticated peer, once it is known.
-        distrusts: how many times a CA had been removed from the trusted ones before the TLS handshake, so that a later
-            removal can be detected. None without TLS.
-        permit: applies the peer's permissions after the roles have changed. If it raises a DHTError, the connection
-            or call ends with that error.
+        ca_removals: how many times a CA had been removed from the trusted ones before the TLS handshake, so that a
+            later removal can be detected. None without TLS.
+        apply_permissions: applies the peer's permissions after the roles have changed. If it raises a DHTError, the
+            connection or call ends with that error.
     """
 
     end: Callable[[DHTError], None]
     who: Principal | None = None
-    distrusts: int | None = None
-    permit: Callable[[Permissions | None], None] | None = None
+    ca_removals: int | None = None
+    apply_permissions: Callable[[Permissions | None], None] | None = None
 
 
 class Admissions:
@@ -53,7 +53,7 @@ class Admissions:
         """Ends the admissions whose certificate is no longer valid, and those for which `authorize` raises."""
         for admission in list(self._open):
             try:
-                self.identity.recheck(admission.who, admission.distrusts)
+                self.identity.recheck(admission.who, admission.ca_removals)
                 if authorize is not None:
                     authorize(admission)
             except DHTError as error:

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from agi.core.dht.transport.refusals import Refusals
 
-GRPC_DESCRIPTORS = 3
+DESCRIPTORS_PER_GRPC_CONNECTION = 3
 """A gRPC connection takes the caller's socket, and both ends of the connection from the proxy to the gRPC server."""
-GRPC_SHARE = 7 / 8
+GRPC_BUDGET_FRACTION = 7 / 8
 """gRPC connections are refused once this much of the budget is in use, which leaves room for other nodes and for
 operators."""
 
@@ -24,12 +24,12 @@ class DescriptorBudget:
 
     def admit_grpc(self, peer: str) -> bool:
         """Takes the descriptors for a gRPC connection, or logs its refusal and returns False."""
-        if self.used + GRPC_DESCRIPTORS > self.most * GRPC_SHARE:
+        if self.used + DESCRIPTORS_PER_GRPC_CONNECTION > self.most * GRPC_BUDGET_FRACTION:
             reason = f"connections use nearly all of their {self.most} file descriptors: raise the limit on open files"
             self._refusals.add("link_refused", reason, peer=peer)
             return False
-        self.used += GRPC_DESCRIPTORS
+        self.used += DESCRIPTORS_PER_GRPC_CONNECTION
         return True
 
     def release_grpc(self) -> None:
-        self.used -= GRPC_DESCRIPTORS
+        self.used -= DESCRIPTORS_PER_GRPC_CONNECTION

@@ -13,7 +13,7 @@ from agi.core.dht.types import format_address, parse_address
 
 EVERYWHERE = ("0.0.0.0", "::")
 """All addresses of this machine."""
-ATTEMPTS = 20
+BIND_ATTEMPTS = 20
 """How many attempts are made to find a port that is free on all addresses, when any port will do."""
 _NO_SUCH_ADDRESS = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 
@@ -32,7 +32,7 @@ def bind(
 
     Raises ConnectFailed.
     """
-    for attempts_left in reversed(range(ATTEMPTS if port == 0 and len(hosts) > 1 else 1)):
+    for attempts_left in reversed(range(BIND_ATTEMPTS if port == 0 and len(hosts) > 1 else 1)):
         bound: list[socket.socket] = []
         wanted = port
         missing: OSError | None = None

@@ -69,7 +69,7 @@ async def _serve(port: int) -> None:
                 return None
             return await handler(replace(request, path=f"/{rest}"))
 
-        server = HttpServer({}, pages=partial(answer, page), actions=partial(answer, page.act))
+        server = HttpServer({}, pages=partial(answer, page), actions=partial(answer, page.answer_post))
         await server.listen("127.0.0.1", port)
         try:
             output.line(f"http://127.0.0.1:{server.port}/{secret}/")

@@ -38,7 +38,7 @@ def admit(node: ClusterNode, who: Principal | None, peer: str) -> None:
             node.guard.check(who)
             if admission is not None:
                 admission.who = who
-                node.guard.identity.recheck(who, admission.distrusts)
+                node.guard.identity.recheck(who, admission.ca_removals)
         except IdentityRefused as error:
             node.refusals.add("call_refused", str(error), peer=connection.address, name=author_of(who, "gRPC"))
             if admission is not None:
@@ -85,7 +85,7 @@ async def run_while_allowed(
             node.deny(caller_address(call.peer()), call.who, message)
             raise guard.denial(call.who, permissions)
 
-    guard.admissions.add(admission := Admission(end, call.who, permit=permit))
+    guard.admissions.add(admission := Admission(end, call.who, apply_permissions=permit))
     try:
         async with scope:
             return await run()

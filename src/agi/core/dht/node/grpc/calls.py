@@ -37,7 +37,8 @@ class CallRow(NamedTuple):
         answer: executes that message.
         counted: the operation label in metrics and traces, or empty if the call is not counted.
         level, event, keys: the lowest audit level that logs the call, and the content of its audit entry.
-        uploads: whether more messages follow the request. `answer` then claims the idempotency key, once it has them.
+        is_client_streaming: whether more messages follow the request. `answer` then claims the idempotency key, once it
+            has them.
     """
 
     to_message: Callable[[Any, ServiceCall], messages.Message]
@@ -46,7 +47,7 @@ class CallRow(NamedTuple):
     level: int
     event: str
     keys: Callable[[Any], Iterable[str]]
-    uploads: bool = False
+    is_client_streaming: bool = False
 
 
 def _key(request: Any) -> list[str]:
@@ -57,7 +58,7 @@ def _lock(request: Any) -> list[str]:
     return [LOCK_PREFIX.decode() + request.lock]
 
 
-def _queue(request: Any) -> list[str]:
+def _queue_names(request: Any) -> list[str]:
     return [request.queue]
 
 
@@ -81,7 +82,7 @@ def check_calls(rows: Mapping[str, CallRow]) -> None:
     if unknown := set(rows) - set(methods):
         raise ImportError(f"rows in CALLS without a call in dht.proto (run `make proto`): {', '.join(sorted(unknown))}")
     for name, row in rows.items():
-        kind = pb.PutRequest if row.uploads else getattr(pb, methods[name].input_type.name)
+        kind = pb.PutRequest if row.is_client_streaming else getattr(pb, methods[name].input_type.name)
         accepted = get_type_hints(row.to_message).get("request", object)
         if not issubclass(kind, accepted):
             raise ImportError(f"{name}: {row.to_message.__name__}() must accept a {kind.__name__}; it takes {accepted}")
@@ -108,16 +109,16 @@ CALLS = {
         "transact",
         lambda asked: [each.key for each in (*asked.reads, *asked.writes)],
     ),
-    "AddJobs": CallRow(requests.queue, queues.add, "update", WRITES, "queue", _queue),
-    "NextJob": CallRow(requests.queue, queues.next_job, "", WRITES, "queue", _queue),
-    "SubmitJob": CallRow(requests.queue, jobs.submit, "update", WRITES, "queue", _queue),
+    "AddJobs": CallRow(requests.queue, queues.add, "update", WRITES, "queue", _queue_names),
+    "NextJob": CallRow(requests.queue, queues.next_job, "", WRITES, "queue", _queue_names),
+    "SubmitJob": CallRow(requests.queue, jobs.submit, "update", WRITES, "queue", _queue_names),
     "GetJob": CallRow(requests.get_job, jobs.get, "", ALL, "get", lambda asked: [asked.queue, asked.id]),
-    "CancelJob": CallRow(requests.queue, jobs.cancel, "update", WRITES, "queue", _queue),
+    "CancelJob": CallRow(requests.queue, jobs.cancel, "update", WRITES, "queue", _queue_names),
     "AcquireLock": CallRow(locks.checked, locks.acquire, "", WRITES, "put", _lock),
     "RenewLock": CallRow(locks.checked, locks.renew, "update", WRITES, "put", _lock),
     "ReleaseLock": CallRow(locks.checked, locks.release, "update", WRITES, "put", _lock),
     "GetStream": CallRow(requests.get_stream, streams.get_stream, "get", ALL, "get", _key),
-    "PutStream": CallRow(requests.update, streams.put_stream, "put", WRITES, "put", _key, uploads=True),
+    "PutStream": CallRow(requests.update, streams.put_stream, "put", WRITES, "put", _key, is_client_streaming=True),
     "Touch": CallRow(requests.update, keys.touch, "update", WRITES, "touch", _key),
     "Scan": CallRow(requests.scan, keys.scan, "scan", ALL, "scan", lambda asked: keys_as_text(remaining_range(asked))),
     "Collection": CallRow(requests.collection, search.define, "", WRITES, "collection", _collection),

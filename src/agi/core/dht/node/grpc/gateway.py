@@ -158,7 +158,7 @@ class Gateway:
             self._lasting[what] -= 1
             self.in_flight += 1
 
-    def fail_waiting(self) -> None:
+    def fail_waiting_calls(self) -> None:
         """Fails the calls that wait for the coordinator, after the node has stopped."""
         for future, kind in list(self._waiting.items()):
             if not future.done():
@@ -232,7 +232,7 @@ class Gateway:
             raise
         if not any(result.error.retryable for result in getattr(response, "results", ())):
             # If this fails, a retry finds the result in the keys' histories.
-            await claim.finish(claim.succeeded(response))
+            await claim.finish(claim.final_receipt(response))
         return response
 
     async def _run(self, call: ServiceCall, ops: list[messages.Op]) -> list[messages.OpResult]:

@@ -18,7 +18,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import ServiceCall
 from agi.core.dht.node.grpc.parts import parts_reader
-from agi.core.dht.node.grpc.queues import ATTEMPTS, CallStore
+from agi.core.dht.node.grpc.queues import DEFAULT_JOB_ATTEMPTS, CallQueueStore
 from agi.core.dht.node.grpc.transactions import commit_call
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
@@ -53,7 +53,7 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
     request: pb.SubmitJobRequest = call.request
     gateway.node.ready_coordinator()
     record, store = _new_record(request), NodeQueueStore(gateway.node, call.timeout_ms / 1000)
-    lanes, job_id = Lanes(QueueSteps(store, QueueKeys(request.queue), ATTEMPTS)), job_id_of(record.entry)
+    lanes, job_id = Lanes(QueueSteps(store, QueueKeys(request.queue), DEFAULT_JOB_ATTEMPTS)), job_id_of(record.entry)
     await lanes.open(record.priority)
     lane, response = lanes.lane(record.priority), pb.SubmitJobResponse(id=job_id)
     entry = OutboxEntry([StoredJob(record.entry, request.body, added_ms=store.wall_ms())], request.delay_ms / 1000)
@@ -157,7 +157,7 @@ async def cancel(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Can
     """Cancels a submitted job. Raises InvalidRequest, Unavailable, OutcomeUnknown."""
     request: pb.CancelJobRequest = call.request
     gateway.node.ready_coordinator()
-    records = JobRecords(CallStore(gateway.node, call), QueueKeys(request.queue))
+    records = JobRecords(CallQueueStore(gateway.node, call), QueueKeys(request.queue))
     try:
         return pb.CancelJobResponse(found=True, cancelled=await records.cancel(checked_job_id(request.id)))
     except NotFound:

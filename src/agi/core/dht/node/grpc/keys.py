@@ -8,8 +8,8 @@ from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import (
-    CLIENT_BYTES_MAX,
     REPLY_BYTES_MAX,
+    RESPONSE_BYTES_MAX,
     ServiceCall,
     Stage,
     cursor_of,
@@ -96,7 +96,7 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
             size += len(record) + ENTRY_BYTES
             results.append(pb.BatchGetResponse.Result(found=True, record=record_of(record)))
     response = pb.BatchGetResponse(results=results)
-    if batch.has_errors and response.ByteSize() > CLIENT_BYTES_MAX:
+    if batch.has_errors and response.ByteSize() > RESPONSE_BYTES_MAX:
         _omit_repeated_messages(response)
     return response
 

@@ -74,7 +74,7 @@ Conditional: TypeAlias = (
 )
 """The gRPC write requests that may run through consensus. Put and Delete do so only with a condition or a fencing
 token; the others always do."""
-_IDEMPOTENT = (
+_IDEMPOTENT_REQUESTS = (
     pb.AcquireLockRequest,
     pb.RenewLockRequest,
     pb.ReleaseLockRequest,
@@ -83,7 +83,7 @@ _IDEMPOTENT = (
     pb.CollectionRequest,
     pb.DeleteItemsRequest,
 )
-CLIENT_BYTES_MAX = 4 * 1024 * 1024
+RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 """The largest response that gRPC clients accept by default."""
 REPLY_BYTES_MAX = 3 * 1024 * 1024
 """Limits the record bytes in a response, unless a single record is larger. gRPC clients accept 4 MiB by default, and
@@ -140,7 +140,7 @@ class CheckedKeys:
         if known is None:
             code, message, needed, answered = wire
             error = from_wire(code, message[:KEY_ERROR_CHARS_MAX], needed, answered)
-            error, retryable = reported(error, wrote=False, resent=self.repeatable, repeatable=self.repeatable)
+            error, retryable = error_to_report(error, wrote=False, resent=self.repeatable, repeatable=self.repeatable)
             known = self._known[wire] = error_detail(error, retryable=retryable)
         return known
 
@@ -220,10 +220,10 @@ def may_be_resent(request: Any) -> bool:
 def is_idempotent(request: Any) -> bool:
     """Whether sending the request again is safe even without an idempotency key."""
     has_job_key = isinstance(request, pb.AddJobsRequest | pb.SubmitJobRequest) and bool(request.key)
-    return has_job_key or isinstance(request, _IDEMPOTENT)
+    return has_job_key or isinstance(request, _IDEMPOTENT_REQUESTS)
 
 
-def reported(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
+def error_to_report(error: DHTError, *, wrote: bool, resent: bool, repeatable: bool) -> tuple[DHTError, bool]:
     """Returns the error to report for a failed write, and whether it is retryable.
 
     Every error except OutcomeUnknown promises that nothing was written. An error therefore becomes OutcomeUnknown if an

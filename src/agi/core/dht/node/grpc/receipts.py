@@ -42,10 +42,10 @@ from agi.core.dht.protocol.space import DELETE_RECEIPT_MARK, RECEIPT_PREFIX
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
-KEPT_MS = 600_000
+RECEIPT_TTL_MS = 600_000
 """How long after an attempt its retries are still recognized."""
 IDEMPOTENCY_KEY_BYTES_MAX = 128
-PROBE_S = 0.01
+PROBE_INTERVAL_S = 0.01
 """The interval between a resumed write's probes. Fewer than WINDOW other operations may run on a key in this time, or
 they hide the write's outcome."""
 _NO_VERSION = 1
@@ -132,7 +132,7 @@ class Claim:
         new = self.receipt
         while self._node.clock.monotonic() < self._until:
             try:
-                self.version = await self._store(self.receipt, KEPT_MS + self.left_ms)
+                self.version = await self._store(self.receipt, RECEIPT_TTL_MS + self.left_ms)
                 return
             except VersionConflict:
                 found = await self._operate(Op(LOOK_NAME, self.key, LOOK))
@@ -144,7 +144,7 @@ class Claim:
                 return
         raise TimedOut("timed out claiming the idempotency key")
 
-    def succeeded(self, response: Message) -> Receipt:
+    def final_receipt(self, response: Message) -> Receipt:
         """Returns the final receipt for this response."""
         return msgspec.structs.replace(self.receipt, response=(response.DESCRIPTOR.name, response.SerializeToString()))
 
@@ -157,7 +157,7 @@ class Claim:
         """Stores the result. Returns False if that failed, or if a later attempt has taken over."""
         if not self.receipt.is_final:
             try:
-                await self._store(final, KEPT_MS)
+                await self._store(final, RECEIPT_TTL_MS)
             except DHTError:
                 return False
         # Throttle, so that garbage collection keeps up with receipts.
@@ -169,7 +169,7 @@ class Claim:
         """Runs operations and returns their results. Each takes effect at most once across all attempts."""
         for place, op in enumerate(ops):
             op.name, op.since, op.retry = self.name(place), self.receipt.since, self.resumed
-        results = await self._outwait_first_attempt(ops, run) if self.resumed else {}
+        results = await self._wait_out_first_attempt(ops, run) if self.resumed else {}
         if left := [op for op in ops if op.name not in results]:
             results.update(zip([op.name for op in left], await run(left), strict=True))
         return [results[op.name] for op in ops]
@@ -198,7 +198,7 @@ class Claim:
                         versions[op.key] = conflict.version
         return removed
 
-    async def _outwait_first_attempt(
+    async def _wait_out_first_attempt(
         self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]
     ) -> dict[bytes, OpResult]:
         """Waits until the request's first attempt can no longer start its operations without checking for a retry
@@ -222,7 +222,7 @@ class Claim:
                 else:
                     results[op.name] = result
             if ops := [op for op in ops if op.name not in results]:
-                await asyncio.sleep(PROBE_S)
+                await asyncio.sleep(PROBE_INTERVAL_S)
         return results
 
     async def _store(self, receipt: Receipt, ttl_ms: int) -> int:

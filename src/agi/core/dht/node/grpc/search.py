@@ -123,14 +123,14 @@ async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.Se
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
     await _set_definition(gateway, message, call)
     message.vector = vectors_of(call.request.vector, message.dims)
-    answer = await _find_loaded(gateway, message, call)
+    answer = await _search_once_loaded(gateway, message, call)
     hits = _hits(answer, message.collection)
     if len(hits) < len(answer.keys):
         raise InvalidRequest("the search results do not fit in one gRPC response: lower the request's `limit`")
     return pb.SearchResponse(hits=hits)
 
 
-async def _find_loaded(gateway: Gateway, message: Nearest, call: ServiceCall) -> NearestReply:
+async def _search_once_loaded(gateway: Gateway, message: Nearest, call: ServiceCall) -> NearestReply:
     """Runs a search. If the call has no deadline, waits for nodes that are still loading the collection."""
     message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
     until, loading = now() + LOADING_S, False

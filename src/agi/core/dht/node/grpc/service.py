@@ -31,10 +31,10 @@ from agi.core.dht.node.grpc.messages import (
     ServiceCall,
     Stage,
     TolerantServer,
+    error_to_report,
     is_idempotent,
     may_be_resent,
     parent_of,
-    reported,
 )
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.observability.metrics import ANSWERS
@@ -100,7 +100,7 @@ class Service:
         if self._poll is not None:
             self._poll.cancel()
             await asyncio.gather(self._poll, return_exceptions=True)
-        self._gateway.fail_waiting()
+        self._gateway.fail_waiting_calls()
 
     def _poll_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -156,7 +156,7 @@ class Service:
         authorize(node, message, call)
         if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
             audit(node, call, WRITES, "delete", partial(keys_as_text, deleted))
-        if not row.uploads and (row.level == WRITES or type(message) is messages.Update):
+        if not row.is_client_streaming and (row.level == WRITES or type(message) is messages.Update):
             call.stage = Stage.WRITING
         if node.guard is None:
             return self._execute(row, message, call)
@@ -164,7 +164,11 @@ class Service:
 
     def _execute(self, row: CallRow, message: messages.Message, call: ServiceCall) -> Awaitable[Any]:
         request = call.request
-        if getattr(request, "idempotency_key", "") and not row.uploads and self._changes_keys(message, call):
+        if (
+            getattr(request, "idempotency_key", "")
+            and not row.is_client_streaming
+            and self._changes_keys(message, call)
+        ):
             content = request.DESCRIPTOR.name.encode() + request.SerializeToString(deterministic=True)
             return self._gateway.once(
                 call, xxhash.xxh3_128_digest(content), partial(row.answer, self._gateway, message, call)
@@ -199,5 +203,5 @@ async def _fail(context: Context, error: DHTError, request: Any, call: ServiceCa
     repeatable = resent or stage is Stage.REPEATABLE or is_idempotent(request)
     # An attempt that has claimed its idempotency key knows whether it is the first.
     unsure = resent and (call is None or call.claim is None)
-    error, retryable = reported(error, wrote=stage >= Stage.WRITTEN, resent=unsure, repeatable=repeatable)
+    error, retryable = error_to_report(error, wrote=stage >= Stage.WRITTEN, resent=unsure, repeatable=repeatable)
     await abort(context, error, retryable=retryable)

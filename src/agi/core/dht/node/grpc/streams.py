@@ -50,13 +50,13 @@ STEP_S = 15.0
 """The maximum timeout of one read or write, however distant the call's deadline is."""
 WORK_RENEWAL_S = 900.0
 """How often an upload renews its work record. Python clients consider the record abandoned after an hour."""
-LEASE_MS = 2_700_000
+UPLOAD_LEASE_MS = 2_700_000
 """How long after its work record was last written an upload may still write its manifest, even if this node stalls."""
 OUTLIVE_S = 60.0
 """Chunks expire this much later than their manifest, which a reader may have read just before it expired."""
 DRAIN_S = 1.0
 """How long the node discards a failed upload's remaining messages before it sends the error."""
-DELETE_KEYS = 1000
+CHUNKS_PER_DELETE = 1000
 """How many chunks one request deletes."""
 DELETE_CHUNKS_MAX = 100_000
 """The most chunks of one value that an upload deletes, because a manifest may list any number. Garbage collection
@@ -205,7 +205,7 @@ class Upload:
             digest = await self._receive()
             before = await _record(self._node, self._call, self._key)
             if self._head.id:
-                self._op.deadline_ms = physical_ms(await self._keep_work_record()) + LEASE_MS
+                self._op.deadline_ms = physical_ms(await self._renew_work_record()) + UPLOAD_LEASE_MS
             if self._expires is not None:
                 # An absolute time, so that a delayed manifest cannot outlive its chunks.
                 self._op.expires_ms = self._node.clock.wall_ms() + max(1, int(self._left_s() * 1000))
@@ -221,7 +221,7 @@ class Upload:
         except DHTError:
             self._store.later(self._remove([self._head]))
             raise
-        self._store.later(self._remove_unused(None if before is None else large.head_of(before[HEADER:])))
+        self._store.later(self._delete_unused_chunks(None if before is None else large.head_of(before[HEADER:])))
         return version
 
     async def _receive(self) -> bytes:
@@ -231,7 +231,7 @@ class Upload:
         terms, content = msgspec.msgpack.encode(op), xxhash.xxh3_128(rest)
         while (message := await receive(self._call.context, "data", "size")).HasField("data"):
             if self._head.id and self._node.clock.boottime() >= self._renew_at:
-                await self._keep_work_record()
+                await self._renew_work_record()
             content.update(data := message.data)
             rest += data
             while len(rest) > group:
@@ -277,7 +277,7 @@ class Upload:
             raise InvalidTTL(f"ttl_ms must be longer than the upload; got {self._call.request.ttl_ms}")
         return left_s
 
-    async def _keep_work_record(self) -> int:
+    async def _renew_work_record(self) -> int:
         """Renews, if due, the work record that protects the upload's chunks from garbage collection. Returns the
         record's version. Raises Unavailable if the record is gone."""
         record, now = await _record(self._node, self._call, self._work), self._node.clock.boottime()
@@ -290,7 +290,7 @@ class Upload:
                 return decided(await self._node.ready_coordinator().proposer.operate(op, STEP_S)).version
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
 
-    async def _remove_unused(self, old: LargeHead | None) -> None:
+    async def _delete_unused_chunks(self, old: LargeHead | None) -> None:
         """Deletes the chunks of the previous value (`old`) and of this upload, except those that the key refers to now.
         This upload's are unused if an earlier attempt or a later write has set the key."""
         heads = [head for head in (old, self._head) if head is not None and head.id]
@@ -303,7 +303,7 @@ class Upload:
         """Deletes the chunks of these values, and then the work record."""
         for head in heads:
             chunks = islice(large.ChunkNames(self._key, head), DELETE_CHUNKS_MAX)
-            while batch := list(islice(chunks, DELETE_KEYS)):
+            while batch := list(islice(chunks, CHUNKS_PER_DELETE)):
                 await self._store.delete(batch)
         if self._head.id:
             await self._store.delete([self._work])

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from agi.core.dht.node.grpc.gateway import Gateway
-from agi.core.dht.node.grpc.messages import CLIENT_BYTES_MAX, ServiceCall
+from agi.core.dht.node.grpc.messages import RESPONSE_BYTES_MAX, ServiceCall
 from agi.core.dht.node.grpc.parts import parts_reader
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire import messages
 from agi.core.dht.watch.inbox import Events
 from agi.core.dht.watch.reassembly import OmittedValue, Reassembler
 
-WATCHED_BYTES_MAX = CLIENT_BYTES_MAX - 2048
+WATCHED_BYTES_MAX = RESPONSE_BYTES_MAX - 2048
 """The default size limit for a value in a watch event. A larger value is omitted, because it would exceed gRPC's
 default message limit of 4 MiB and break the stream each time it is reopened. The 2 KiB to spare are for the key."""
 

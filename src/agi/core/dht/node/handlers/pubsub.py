@@ -32,7 +32,7 @@ HELD_REPLIES_MAX = 4096
 _NOTHING = msgspec.msgpack.encode({})
 
 
-class PortFeed:
+class SidecarPipeWriter:
     """Writes pub/sub messages to the Redis sidecar's pipe. Drops them if the sidecar falls behind despite
     flow control."""
 
@@ -95,8 +95,8 @@ class PubSubRelay:
             for session, link, number in held:
                 session.answer(link, QueryReply(number, _NOTHING))
 
-    async def drained(self) -> None:
+    async def wait_until_drained(self) -> None:
         """Waits until the local Redis port has taken the messages that this node has received."""
-        if isinstance(feed := self._node.on_pubsub, PortFeed):
+        if isinstance(feed := self._node.on_pubsub, SidecarPipeWriter):
             with contextlib.suppress(OSError):  # The port has exited.
                 await feed.pipe.drain()

@@ -182,7 +182,7 @@ class Queries:
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
             "change": lambda: node.changes.order(_order(key)),
             "room": lambda: node.reclaimer.leftovers.ready_for_change(gains=bool(key)),
-            PUBLISHED: self._pubsub.drained,
+            PUBLISHED: self._pubsub.wait_until_drained,
             "repair_state": node.antientropy.repair_state,
             "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), SURVIVING_KEYS_PER_PAGE),
             "compact": lambda: node.compaction.order(key),

@@ -30,12 +30,12 @@ HEAD_BYTES = 32
 """How many leading bytes of a value a polled watch event carries. They are enough to tell the value's Redis type."""
 POLL_S = 1.0
 """How often the watches are checked against the current cluster members and connections, and idle ones are closed."""
-CUT_OFF_S = 5.0
+NO_QUORUM_TIMEOUT_S = 5.0
 """After this long without a quorum, a node ends its watches, because it may be missing the other nodes' writes."""
 EARLY_MS = 100
 """The tolerance for clock skew: a key that disappears up to this long before its expiry counts as expired."""
 
-_Polled = tuple[str, bytes | None, int, bool, int]
+_PolledEventFields = tuple[str, bytes | None, int, bool, int]
 """The fields of `PolledEvent` in redis/engine/watches.py."""
 
 
@@ -78,7 +78,7 @@ class _PolledEvents(Events):
             self._expiries[name] = expires_ms
         super().on_change(key, version, value)
 
-    def take_polled(self) -> _Polled:
+    def take_event_fields(self) -> _PolledEventFields:
         name, value, version, is_complete = self.take()
         expires_ms = self._expiries.get(name, 0)
         if value is None and name.encode() not in self._waiting:
@@ -109,7 +109,7 @@ class RelayedWatches:
             self._ticks = True
             self._node.own(self._tick(), "watches of callers")
 
-    async def changes(self, number: int, what: bytes) -> list[_Polled]:
+    async def changes(self, number: int, what: bytes) -> list[_PolledEventFields]:
         """Returns the next events of a watch, waiting up to CHANGES_S for one (protocol/access.py, CHANGES).
 
         The caller picks `number` to identify the watch. The first call starts it on the key or prefix in `what`. The
@@ -128,7 +128,7 @@ class RelayedWatches:
         except DHTError:
             del self._asked[number]
             raise
-        events = [asked.take_polled() for _ in range(len(asked))]
+        events = [asked.take_event_fields() for _ in range(len(asked))]
         if asked.has_room():
             self.watch_manager.has_room(asked)
         return events
@@ -147,9 +147,9 @@ class RelayedWatches:
             if now > looked_at + POLL_S:
                 looked_at = now
                 self._close_idle(now)
-                if not (reason := self._node.cut_off):
+                if not (reason := self._node.no_quorum_reason):
                     connected_at = now
-                elif now > connected_at + CUT_OFF_S:
+                elif now > connected_at + NO_QUORUM_TIMEOUT_S:
                     self.watch_manager.end(NotReady(f"{self._node.node_id} is cut off: {reason}"))
                 self.watch_manager.wake_all()
             self.watch_manager.tick(now)

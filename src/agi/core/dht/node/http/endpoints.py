@@ -32,8 +32,10 @@ def admin_server(node: ClusterNode) -> HttpServer:
         return await (_metrics(node, request) if request.path == "/metrics" else console(request))
 
     if guard is None:
-        return HttpServer(_routes(node), pages=pages, actions=console.act)
-    return HttpServer(_routes(node), guard.identity, guard.knows, OPEN_PAGES, pages, guard.admissions, console.act)
+        return HttpServer(_routes(node), pages=pages, actions=console.answer_post)
+    return HttpServer(
+        _routes(node), guard.identity, guard.knows, OPEN_PAGES, pages, guard.admissions, console.answer_post
+    )
 
 
 def decommissioned_server(reason: str, identity: Identity | None = None) -> HttpServer:

@@ -76,7 +76,7 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
     if config.storage.backend == "redis":
         others = await _others_on_server(config)
     elif config.storage.backend == "rocksdb" and NODE_ID in config.storage.path:
-        others = await asyncio.to_thread(_others_in_directories, config)
+        others = await asyncio.to_thread(_other_member_directories, config)
     else:
         return config
     own = [other for other in others if other.last.host == config.store_name()]
@@ -99,7 +99,7 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
     raise FolderMismatch(f"{named} holds no data, but {found}. If that was this node under another name, {ways}")
 
 
-def _others_in_directories(config: Config) -> list[_Candidate]:
+def _other_member_directories(config: Config) -> list[_Candidate]:
     """Returns the directories of cluster members that used this port, unless this node's own directory has data."""
     if has_store(config.storage_path()):
         return []
@@ -125,7 +125,7 @@ def _others_in_directories(config: Config) -> list[_Candidate]:
 
 async def _others_on_server(config: Config) -> list[_Candidate]:
     """Returns the namespaces on the Redis server in which cluster members used this port. It is the Redis backend's
-    counterpart of `_others_in_directories`."""
+    counterpart of `_other_member_directories`."""
     found = []
     prefix = _keys(config, "")
     for name, read, used in await other_namespaces(

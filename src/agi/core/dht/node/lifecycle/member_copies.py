@@ -27,7 +27,7 @@ from agi.core.dht.types import PROTOCOL_VERSION, parse_address
 CONNECT_S, CLOSED_S = 1.0, 0.1
 """How long a node may take to accept a connection, and how long a proxy may take to close it if its node is down."""
 _RETIRED_DIRECTORY = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
-_ADVICE = (
+_RESTORE_ADVICE = (
     "To use the cluster, connect to a node's address. To read the copy, run `agi-dht restore-folder` on a copy of each "
     "member's directory, and start them with `agi-dht serve`"
 )
@@ -46,7 +46,9 @@ def refuse_snapshot(directory: str, stored: Topology | None = None) -> None:
     taken = unpack(label.topology)
     is_unused = not Path(directory, STORE_SETTINGS).exists() if stored is None else stored == taken
     if is_unused and len(taken.members) > 1:
-        raise FolderUnusable(f"{directory} is one node's part of snapshot {label.name}, and may lack writes. {_ADVICE}")
+        raise FolderUnusable(
+            f"{directory} is one node's part of snapshot {label.name}, and may lack writes. {_RESTORE_ADVICE}"
+        )
 
 
 async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
@@ -56,10 +58,10 @@ async def refuse_copy(directory: str, topology: Topology, node_id: str) -> None:
     if (owner := topology.by_id.get(node_id)) is None:
         return
     if _RETIRED_DIRECTORY.fullmatch(Path(directory).name):
-        raise FolderUnusable(f"{directory} has the data of {owner.node_id} from before its removal. {_ADVICE}")
-    if await _is_listening(owner.address) and not await _is_unrelated(owner.address, topology):
+        raise FolderUnusable(f"{directory} has the data of {owner.node_id} from before its removal. {_RESTORE_ADVICE}")
+    if await _is_listening(owner.address) and not await _serves_other_cluster(owner.address, topology):
         raise FolderUnusable(
-            f"{directory} is a copy, because its node {owner.node_id} is running at {owner.address}. {_ADVICE}"
+            f"{directory} is a copy, because its node {owner.node_id} is running at {owner.address}. {_RESTORE_ADVICE}"
         )
 
 
@@ -76,7 +78,7 @@ async def _is_listening(address: str) -> bool:
     return False
 
 
-async def _is_unrelated(address: str, topology: Topology) -> bool:
+async def _serves_other_cluster(address: str, topology: Topology) -> bool:
     """Whether a node of another cluster answers at this address. False if the node requires TLS, which hides its
     identity."""
     hello = Hello(PROTOCOL_VERSION, "client", f"c{secrets.token_hex(6)}")

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 import msgspec
 import structlog
 
-from agi.core.dht.node.handlers.pubsub import PortFeed
+from agi.core.dht.node.handlers.pubsub import SidecarPipeWriter
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.roles import pack
 from agi.core.dht.runtime import working_directory
@@ -64,7 +64,7 @@ class SidecarMessage(msgspec.Struct):
     roles: bytes = b""
 
 
-def _line_of(heard: bytes) -> bytes:
+def _encode_pipe_line(heard: bytes) -> bytes:
     return msgspec.json.encode(SidecarMessage(heard=heard)) + b"\n"
 
 
@@ -135,7 +135,7 @@ class RedisSidecar:
         self._running = process.stdin, ended
         try:
             process.stdin.write(msgspec.json.encode(order) + b"\n")
-            node.on_pubsub = PortFeed(process.stdin, _line_of)
+            node.on_pubsub = SidecarPipeWriter(process.stdin, _encode_pipe_line)
             sent = 0
             while not ended.done():
                 if node.guard is not None and node.guard.table.number != sent and not self._is_draining:

@@ -48,7 +48,7 @@ async def _try_pop(waiters: Waiters, waiter: Waiter, take: Take, keys: list[byte
     """Tries to pop with `take`. If a key was pushed to while this client was busy (`Waiter.late`), also wakes the
     clients that are queued behind it on that key."""
     late, waiter.late = waiter.late, set()
-    waiters.call_behind(waiter, late - waiter.slow)
+    waiters.wake_waiters_behind(waiter, late - waiter.slow)
     taken, waiter.checking, waiter.found_nothing = None, True, True
     try:
         with _ignoring_other_types(waiter):
@@ -57,7 +57,7 @@ async def _try_pop(waiters: Waiters, waiter: Waiter, take: Take, keys: list[byte
         waiter.checking = False
         # If the keys were empty, waking the clients behind would only let them take the next push ahead of this one.
         if taken is not NO_LIST or not waiter.found_nothing:
-            waiters.call_behind(waiter, late & waiter.slow)
+            waiters.wake_waiters_behind(waiter, late & waiter.slow)
     return NO_LIST if taken is None else taken
 
 

@@ -17,7 +17,7 @@ from agi.core.dht.redis.model.large_collections import LargeCollection
 from agi.core.dht.redis.model.values import dump
 from agi.core.dht.redis.resp.replies import RedisError, unknown_subcommand, wrong_arity
 
-INTROSPECTIONS = ("MEMORY", "OBJECT")
+INTROSPECTION_COMMANDS = ("MEMORY", "OBJECT")
 _OVERHEAD_BYTES = 64
 """What MEMORY USAGE adds to the size of a key and its value."""
 
@@ -58,7 +58,7 @@ async def object_(session: Session, what: bytes, *words: bytes) -> Any:
 
 
 def _describe(what: bytes, item: Item, idle_s: int) -> Any:
-    if (value := item.frozen()) is None:
+    if (value := item.immutable_value()) is None:
         return None
     match what.upper():
         case b"ENCODING":
@@ -73,12 +73,12 @@ def _describe(what: bytes, item: Item, idle_s: int) -> Any:
     raise RedisError("ERR An LFU maxmemory policy is not selected, access frequency not tracked.")
 
 
-async def inspect_loaded(session: Session, loaded: LoadedKeys, title: str, request: Sequence[bytes]) -> Any:
+async def inspect_in_transaction(session: Session, loaded: LoadedKeys, title: str, request: Sequence[bytes]) -> Any:
     """Runs MEMORY or OBJECT in a transaction that has loaded its key."""
     what, *words = request
     (_check_memory if title == "MEMORY" else _check_object)(what, words)
     (item,) = loaded.of(words[0])
-    if (value := item.frozen()) is None:
+    if (value := item.immutable_value()) is None:
         return None
     if title == "MEMORY":
         size = len(value if type(value) is bytes else dump(value))

@@ -135,7 +135,7 @@ class _ScriptCall:
             if not (result.missing or result.missing_lists):
                 return result
             for pattern in result.missing_lists:
-                found = await Listing(session, pattern).read_for(loaded)
+                found = await Listing(session, pattern).read_in_transaction(loaded)
                 lists[pattern] = [key_of(name, session.prefix) for name in found]
                 names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
             names.update(result.missing)

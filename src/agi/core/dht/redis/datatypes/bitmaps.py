@@ -44,7 +44,7 @@ def setbit(item: Item, now: int, at: bytes, bit: bytes) -> Any:
     place = _checked(integer(at, _OFFSET), 1, writes=True)
     if bit not in (b"0", b"1"):
         raise _BIT
-    value = item.edited(place // 8 + 1)
+    value = item.mutable_string(place // 8 + 1)
     old = _bits(value, place, 1)
     _set_bits(value, place, 1, int(bit))
     return old
@@ -139,7 +139,7 @@ def _bitfield(name: str, *, writes: bool) -> None:
         if changing and not writes:
             raise RedisError("ERR BITFIELD_RO only supports the GET subcommand")
         length = max(((field.place + field.bits + 7) // 8 for field in changing), default=0)
-        value: Any = item.edited(length) if changing else item.string()
+        value: Any = item.mutable_string(length) if changing else item.string()
         replies: list[int | None] = []
         for title, signed, bits, place, number, overflow in fields:
             old = _bits(value, place, bits)

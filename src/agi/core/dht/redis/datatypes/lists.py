@@ -8,7 +8,7 @@ from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.item import Item, command, integer, options, part, register_query
 from agi.core.dht.redis.resp.replies import NO_KEY, NO_LIST, NOT_POSITIVE, OK, SYNTAX, RedisError, wrong_arity
 
-FIRST_SEARCH_MEMBERS = 64
+INITIAL_SEARCH_MEMBERS = 64
 """How many members a search reads first. It then reads eight times as many, until it has found enough."""
 
 
@@ -95,7 +95,7 @@ def _find(stored: Any, value: bytes, count: int, *, backwards: bool = False, wit
     all. Like Redis, it stops early, so that draining a list with LREM is not quadratic."""
     length = len(stored)
     within = min(within or length, length)
-    size = FIRST_SEARCH_MEMBERS if count else within
+    size = INITIAL_SEARCH_MEMBERS if count else within
     while True:
         size = min(size, within)
         members = stored[length - size :][::-1] if backwards else stored[:size]

@@ -21,7 +21,7 @@ from agi.core.dht.redis.model.large_collections import LargeCollection, preload
 from agi.core.dht.redis.model.values import (
     DATABASES,
     LARGE_FORMS,
-    STRINGS,
+    STRING_TYPES,
     Scores,
     dump,
     load,
@@ -68,7 +68,7 @@ def exists(loaded: LoadedKeys, *keys: bytes) -> int:
 
 @multi_key_command(-2, 1, -1, 1, writes=False)
 def mget(loaded: LoadedKeys, *keys: bytes) -> list[Any]:
-    return [item.value if type(item.frozen()) is bytes else None for item in loaded.of(*keys)]
+    return [item.value if type(item.immutable_value()) is bytes else None for item in loaded.of(*keys)]
 
 
 def _register_mset(name: str, done: Any, *, replaces: bool) -> None:
@@ -96,7 +96,7 @@ def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) ->
     (old,) = loaded.of(key)
     value = old.value
     has_chunks = any(run.level == PIECE for runs in sequences_in(value) for run in runs)
-    if how == RENAMED and not has_chunks and not isinstance(value, (LargeCollection, *STRINGS)):
+    if how == RENAMED and not has_chunks and not isinstance(value, (LargeCollection, *STRING_TYPES)):
         item.put(value, Until(old.expires))  # No copy, because a transaction may rename a large value many times.
         return
     value = load(dump(value))  # Deep copy: later commands may modify either key.
@@ -242,7 +242,7 @@ def _store(item: Item, value: Any) -> None:
 
 def _collections(loaded: LoadedKeys, keys: tuple[bytes, ...], *kinds: type) -> list[Any]:
     """Returns the values of these keys, with an empty value for each absent key. Raises WRONG_TYPE."""
-    values = [item.frozen() for item in loaded.of(*keys)]
+    values = [item.immutable_value() for item in loaded.of(*keys)]
     if any(value is not None and type(value) not in (*kinds, *map(LARGE_FORMS.get, kinds)) for value in values):
         raise WRONG_TYPE
     return [kinds[0]() if value is None else value for value in values]

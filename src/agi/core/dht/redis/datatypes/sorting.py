@@ -16,7 +16,7 @@ from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
 from agi.core.dht.redis.model.values import kind_of, name_of
 from agi.core.dht.redis.resp.replies import SYNTAX, WRONG_TYPE, RedisError, error_of
 
-_NO_SCORE = error_of("ERR One or more scores can't be converted into double")
+_INVALID_SCORE = error_of("ERR One or more scores can't be converted into double")
 _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]*\.?[0-9a-f]*(p[+-]?[0-9]+)?", re.IGNORECASE)
 
 
@@ -24,13 +24,13 @@ _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]*\.?[0-9a-f]*(p[+-]?[0-9]+)?", re.IG
 class _Options:
     """The options of SORT. A BY pattern without `*` turns sorting off."""
 
-    descends: bool = False
+    is_descending: bool = False
     is_alpha: bool = False
-    sorts: bool = True
+    should_sort: bool = True
     offset: int = 0
     count: int = -1
     by: bytes = b"#"
-    gets: list[bytes] = field(default_factory=list)
+    get_patterns: list[bytes] = field(default_factory=list)
     store: bytes | None = None
 
 
@@ -39,16 +39,16 @@ def _parse(words: tuple[bytes, ...], *, may_store: bool) -> _Options:
     while left:
         match left.pop().upper():
             case b"ASC" | b"DESC" as order:
-                found.descends = order == b"DESC"
+                found.is_descending = order == b"DESC"
             case b"ALPHA":
                 found.is_alpha = True
             case b"LIMIT" if len(left) > 1:
                 found.offset, found.count = max(0, integer(left.pop())), integer(left.pop())
             case b"BY" if left:
                 found.by = left.pop()
-                found.sorts &= b"*" in found.by
+                found.should_sort &= b"*" in found.by
             case b"GET" if left:
-                found.gets.append(left.pop())
+                found.get_patterns.append(left.pop())
             case b"STORE" if left and may_store:
                 found.store = left.pop()
             case _:
@@ -86,40 +86,40 @@ def _score(text: bytes | None) -> float:
     if not (text := (text or b"").partition(b"\0")[0]):
         return 0.0
     if not _HEXADECIMAL.fullmatch(text := text.lstrip()):
-        return floating(text, _NO_SCORE)
+        return floating(text, _INVALID_SCORE)
     try:
         return float.fromhex(text.decode())
     except (ValueError, OverflowError):
-        raise _NO_SCORE from None
+        raise _INVALID_SCORE from None
 
 
-def _range(source: Item, now: int, begin: int, end: int, *, descends: bool = False) -> list[bytes]:
+def _range(source: Item, now: int, begin: int, end: int, *, is_descending: bool = False) -> list[bytes]:
     """Returns the members of a list or sorted set from one position up to another, in its own order or the reverse."""
     size = 0 if source.value is None else len(source.value)
     if begin >= (end := min(end, size)):
         return []
-    first, last = (size - end, size - begin - 1) if descends else (begin, end - 1)
+    first, last = (size - end, size - begin - 1) if is_descending else (begin, end - 1)
     read = ONE_KEY["LRANGE" if kind_of(source.value) == "list" else "ZRANGE"]
     members: list[bytes] = read.run(source, now, b"%d" % first, b"%d" % last)
-    return members[::-1] if descends else members
+    return members[::-1] if is_descending else members
 
 
-def _ordered(loaded: LoadedKeys, source: Item, wanted: _Options) -> list[bytes]:
+def _ordered_members(loaded: LoadedKeys, source: Item, wanted: _Options) -> list[bytes]:
     """Returns the members within LIMIT, in order."""
     begin, end = wanted.offset, sys.maxsize if wanted.count < 0 else wanted.offset + wanted.count
     is_set = kind_of(source.value) == "set"
-    if not wanted.sorts and not is_set:
-        return _range(source, loaded.now, begin, end, descends=wanted.descends)
+    if not wanted.should_sort and not is_set:
+        return _range(source, loaded.now, begin, end, is_descending=wanted.is_descending)
     spend(0 if source.value is None else len(source.value))
     members = sorted(source.get(set)) if is_set else _range(source, loaded.now, 0, sys.maxsize)
     ranks: list[Any] = members  # A set has no order of its own.
-    if wanted.sorts:
+    if wanted.should_sort:
         weights = _look_up(loaded, wanted.by, members)
         if wanted.is_alpha:
             ranks = [(weight is not None, weight or b"") for weight in weights]
         else:
             ranks = list(zip(map(_score, weights), members, strict=True))
-    places = sorted(range(len(members)), key=ranks.__getitem__, reverse=wanted.descends)
+    places = sorted(range(len(members)), key=ranks.__getitem__, reverse=wanted.is_descending)
     return [members[place] for place in places[begin:end]]
 
 
@@ -127,8 +127,8 @@ def _sort(loaded: LoadedKeys, key: bytes, wanted: _Options) -> Any:
     (source,) = loaded.of(key)
     if kind_of(source.value) not in ("none", "list", "set", "zset"):
         raise WRONG_TYPE
-    members = _ordered(loaded, source, wanted)
-    columns = [_look_up(loaded, pattern, members) for pattern in wanted.gets or [b"#"]]
+    members = _ordered_members(loaded, source, wanted)
+    columns = [_look_up(loaded, pattern, members) for pattern in wanted.get_patterns or [b"#"]]
     found = [value for row in zip(*columns, strict=True) for value in row]
     if wanted.store is None:
         return found

@@ -21,7 +21,7 @@ from agi.core.dht.redis.model.values import StreamConsumer, StreamGroup
 
 MERGE_ENTRIES_MIN = 256
 """More entries than this are merged into a pending list in one pass, because each single insertion adds segments."""
-TAIL_MAX = 1024
+LAST_SEGMENT_ENTRIES_MAX = 1024
 """A delivery copies the last segment of a pending list, so a new segment is started at this many entries."""
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[int, int]).decode
@@ -119,7 +119,7 @@ def give(group: StreamGroup, given: list[PendingEntry]) -> None:
     before = _by_consumer(find(group, [each.name for each in given]).values())
     runs, members = group.consumers[owner].runs, [each.name + _encode((each.since, each.times)) for each in given]
     if runs and not before and newest_of(runs[-1]) < members[0]:
-        kept = len(runs) - (runs[-1].level == MEMBERS and runs[-1].count < TAIL_MAX)
+        kept = len(runs) - (runs[-1].level == MEMBERS and runs[-1].count < LAST_SEGMENT_ENTRIES_MAX)
         _insert(tail := Sequence(_copied(runs[kept:])), members)
         group.consumers[owner].runs = runs[:kept] + tail.runs
         return

@@ -99,7 +99,7 @@ def append(item: Item, now: int, more: bytes) -> Any:
 def _write_at(item: Item, place: int, more: bytes) -> int:
     if place + len(more) > VALUE_BYTES_MAX:
         raise TOO_LONG
-    value = item.edited(place + len(more))
+    value = item.mutable_string(place + len(more))
     value[place : place + len(more)] = more
     return len(value)
 

@@ -39,7 +39,7 @@ _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
 T = TypeVar("T")
 ATTEMPTS_MAX, STORE_ATTEMPTS = 50, 3
-FREE_WAIT_S = 2.0
+DELETION_WAIT_S = 2.0
 """How long DEL and flushes wait for the space of a collection to be freed. The rest is freed after the reply."""
 PENDING_MEMBERS, PENDING_LEAST = 512, 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
@@ -184,8 +184,8 @@ class ChunkStore:
         """Schedules background cleanup after a write to a list or stream. Chunks that it no longer references are
         deleted, and if its main record has grown too large, members move to new chunks."""
         self.discard(name, before - chunks_of(value))
-        if self.must_move(name, value):
-            self.moving(name)
+        if self.needs_spill(name, value):
+            self.spill_task(name)
 
     def discard(self, name: str, ids: frozenset[bytes]) -> None:
         """Schedules the deletion of unreferenced chunks."""
@@ -197,17 +197,17 @@ class ChunkStore:
         self.later(task := self._rng.randbytes(16).hex(), steps)
         self._freeing[name] = self._tasks[task]
 
-    async def freed(self, names: Iterable[str]) -> None:
-        """Waits up to FREE_WAIT_S for the background deletion that `free` last started for each of these keys."""
+    async def wait_until_freed(self, names: Iterable[str]) -> None:
+        """Waits up to DELETION_WAIT_S for the background deletion that `free` last started for each of these keys."""
         if tasks := [task for name in names if (task := self._freeing.get(name)) is not None]:
-            await asyncio.wait(tasks, timeout=FREE_WAIT_S)
+            await asyncio.wait(tasks, timeout=DELETION_WAIT_S)
 
-    def must_move(self, name: str, value: Any) -> bool:
+    def needs_spill(self, name: str, value: Any) -> bool:
         """Returns whether members of a list or stream should move into chunks. No other value is ever rewritten in the
         background."""
         return self._is_too_large(value) and has_room(name)
 
-    def moving(self, name: str) -> asyncio.Task[None]:
+    def spill_task(self, name: str) -> asyncio.Task[None]:
         """Returns the task that moves a key's members into chunks, and starts it if necessary."""
         if name not in self._tasks:
             self.later(name, self._move(name))

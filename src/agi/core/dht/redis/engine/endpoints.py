@@ -25,7 +25,7 @@ read."""
 TREES = b"trees"
 ADVERTISE_S, ADDRESS_TTL_S = 5.0, 20.0
 """How often each node's Redis server rewrites the key that announces its address, and the TTL of that key."""
-DOWN_AFTER = 2
+DOWN_AFTER_FAILURES = 2
 """A port counts as down after this many consecutive announcements have failed to reach the cluster."""
 REACH_S = 0.2
 FRESH_S = 0.5
@@ -86,14 +86,14 @@ class PortDirectory:
 
     @property
     def is_down(self) -> bool:
-        return self._misses >= DOWN_AFTER
+        return self._misses >= DOWN_AFTER_FAILURES
 
     async def advertise(self, on_down: Callable[[], None]) -> None:
         """Periodically writes this Redis server's address to a key with a TTL, so that the other nodes can list it.
         Calls `on_down` whenever the port goes down. Runs forever."""
         while True:
             self._misses = 0 if await self._announce() else self._misses + 1
-            if self._misses == DOWN_AFTER:
+            if self._misses == DOWN_AFTER_FAILURES:
                 _log.warning("redis_port_down", reason="it cannot reach the cluster", effect="clients are disconnected")
                 on_down()
             await asyncio.sleep(ADVERTISE_S)

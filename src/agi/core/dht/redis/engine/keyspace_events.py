@@ -33,7 +33,7 @@ BACKOFF_S = 5.0
 """The backoff before a failed watch is restarted."""
 BATCH = 1000
 """The most permission checks that run at once."""
-SAME_EXPIRY_MS = 100
+EXPIRY_TOLERANCE_MS = 100
 """A write that changes a key's expiry by at most this much does not count as setting a new expiry."""
 EVENTS = {
     "string": (b"set", "$"), "hash": (b"hset", "h"), "list": (b"rpush", "l"), "set": (b"sadd", "s"),
@@ -167,5 +167,5 @@ def _notices(events: list[PolledEvent], expiries: dict[str, int]) -> Iterator[_N
         yield _Notice(name, *EVENTS.get(kind_stored(value), EVENTS["string"]))
         if expires_ms:
             expiries[name] = expires_ms
-            if abs(expires_ms - before) > SAME_EXPIRY_MS:
+            if abs(expires_ms - before) > EXPIRY_TOLERANCE_MS:
                 yield _Notice(name, b"expire", "g")

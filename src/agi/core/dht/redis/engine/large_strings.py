@@ -13,23 +13,23 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.chunk_store import ChunkStore, chunks_of
 from agi.core.dht.client.api.large_values import upload
 from agi.core.dht.errors import ClientClosed, OutcomeUnknown
-from agi.core.dht.redis.model.item import Chunked, Item
-from agi.core.dht.redis.model.values import STRINGS, dump
+from agi.core.dht.redis.model.item import ChunkedString, Item
+from agi.core.dht.redis.model.values import STRING_TYPES, dump
 from agi.core.dht.types import VALUE_BYTES_MAX
 
 
-def large_size(item: Item) -> int:
+def chunked_string_size(item: Item) -> int:
     """Returns the size of a string that needs chunks, or 0 for any other value."""
-    return len(item.value) if isinstance(item.value, STRINGS) and len(item.value) > VALUE_BYTES_MAX else 0
+    return len(item.value) if isinstance(item.value, STRING_TYPES) and len(item.value) > VALUE_BYTES_MAX else 0
 
 
 class Uploads:
     """The chunks of large strings that one operation uploads. Reruns of the operation reuse them. The end of the `async
-    with` block deletes the chunks that were certainly not committed."""
+    with` block deletes the chunks that were certainly not note_committed."""
 
     def __init__(self, client: DHTClient) -> None:
         self._client = client
-        self._made: dict[str, tuple[Chunked, str]] = {}
+        self._made: dict[str, tuple[ChunkedString, str]] = {}
         """The latest upload for each key, with its work record."""
         self._committed: Mapping[str, Item] = {}
 
@@ -37,15 +37,15 @@ class Uploads:
         """Sets `chunked` on each large string among these items, and uploads new chunks unless the existing ones can be
         kept. Raises RedisError, DHTError."""
         for name, item in changed.items():
-            if large_size(item) and not await self._can_keep_chunks(name, item):
+            if chunked_string_size(item) and not await self._can_keep_chunks(name, item):
                 value = dump(item.value)
                 if name not in self._made or self._made[name][0].value != value:
                     await self._release(name, is_used=False)
                     manifest, work = await upload(self._client, name, value)
-                    self._made[name] = Chunked(value, manifest), work
+                    self._made[name] = ChunkedString(value, manifest), work
                 item.chunked = self._made[name][0]
 
-    def committed(self, changed: Mapping[str, Item]) -> None:
+    def note_committed(self, changed: Mapping[str, Item]) -> None:
         self._committed = changed
 
     async def _can_keep_chunks(self, name: str, item: Item) -> bool:

@@ -19,7 +19,7 @@ from agi.core.dht.redis.model.values import OWN_PREFIXES, is_in_database, key_of
 
 PAGE = 1000
 """The minimum number of keys that a SCAN page covers, regardless of COUNT, because each page costs several messages."""
-SCANS_AT_ONCE = 16
+CONCURRENT_SCANS = 16
 RECHECK_S, RECHECK_FACTOR = 0.1, 4
 """The timeout of one step of `is_current` is RECHECK_S plus RECHECK_FACTOR times the original listing's duration."""
 
@@ -88,7 +88,7 @@ class Listing:
         self._seconds = core.clock.monotonic() - began
         return self.names
 
-    async def read_for(self, loaded: LoadedKeys) -> list[str]:
+    async def read_in_transaction(self, loaded: LoadedKeys) -> list[str]:
         """Lists the stored keys, and registers the listing so that the transaction can validate it. Raises KeysMissing
         outside a transaction."""
         if loaded.listings is None:
@@ -109,8 +109,8 @@ class Listing:
         # Transactions at two ports may wait for each other's intents. The jitter lets one outlast the other (X8).
         seconds = (RECHECK_S + RECHECK_FACTOR * self._seconds) * (1 + core.rng.random())
         try:
-            for at in range(0, len(parts), SCANS_AT_ONCE):
-                scans = [asyncio.ensure_future(self._scan(core, part)) for part in parts[at : at + SCANS_AT_ONCE]]
+            for at in range(0, len(parts), CONCURRENT_SCANS):
+                scans = [asyncio.ensure_future(self._scan(core, part)) for part in parts[at : at + CONCURRENT_SCANS]]
                 try:
                     async with asyncio.timeout(seconds * len(scans) ** 0.5):
                         found.update(*await asyncio.gather(*scans))

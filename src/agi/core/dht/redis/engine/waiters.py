@@ -98,7 +98,7 @@ class Waiters:
         try:
             yield waiter
         finally:
-            self.call_behind(waiter, waiter.late)
+            self.wake_waiters_behind(waiter, waiter.late)
             for name in waiter.names:
                 line = self._queues[name]
                 del line[waiter]
@@ -124,7 +124,7 @@ class Waiters:
                 waiter.late.add(name)
                 return
 
-    def call_behind(self, waiter: Waiter, names: Iterable[str]) -> None:
+    def wake_waiters_behind(self, waiter: Waiter, names: Iterable[str]) -> None:
         """Wakes the clients queued behind this one on these keys."""
         for name in names:
             line = list(self._queues[name])

@@ -48,7 +48,7 @@ from agi.core.dht.redis.resp.replies import (
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.runtime.signals import ignore_warning_signals
 
-TRIAL_STEPS = 20_000_000
+TRIAL_RUN_INSTRUCTIONS_MAX = 20_000_000
 """The Lua instruction limit of a trial run, which treats keys that are not loaded as absent and so may loop forever."""
 LUA_BYTES_MAX = 64 * 1024 * 1024
 PROCESS_BYTES_MAX = 512 * 1024 * 1024
@@ -306,7 +306,7 @@ class _Script:
         try:
             ok, reply = prepare(
                 _bytecode(_PREPARE, b"=redis"), self._call, self._call_many, _MANY, _sha1, self._json(), NULL, _packed,
-                self._unpacked, _bits, lambda: bool(self.missing), TRIAL_STEPS, VERSION.encode(),
+                self._unpacked, _bits, lambda: bool(self.missing), TRIAL_RUN_INSTRUCTIONS_MAX, VERSION.encode(),
                 work.text, code, table(work.keys), table(work.argv),
             )  # fmt: skip
         except MemoryError:

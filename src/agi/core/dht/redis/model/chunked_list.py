@@ -38,7 +38,7 @@ JOINED = 8
 REMOVED = 128
 """How far ahead to search for each member when a list is matched against a newly stored chunk of its members. The
 search skips members that other clients removed while the chunk was being stored."""
-SPLITS_MAX = 64
+CHUNK_SPLITS_MAX = 64
 """A removal that would split a chunk into more segments than this copies the chunk's other members instead."""
 FRAGMENTS_MAX, FRAGMENT_BYTES = 5 * RUNS, 64 * 1024
 """Limits on fragmentation. Each edit in the middle of a chunk adds segments, and every command iterates over all of
@@ -202,7 +202,7 @@ class Sequence:
             if places[at] < before + run.count:
                 first, at = at, bisect.bisect_left(places, before + run.count, at)
                 own = [place - before for place in places[first:at]]
-                is_in_place = run.level == MEMBERS and len(own) < min(run.count, SPLITS_MAX)
+                is_in_place = run.level == MEMBERS and len(own) < min(run.count, CHUNK_SPLITS_MAX)
                 changes.append((number, own, None if is_in_place else _without(run, own)))
             before += run.count
         for number, own, parts in reversed(changes):
@@ -254,7 +254,7 @@ def _fragment(run: Segment) -> list[bytes] | None:
 
 def _without(run: Segment, places: list[int]) -> list[Segment]:
     kept = [(low + 1, high) for low, high in pairwise([-1, *places, run.count]) if low + 1 < high]
-    if run.level == PIECE and len(kept) <= SPLITS_MAX:
+    if run.level == PIECE and len(kept) <= CHUNK_SPLITS_MAX:
         return [Segment(high - low, PIECE, run.id, run.start + low) for low, high in kept]
     ((members, first),) = CHUNK_CACHE.of([run])
     left = [member for low, high in kept for member in members[first + low : first + high]]

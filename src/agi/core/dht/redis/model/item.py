@@ -13,7 +13,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 
 from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.large_collections import LargeCollection
-from agi.core.dht.redis.model.values import LARGE_FORMS, STRINGS, Stream, Value, kind_of
+from agi.core.dht.redis.model.values import LARGE_FORMS, STRING_TYPES, Stream, Value, kind_of
 from agi.core.dht.redis.resp.replies import NO_FLOAT, NO_INTEGER, SYNTAX, WRONG_TYPE, AnyError
 
 INT_MIN, INT_MAX = -(1 << 63), (1 << 63) - 1
@@ -47,14 +47,14 @@ class MemberPool:
                 members.append(member)
 
 
-class Chunked(NamedTuple):
+class ChunkedString(NamedTuple):
     """A large string, and the manifest of the chunks in which it is stored (redis/engine/large_strings.py)."""
 
     value: bytes
     manifest: bytes
 
 
-class _Extent(NamedTuple):
+class _CollectionSize(NamedTuple):
     """The type and size of a collection.
 
     For a stream, `members` counts every entry that it ever had. `size` is None unless the collection is stored as a
@@ -66,7 +66,7 @@ class _Extent(NamedTuple):
     size: int | None = None
 
     @classmethod
-    def of(cls, value: Any) -> _Extent:
+    def of(cls, value: Any) -> _CollectionSize:
         size = value.tree.head.size if isinstance(value, LargeCollection) else None
         return cls(kind_of(value), value.added if type(value) is Stream else len(value), size)
 
@@ -85,14 +85,18 @@ class Item:
         self.value, self.expires, self.changed = value, expires, False
         self.ranked: list[tuple[float, bytes]] | None = None
         self.pool: MemberPool | None = None
-        self.chunked: Chunked | None = None
-        self._read = None if value is None or type(value) is bytes else _Extent.of(value)
+        self.chunked: ChunkedString | None = None
+        self._read = None if value is None or type(value) is bytes else _CollectionSize.of(value)
 
     @property
     def is_drained(self) -> bool:
         """Whether the changes since the read only consume data: a collection has lost members, or a stream has no new
         entries. A full store admits such a write, although it may take space at first (S1)."""
-        if (old := self._read) is None or self.value is None or (new := _Extent.of(self.value)).kind != old.kind:
+        if (
+            (old := self._read) is None
+            or self.value is None
+            or (new := _CollectionSize.of(self.value)).kind != old.kind
+        ):
             return False
         if new.kind == "stream":
             return new.members == old.members
@@ -101,7 +105,7 @@ class Item:
     def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
         """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. If `members` is given,
         only those members may have changed."""
-        self.value = value if type(value) in STRINGS or value else None
+        self.value = value if type(value) in STRING_TYPES or value else None
         self.expires = 0 if self.value is None else self.expires if expires is None else expires
         self.changed, self.ranked = True, None
         if members is None:
@@ -113,7 +117,7 @@ class Item:
         """Sets the expiry of a key that exists, or removes it if `at` is 0."""
         self.expires, self.changed = at, True
 
-    def frozen(self) -> Value:
+    def immutable_value(self) -> Value:
         """Returns the value, with a string as bytes."""
         if type(self.value) is bytearray:
             self.value = bytes(self.value)
@@ -123,7 +127,7 @@ class Item:
         """Returns the value, or an empty value of this type if the key is absent. Raises WRONG_TYPE."""
         if self.value is None:
             return kind()
-        if type(self.frozen()) not in (kind, Sequence if kind is list else LARGE_FORMS.get(kind)):
+        if type(self.immutable_value()) not in (kind, Sequence if kind is list else LARGE_FORMS.get(kind)):
             raise WRONG_TYPE
         return self.value
 
@@ -131,7 +135,7 @@ class Item:
         """Like `get(bytes)`, but never copies. The result must not be part of a reply."""
         return self.value if type(self.value) is bytearray else cast(bytes, self.get(bytes))
 
-    def edited(self, length: int) -> bytearray:
+    def mutable_string(self, length: int) -> bytearray:
         """Returns the string to be changed in place, padded with zeros to this length. Raises WRONG_TYPE."""
         value = self.value if type(self.value) is bytearray else bytearray(self.get(bytes))
         value += bytes(max(0, length - len(value)))

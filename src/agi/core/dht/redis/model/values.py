@@ -180,7 +180,7 @@ class _StoredStream(msgspec.Struct, array_like=True):
 Value: TypeAlias = (
     bytes | bytearray | dict[bytes, bytes] | list[bytes] | Sequence | set[bytes] | Scores | LargeCollection | Stream
 ) | None
-STRINGS = (bytes, bytearray)
+STRING_TYPES = (bytes, bytearray)
 LARGE_FORMS: dict[type, type[LargeCollection]] = {dict: LargeHash, set: LargeSet, Scores: LargeScores}
 _LARGE_KINDS: dict[bytes, type[LargeCollection]] = {HASH: LargeHash, SET: LargeSet, SORTED_SET: LargeScores}
 _KINDS: dict[type, tuple[bytes, str]] = {
@@ -254,7 +254,7 @@ def key_of(name: str, prefix: str = "") -> bytes:
 
 def kind_of(value: Value) -> str:
     """Returns a value's type name, as reported by TYPE."""
-    return "none" if value is None else "string" if type(value) in STRINGS else _KINDS[type(value)][1]
+    return "none" if value is None else "string" if type(value) in STRING_TYPES else _KINDS[type(value)][1]
 
 
 def kind_stored(stored: bytes | None) -> str:
@@ -293,7 +293,7 @@ def load(stored: bytes | None) -> Value:
 def dump(value: Any, *, is_drained: bool = False) -> bytes:
     """Encodes a value for storage. With `is_drained`, a manifest is marked as one that adds no data. Raises
     RedisError."""
-    if type(value) not in STRINGS:
+    if type(value) not in STRING_TYPES:
         body = _encode(_stored(value))
         if is_drained and isinstance(value, LargeCollection | Sequence | Stream):
             body = as_moved(body)
