@@ -32,9 +32,9 @@ from agi.core.dht.protocol.registers.consensus import (
     RESOLVE,
     State,
     ballot,
+    refuse_whole_transactions,
     register_of,
     state_of,
-    whole_refusals,
 )
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op, TransactionStep
@@ -194,7 +194,7 @@ class Model:
         known, state = _thaw(knowledge), _decode(record)
         if state.link is not None and is_proven:
             known.add(state.link.name, [*map(_key, self.keys)])
-        after = known.simplified(state)
+        after = known.prune_state(state)
         return _freeze(known), _encode(after), state.link.name if state.link and after.link is None else b""
 
     def _learn(self, knowledge: Knowledge, committed: bytes, unlinks: bytes = b"", key: int = 0) -> Knowledge:
@@ -369,7 +369,7 @@ def _ranked(copies: tuple[Copy, ...], proposed: tuple[int, ...]) -> tuple[tuple[
 def _accept(host: Host, sent: Sent) -> Host:
     """Returns a replica after it has received a transaction's Accept, as `KeyAcceptor.accept` handles it."""
     refusals = {key: b"higher" for key, copy in enumerate(host.copies) if sent.ballots[key] < copy.promise}
-    refusals = whole_refusals(refusals, [len(host.copies)])
+    refusals = refuse_whole_transactions(refusals, [len(host.copies)])
     copies = tuple(
         copy if key in refusals or copy.ballot == new else Copy(new, new, record, is_vouched=True)
         for key, (copy, new, record) in enumerate(zip(host.copies, sent.ballots, sent.records, strict=True))

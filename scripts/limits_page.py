@@ -140,7 +140,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
-| Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED:,} others are in flight or come from new clients | a call with a longer `timeout` may add its jobs twice, even with a `key` |
+| Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED_SLOTS_MAX:,} others are in flight or come from new clients | a call with a longer `timeout` may add its jobs twice, even with a `key` |
 
 ## Agent state
 
@@ -267,7 +267,7 @@ A full store admits a write by what it does to the data, whichever call makes it
 | the write | examples | in a full store |
 |---|---|---|
 | frees space | deletes, garbage collection, taking and finishing jobs, a transaction that deletes more than it writes and writes at most {size(space.SMALL_BYTES)} | always works |
-| replaces or moves data | a value that grows by at most {space.SLACK_BYTES} bytes, an existing counter, locks, repairs, large retries and dead letters | works while the reserve has room to spare |
+| replaces or moves data | a value that grows by at most {space.IGNORED_GROWTH_BYTES} bytes, an existing counter, locks, repairs, large retries and dead letters | works while the reserve has room to spare |
 | drains a Redis collection | `LPOP`, `SPOP`, `ZPOPMIN`, `HDEL`, `LREM`, `XREADGROUP`, `XACK` | always works in memory. On a disk it may rewrite parts of the collection, which needs room in the reserve |
 | adds data | a new key or job, a larger value | raises `StorageFull` at once, and writes nothing |
 
@@ -293,7 +293,7 @@ The reserve is the largest of these, and may be most of a small disk or quota:
 |---|---|
 | compact the newest tables | a third of the data, at most {size(reserve.BYTES_MAX)} |
 | replay the log | a margin, plus the size of the tables up to 24 MiB |
-| remove every record | a margin, plus {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times the key for each record, up to {size(reserve.REMOVAL_BYTES)} or a third of the tables, whichever is more |
+| remove every record | a margin, plus {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times the key for each record, up to {size(reserve.REMOVAL_SPACE_BYTES_MAX)} or a third of the tables, whichever is more |
 
 The margin grows with the data from {size(reserve.FIRST_BYTES)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
 the node keeps its log short instead of reserving room for it.

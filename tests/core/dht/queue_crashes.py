@@ -198,4 +198,4 @@ async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None
                 resume.set()
                 await moving
         assert sorted(await run_all(other)) == [*bodies, b"last"]
-        assert (await other._adding.head()).swept is None and not (await other.status()).dead
+        assert (await other._adding.head()).swept_keys is None and not (await other.status()).dead

@@ -124,7 +124,7 @@ SAMPLES: list[Message] = [
         start=3,
         end=1 << 63,
     ),
-    node_messages.ArcRead(id=14, epoch=2, trace="", first=0, last=(1 << 64) - 1, after=b"k", further=[(1, 2)]),
+    node_messages.ArcRead(id=14, epoch=2, trace="", first=0, last=(1 << 64) - 1, after=b"k", further_spans=[(1, 2)]),
     node_messages.ArcReadReply(id=14, keys=[b"k"], records=[RECORD], complete=True, busy=True, occupied=True, passed=1),
     node_messages.ArcSums(id=14, epoch=2, trace="", spans=bytes(16)),
     node_messages.ArcSumsReply(id=14, sums=[((1 << 64) - 1, 3), None], watermarks=bytes(40)),

@@ -24,7 +24,7 @@ from agi.core.dht.node.lifecycle import local_mode
 from agi.core.dht.protocol.garbage.collection_pacer import CollectionPacer
 from agi.core.dht.protocol.registers.consensus import is_register
 from agi.core.dht.protocol.wire.messages import Query, RegisterAccept, ReplicaPut, ReplicaWrite, Update
-from agi.core.dht.repair.reclaim.cycles import Cycles
+from agi.core.dht.repair.reclaim.cycles import CollectionCycles
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
@@ -202,7 +202,7 @@ async def collection_behind() -> AsyncIterator[tuple[DHTClient, int]]:
         client = await cluster.client()
         version = await client.put("k", b"1", if_absent=True)
         with (
-            mock.patch.object(Cycles, "_is_behind", return_value=True),
+            mock.patch.object(CollectionCycles, "_is_behind", return_value=True),
             mock.patch.object(CollectionPacer, "delay_s", return_value=1.0),
         ):
             yield client, version

@@ -138,7 +138,7 @@ async def test_a_loaded_session_shares_no_parts_with_the_live_one() -> None:
 
 def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
     run = Segment(1, PIECE, b"\3" * 8)
-    head = QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})
+    head = QueueHead(again=[RequeuedJob(run, 2)], reported_failures={place_of(run): 1})
     dumped = [
         LoadItem("-", f"queue:q:piece:{run.id.hex()}", encode_chunk([b"job"])),
         LoadItem("-", "queue:q:head", msgspec.msgpack.encode(head)),
@@ -146,7 +146,7 @@ def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
     assert list(copy_shared_parts(client_with([]), dumped)) == dumped
     copy, _, loaded = copy_shared_parts(client_with([dumped[0].key]), dumped)
     run.id = bytes.fromhex(copy.key.removeprefix("queue:q:piece:"))
-    assert head_of(loaded.value) == QueueHead(again=[RequeuedJob(run, 2)], reported={place_of(run): 1})
+    assert head_of(loaded.value) == QueueHead(again=[RequeuedJob(run, 2)], reported_failures={place_of(run): 1})
 
 
 def test_an_index_of_a_queue_may_precede_its_chunks_but_must_not_lack_one() -> None:

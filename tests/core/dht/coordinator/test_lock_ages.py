@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from test_locks import NodeClock, age, aging, die
 
 from agi.core.dht.coordinator import chosen_cache
-from agi.core.dht.coordinator.lock_ages import SIGHTINGS_MAX, LockAges
+from agi.core.dht.coordinator.lock_ages import OBSERVATIONS_MAX, LockAges
 from agi.core.dht.protocol.registers.consensus import State, ballot, register_of, state_of
 from agi.core.dht.protocol.registers.locks import LockRecord, pack_lock
 from agi.core.dht.protocol.wire.messages import LockWait
@@ -83,11 +83,11 @@ async def test_only_the_current_version_has_an_age() -> None:
 
 async def test_register_keeps_a_bounded_number_of_age_observations_per_version() -> None:
     clock = NodeClock()
-    nodes, state = [LockAges(clock, name) for name in range(SIGHTINGS_MAX + 1)], HELD
+    nodes, state = [LockAges(clock, name) for name in range(OBSERVATIONS_MAX + 1)], HELD
     for node in nodes:
         state = state_of(register_of(b"lock:l", ballot(1, 1), node.sighted(node.sighted(state))))
         clock.slept_s += 10
     ages = [node.age_ms(state) for node in nodes]
     assert ages[0] is None and [round(each / 1000) for each in ages[1:]] == [40, 30, 20, 10]
     assert nodes[1].age_ms(replace(state, version=8)) is None
-    assert not nodes[1].sighted(State(8, pack_lock(LockRecord("", 0, 7)))).sightings
+    assert not nodes[1].sighted(State(8, pack_lock(LockRecord("", 0, 7)))).lock_observations

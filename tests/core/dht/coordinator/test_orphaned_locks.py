@@ -11,11 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 from agi.core.dht.coordinator.transactions import (
-    BULK_SILENCE_S,
-    CLEANUP_AT_ONCE,
+    BULK_HEARTBEAT_TIMEOUT_S,
+    CONCURRENT_CLEANUPS,
+    INTENTS_RESOLVED_PER_S,
     RESOLVE_AT_ONCE,
     RESOLVE_ATTEMPTS,
-    RESOLVED_PER_S,
     IntentResolver,
     _IntentWaiters,
 )
@@ -30,7 +30,7 @@ from agi.core.dht.protocol.registers.consensus import (
     State,
     register_of,
 )
-from agi.core.dht.protocol.registers.transactions import ABORTED, ALIVE, BULK_HEARTBEAT, COMMITTED
+from agi.core.dht.protocol.registers.transactions import ABORTED, ALIVE, BULK_HEARTBEAT_BASE, COMMITTED
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.acceptor import ABANDONED_S
 
@@ -53,7 +53,7 @@ async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats)
     if heartbeats:
         assert not resolved_at
     else:
-        assert resolved_at and BULK_SILENCE_S <= resolved_at[0] <= BULK_SILENCE_S + ABANDONED_S
+        assert resolved_at and BULK_HEARTBEAT_TIMEOUT_S <= resolved_at[0] <= BULK_HEARTBEAT_TIMEOUT_S + ABANDONED_S
 
 
 @pytest.mark.parametrize("failures", [RESOLVE_ATTEMPTS - 1, RESOLVE_ATTEMPTS])
@@ -84,23 +84,23 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     intent = Intent(
         name=b"name", anchor=b"anchor", version=1, since=1, value=b"", expires_ms=0, lock_only=False, beat=0
     )
-    for number in range(CLEANUP_AT_ONCE):
+    for number in range(CONCURRENT_CLEANUPS):
         resolver.clean_up(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
     assert not resolver.room_to_clean_up()
     while ops:
         ops.pop()[1](OpResult())
-    for outcome in (OpResult(BULK_HEARTBEAT + 9, ALIVE), OpResult(0, COMMITTED)):
-        assert resolver.room_to_clean_up() == CLEANUP_AT_ONCE
+    for outcome in (OpResult(BULK_HEARTBEAT_BASE + 9, ALIVE), OpResult(0, COMMITTED)):
+        assert resolver.room_to_clean_up() == CONCURRENT_CLEANUPS
         resolver._abort_or_apply(b"key", _IntentWaiters(intent, now))
         ops.pop()[1](outcome)
         assert not resolver.room_to_clean_up()
-        now += BULK_SILENCE_S
+        now += BULK_HEARTBEAT_TIMEOUT_S
     resolver._abort_or_apply(b"other", _IntentWaiters(intent, now))
     assert [(op.kind, op.tx.committed) for op, _ in ops] == [(RESOLVE, True)] * 2
 
-    commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * RESOLVED_PER_S)])
+    commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * INTENTS_RESOLVED_PER_S)])
     record = register_of(b"anchor", b"\x80" * 16, replace(State(1, b"", 0, 0), commit_records=(commit,)))
-    for now, is_taken_over in ((BULK_SILENCE_S + 9, False), (BULK_SILENCE_S + 11, True)):
+    for now, is_taken_over in ((BULK_HEARTBEAT_TIMEOUT_S + 9, False), (BULK_HEARTBEAT_TIMEOUT_S + 11, True)):
         resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
         resolver.on_chosen(b"anchor", record)
         assert bool(resolver._completing) == is_taken_over

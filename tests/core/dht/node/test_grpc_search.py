@@ -77,7 +77,7 @@ async def test_items_are_listed_counted_and_deleted_by_filter() -> None:
 
 async def test_listings_continue_past_empty_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.search.loading.HITS_MAX", 5)
-    monkeypatch.setattr("agi.core.dht.coordinator.search.PAGE_SHARE", 0.0)
+    monkeypatch.setattr("agi.core.dht.coordinator.search.PAGE_TIMEOUT_FRACTION", 0.0)
     async with Cluster(1, settings={"dht.search.memory_max_mb": 1}) as cluster, serving(cluster.node(0)) as served:
         notes = await (await cluster.client()).collection("n:", dims=10_000)
         await notes.put_many({f"{n:02}": NewItem([1] * 10_000, b"", {"n": n}) for n in range(30)})

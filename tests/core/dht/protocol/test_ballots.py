@@ -7,7 +7,7 @@ import random
 import pytest
 
 from agi.core.dht.protocol.registers import ballots as module
-from agi.core.dht.protocol.registers.ballots import LEAD_S, Ballots
+from agi.core.dht.protocol.registers.ballots import CLOCK_LEAD_MAX_S, Ballots
 from agi.core.dht.protocol.registers.consensus import accept_refusal, ballot, ms_of, prepare_refusal, round_of
 
 ME, OTHER = 7, 9
@@ -30,14 +30,14 @@ def test_rounds_and_one_phase_commits_at_any_rate_stay_near_the_clock(keys: int)
             new = ballots.begin(key, wall_ms, now)
             assert prepare_refusal(new, b"", held.get(key)) is None
         assert new > held.get(key, b"")
-        assert ms_of(new) <= wall_ms + LEAD_S * 1000 + 2
+        assert ms_of(new) <= wall_ms + CLOCK_LEAD_MAX_S * 1000 + 2
         held[key] = new
         issued += 1
     assert issued == 20_000 if keys > 3 else 10_000 < issued < 12_000
 
 
 def test_a_ballot_never_recurs_whatever_clocks_and_competitors_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "SHARED_KEYS_MAX", 3)
+    monkeypatch.setattr(module, "KEYS_PER_BALLOT_MAX", 3)
     rng, ballots, last = random.Random(1), Ballots(ME), dict[bytes, bytes]()
     for step in range(5000):
         key, wall_ms = b"%d" % rng.randrange(6), START_MS + step // 3 + rng.randrange(-20, 3)

@@ -95,7 +95,7 @@ def test_a_worker_sweeps_for_delayed_jobs_when_the_first_is_due() -> None:
     assert first
     store.do(JobsDue(10_000))
     answer = store.do(NextJobs("b", [1]))
-    assert not answer.sweep and 15_000 <= answer.sweep_ms < 16_000, "a is sweeping, but may crash"
+    assert not answer.sweep and 15_000 <= answer.next_sweep_ms < 16_000, "a is sweeping, but may crash"
     store.now_ms = 1000
     assert store.do(NextJobs("b", [1])).sweep, "a clock that was ahead delays no sweep"
     store.now_ms += 6000

@@ -98,5 +98,5 @@ def test_a_key_belongs_to_a_lock_only_if_the_intent_commits(before: KeyFence | N
     own.committed = ending == "resolve"
     state, _ = run(state, kind, own, b"lock" if kind == COMMIT else None)
     is_owned = ending in ("commit", "resolve") or before == (b"lock", 6)
-    assert (state.intent, state.unclaimed, isinstance(state.fence, ReadFence)) == (None, None, not is_owned)
+    assert (state.intent, state.fence_after_rollback, isinstance(state.fence, ReadFence)) == (None, None, not is_owned)
     assert state.fence[:2] == (b"lock", 7) and (is_owned or len(state.fence.others) == (before is not None))

@@ -25,7 +25,7 @@ from agi.core.dht.queues.operations import QueueSteps
 
 
 def test_the_slot_table_is_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slot_table, "REMEMBERED", 3)
+    monkeypatch.setattr(slot_table, "REMEMBERED_SLOTS_MAX", 3)
     value = None
     for number, slot in enumerate([Slot(1, 1), Slot(2, 256), Slot(3, 1), Slot(1, 2), Slot(256, 1)]):
         value, _ = changed(value, AddJobs(number.to_bytes(8), [b"job"], slot=slot), 10_000 * number)

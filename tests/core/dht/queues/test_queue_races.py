@@ -296,7 +296,7 @@ def test_job_counts_failures_and_crashes_separately() -> None:
     for number, event in enumerate(["fails", "fails", "back", "fails", "crashes", "loaded", "leaves", "fails", "ends"]):
         value, answer = changed(value, NextJobs("worker", [number], crash_limit=2), 0)
         [job] = answer.taken
-        assert (job.tries, job.crashes, head_of(value).reported) == (tries, crashes, {})
+        assert (job.tries, job.crashes, head_of(value).reported_failures) == (tries, crashes, {})
         tries, crashes = tries + (event in ("fails", "crashes")), crashes + (event == "crashes")
         if event == "loaded":
             value = backup.merged(None, value, bytes([1] * 8))

@@ -6,7 +6,7 @@ from unittest import mock
 
 from cluster import Cluster
 
-from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, as_moved, encode_chunk, is_moved, members_of
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, encode_chunk, is_moved, mark_as_moved, members_of
 
 
 async def test_the_head_stays_small_if_producers_exit_without_closing() -> None:
@@ -25,4 +25,4 @@ async def test_the_head_stays_small_if_producers_exit_without_closing() -> None:
 def test_a_moved_chunk_decodes_like_any_other() -> None:
     for count in (1, 15, 16, 512):
         chunk = encode_chunk(members := [b"%d" % number for number in range(count)])
-        assert not is_moved(chunk) and is_moved(as_moved(chunk)) and members_of(as_moved(chunk)) == members
+        assert not is_moved(chunk) and is_moved(mark_as_moved(chunk)) and members_of(mark_as_moved(chunk)) == members

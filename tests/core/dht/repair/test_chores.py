@@ -106,7 +106,7 @@ def test_a_failing_chore_is_retried_and_overdue_until_it_succeeds() -> None:
 
         async with Directory(sim).opened() as chores:
             chores.add(Chore("work", run, HOUR_S, 10, jitter=0))
-            chores.add(Chore("slow", asyncio.Event().wait, 1, 1, patient=True))  # type: ignore[arg-type]
+            chores.add(Chore("slow", asyncio.Event().wait, 1, 1, is_long_running=True))  # type: ignore[arg-type]
             await asyncio.sleep(HOUR_S + 100)
             assert chores.overdue_s() == {"work": pytest.approx(100)}
             failing = False
@@ -167,7 +167,7 @@ def test_a_chore_that_parses_stored_data_survives_any_exception(parses: bool) ->
 
         directory: Any = Directory(sim)
         chores = Chores(directory, directory, sim.stream("x"), lambda work, _: tasks.append(asyncio.create_task(work)))
-        chores.add(Chore("c", run, 1.0, 1.0, parses=parses))
+        chores.add(Chore("c", run, 1.0, 1.0, survives_any_error=parses))
         await asyncio.sleep(10)
         if parses:
             assert len(runs) > 5 and not tasks[0].done() and chores.overdue_s()["c"] > 5

@@ -25,7 +25,9 @@ from lab import commit_model
 def accepted_in_part() -> AbstractContextManager[Any]:
     """X12: a replica accepts all records of a transaction or none. Here it accepts those that it can."""
     users = (acceptor, commit_model)
-    return together(*(mock.patch.object(user, "whole_refusals", lambda refusals, groups: refusals) for user in users))
+    return together(
+        *(mock.patch.object(user, "refuse_whole_transactions", lambda refusals, groups: refusals) for user in users)
+    )
 
 
 def reads_unlinked() -> AbstractContextManager[Any]:
@@ -51,14 +53,14 @@ def never_in_doubt() -> AbstractContextManager[Any]:
 
 def no_commit_record() -> AbstractContextManager[Any]:
     """X21: the first link to go leaves a commit record. Here none does."""
-    return mock.patch.object(linked, "confirmed", lambda state, needs_record: replace(state, link=None))
+    return mock.patch.object(linked, "confirm_link", lambda state, needs_record: replace(state, link=None))
 
 
 def commit_record_dropped_early() -> AbstractContextManager[Any]:
     """X21: a commit record stays until no key has the link. Here the key's next round drops it."""
-    simplified = linked.KnownCommits.simplified
+    simplified = linked.KnownCommits.prune_state
     return mock.patch.object(
-        linked.KnownCommits, "simplified", lambda self, state: simplified(self, replace(state, commit_records=()))
+        linked.KnownCommits, "prune_state", lambda self, state: simplified(self, replace(state, commit_records=()))
     )
 
 
@@ -78,7 +80,7 @@ def failed_probe_aborts() -> AbstractContextManager[Any]:
 def copies_vouched_for() -> AbstractContextManager[Any]:
     """X23: a replica vouches only for what it has accepted whole. Here a copy counts too."""
     return together(
-        mock.patch.object(Replica, "flag_unless_vouched", lambda self, key, record: record),
+        mock.patch.object(Replica, "flag_unless_accepted_together", lambda self, key, record: record),
         mock.patch.object(commit_model, "is_vouched", lambda copies: len({copy.ballot for copy in copies}) == 1),
     )
 

@@ -254,7 +254,7 @@ def late_writer_deletes() -> AbstractContextManager[Any]:
     def careless(head: QueueHead, command: ChunkStored, now_ms: int, answer: Any) -> None:
         if head.moves != command.name:
             answer.gone.append(command.new.id)
-        queue._chunk_stored(head, command, now_ms, answer)
+        queue._apply_chunk_stored(head, command, now_ms, answer)
 
     return mock.patch.dict(queue._CHANGES, {ChunkStored: careless})
 

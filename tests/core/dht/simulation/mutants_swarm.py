@@ -106,7 +106,7 @@ def manifests_delivered():
 
 def restored_taken_for_empty():
     """I4: a restored directory forms a cluster with empty nodes."""
-    return mock.patch.object(Ledger, "whole_snapshot", mock.AsyncMock(return_value=""))
+    return mock.patch.object(Ledger, "restored_snapshot_name", mock.AsyncMock(return_value=""))
 
 
 def restore_not_inherited():

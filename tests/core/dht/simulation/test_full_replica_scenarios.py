@@ -22,7 +22,7 @@ from agi.core.dht.repair.antientropy import AntiEntropy
 from agi.core.dht.repair.reclaim.common import RECLAIM, RETIRE
 from agi.core.dht.repair.reclaim.watermarks import StoredWatermarks
 from agi.core.dht.replica.acceptor import KeyAcceptor
-from agi.core.dht.replica.replica import FETCHED, Replica
+from agi.core.dht.replica.replica import FETCHED_REPAIR, Replica
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.tasks import answered
 from lab import full_replicas
@@ -187,11 +187,11 @@ def _judged_as(mode_of: Callable[[bytes], int]) -> AbstractContextManager[Any]:
 
 
 def any_repair_stored() -> AbstractContextManager[Any]:
-    return _judged_as(lambda record: FETCHED)
+    return _judged_as(lambda record: FETCHED_REPAIR)
 
 
 def any_tombstone_stored() -> AbstractContextManager[Any]:
-    return _judged_as(lambda record: FETCHED if is_deletion(record) else REPAIR)
+    return _judged_as(lambda record: FETCHED_REPAIR if is_deletion(record) else REPAIR)
 
 
 def closed_although_full() -> AbstractContextManager[Any]:
@@ -204,7 +204,7 @@ def closed_although_full() -> AbstractContextManager[Any]:
 
 
 def any_fetch_trusted() -> AbstractContextManager[Any]:
-    return mock.patch.object(AntiEntropy, "outdate_fetch", lambda self: None)
+    return mock.patch.object(AntiEntropy, "mark_fetch_stale", lambda self: None)
 
 
 def retired_unconfirmed() -> AbstractContextManager[Any]:

@@ -18,7 +18,7 @@ from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.grpc.transactions import NodeSteps
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, LINKED, UNVOTED
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, LINKED_FLAG, UNVOTED
 from agi.core.dht.protocol.registers.consensus import (
     LOOK,
     LOOK_NAME,
@@ -180,9 +180,9 @@ async def the_topology_changes_under_a_link() -> None:
             await abandon_commit(cluster, [0])
             replica = cluster.node(0).replica
             (record,) = cluster.held("a")[:1]
-            assert replica.flag_unless_vouched(b"a", record) == record
+            assert replica.flag_unless_accepted_together(b"a", record) == record
             await cluster.add()
-            assert replica.flag_unless_vouched(b"a", record)[FLAGS] & UNVOTED, "wrong result"
+            assert replica.flag_unless_accepted_together(b"a", record)[FLAGS] & UNVOTED, "wrong result"
 
 
 async def the_replies_to_a_chosen_commit_are_lost() -> None:
@@ -209,7 +209,7 @@ async def a_member_is_of_an_older_version() -> None:
             lambda _, __, sent: flags.extend(r[FLAGS] for r in sent.records) if type(sent) is RegisterAccept else None
         )
         await client.transact(add)
-        assert flags and not any(each & LINKED for each in flags), "wrong result"
+        assert flags and not any(each & LINKED_FLAG for each in flags), "wrong result"
 
 
 async def a_snapshot_has_half_of_an_aborted_commit() -> None:

@@ -11,8 +11,8 @@ from cluster import Cluster, until
 from msgspec.structs import replace
 
 from agi.core.dht.client import DHTClient, Transaction
-from agi.core.dht.coordinator.linked import CROWDED
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HELD, LINKED
+from agi.core.dht.coordinator.linked import CLEANUP_AT_COMMIT_RECORDS
+from agi.core.dht.protocol.formats.record import CUT, FLAGS, HELD, LINKED_FLAG
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import linked
 from agi.core.dht.protocol.registers.commit_all import LINKED_BYTES_MAX, LINKED_KEYS_MAX
@@ -24,7 +24,7 @@ from agi.core.dht.protocol.registers.consensus import (
     ballot,
     is_register,
     overtaken,
-    reclaimable_from,
+    reclaim_watermark_of,
     register_of,
     state_of,
 )
@@ -119,7 +119,7 @@ async def test_a_hot_key_does_not_collect_the_commit_records_of_idle_ones() -> N
         client = await cluster.client()
         for number in range(40):
             await client.transact(partial(add, keys=("hot", f"cold{number}")))
-            assert len(state_of(cluster.held("hot")[0]).commit_records) <= CROWDED + 1
+            assert len(state_of(cluster.held("hot")[0]).commit_records) <= CLEANUP_AT_COMMIT_RECORDS + 1
         assert commits(cluster) == 40
 
 
@@ -158,7 +158,7 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) 
 
         def note(source: str, target: str, message: object) -> None:
             if type(message) is Changes:
-                flags.update(record[FLAGS] & (LINKED | CUT) for record in message.records if record)
+                flags.update(record[FLAGS] & (LINKED_FLAG | CUT) for record in message.records if record)
 
         cluster.rule(note)
         async with watcher.copy("") as live:
@@ -168,7 +168,7 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) 
             await client.transact(add)
             await live.catch_up()
             assert (live.get("a"), live.get("b")) == (b"1", b"1")
-        assert {each for each in flags if each & LINKED} == {LINKED if reads_links else LINKED | CUT}
+        assert {each for each in flags if each & LINKED_FLAG} == {LINKED_FLAG if reads_links else LINKED_FLAG | CUT}
 
 
 async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys(tmp_path, monkeypatch) -> None:
@@ -199,7 +199,7 @@ async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_k
 
 
 def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:
-    state = linked.rolled_back(state_of(register_of(b"k", ballot(1, 1), IN_DOUBT)))
+    state = linked.roll_back_link(state_of(register_of(b"k", ballot(1, 1), IN_DOUBT)))
     assert replace(state, done=OLD.done) == OLD
     after, _ = apply(Op(b"p" * 16, b"k", PUT), b"k", state, 1, lambda above: above + 1)
     assert after.version > IN_DOUBT.version
@@ -212,4 +212,4 @@ def test_a_key_in_doubt_is_neither_written_nor_reported_nor_reclaimed() -> None:
         linked.with_link(IN_DOUBT, IN_DOUBT, b"m" * 16, [])
     record = register_of(b"k", ballot(1, 1), replace(IN_DOUBT, expires_ms=5))
     assert overtaken(Op(b"p" * 16, b"k", PUT, IF_VERSION, version=OLD.version), record, 1) is None
-    assert reclaimable_from(record) is None
+    assert reclaim_watermark_of(record) is None

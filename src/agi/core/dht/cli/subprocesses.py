@@ -181,7 +181,7 @@ class _ProcessGroup:
             system.signal_group(self.number, 0)
         except (ProcessLookupError, PermissionError):
             return False
-        return not system.only_zombies(self.number)
+        return not system.has_only_zombies(self.number)
 
     def end(self, child: subprocess.Popen[bytes], grace_s: float) -> None:
         """Terminates the group that `child` leads, and waits until it is empty."""

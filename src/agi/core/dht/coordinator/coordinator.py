@@ -73,7 +73,7 @@ class Coordinator:
         # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
         self.admit, self.release = self._requests.admit, self._requests.release
 
-    def slow_with(
+    def set_write_throttles(
         self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
     ) -> None:
         """Installs the write throttles. Each takes a write and the longest allowed delay, and returns the reply's
@@ -133,7 +133,7 @@ class Coordinator:
         elif isinstance(group, ReadGroup):
             group.repaired(peer.node_id, reply.superseded, reply.error)
 
-    def register_reply(self, peer: Peer, reply: RegisterPromises | RegisterAccepted) -> None:
+    def on_register_reply(self, peer: Peer, reply: RegisterPromises | RegisterAccepted) -> None:
         self.proposer.reply(peer, reply)
         if isinstance(reply, RegisterAccepted):
             self.commits.reply(peer, reply)

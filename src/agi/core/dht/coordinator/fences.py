@@ -16,17 +16,17 @@ from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
 from agi.core.dht.errors import DHTError, from_wire
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import LOOK, LOOK_NAME, State
-from agi.core.dht.protocol.registers.fences import KEPT_MS, ReadFence, may_be_forgotten
-from agi.core.dht.protocol.registers.locks import fence_refusal, successor_refusal
+from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS, ReadFence, may_be_forgotten
+from agi.core.dht.protocol.registers.locks import fence_refusal, refusal_if_superseded
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.node_state import NodeBase
 
 UNVERIFIED = OpResult()
 """Stands in for the result of an operation that must run again after `TokenChecks.verify`."""
-READ_S = 2.0
-VERDICT_S = 60.0
+LOCK_READ_TIMEOUT_S = 2.0
+VERDICT_TTL_S = 60.0
 """How long a verdict is reused. Any later holder's token is new, and keys keep those for far longer. A key with many
-readers may not, so it accepts only a verdict that is no older than READ_S."""
+readers may not, so it accepts only a verdict that is no older than LOCK_READ_TIMEOUT_S."""
 VERDICTS_MAX = 4096
 
 
@@ -57,7 +57,7 @@ class TokenChecks:
     ) -> None:
         self._clock, self._ledger = node.clock, node.ledger
         self._metrics = node.metrics
-        self._refusal = successor_refusal if node.config.reclaim.trust_unknown_locks else fence_refusal
+        self._refusal = refusal_if_superseded if node.config.reclaim.trust_unknown_locks else fence_refusal
         self._run, self._again, self._fail = run, again, fail
         self._verdicts: OrderedDict[tuple[bytes, int], _Verdict] = OrderedDict()
         self._waiting: dict[tuple[bytes, int], list[PendingOp]] = {}
@@ -71,13 +71,13 @@ class TokenChecks:
         if state.fence is not None and (state.fence[0] == fence[0] or not isinstance(state.fence, ReadFence)):
             return None  # The key's own fence decides.
         self._now_ms = max(self._now_ms, self._clock.wall_ms(), self._ledger.stored_ms, physical_ms(floor))
-        dropped = isinstance(state.fence, ReadFence) and state.fence.may_have_dropped(fence)
+        dropped = isinstance(state.fence, ReadFence) and state.fence.may_have_dropped_token(fence)
         if not dropped and not may_be_forgotten(fence[1], self._now_ms):
             return None
         verdict = self._verdicts.get(fence)
-        if verdict is None or self._clock.boottime() > verdict.at + (READ_S if dropped else VERDICT_S):
+        if verdict is None or self._clock.boottime() > verdict.at + (LOCK_READ_TIMEOUT_S if dropped else VERDICT_TTL_S):
             return UNVERIFIED
-        return verdict.refusal if self._now_ms < verdict.at_ms + KEPT_MS // 2 else UNVERIFIED
+        return verdict.refusal if self._now_ms < verdict.at_ms + TOKEN_RETENTION_MS // 2 else UNVERIFIED
 
     def verify(self, waiting: PendingOp) -> None:
         """Reads the lock of an UNVERIFIED operation, and then runs the operation again."""
@@ -87,7 +87,7 @@ class TokenChecks:
         others.append(waiting)
         if len(others) == 1:
             read = partial(self._read, fence, self._now_ms, self._clock.boottime())
-            self._run(Op(LOOK_NAME, fence[0], LOOK), self._clock.monotonic() + READ_S, read)
+            self._run(Op(LOOK_NAME, fence[0], LOOK), self._clock.monotonic() + LOCK_READ_TIMEOUT_S, read)
 
     def _read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
         if result.error is None:

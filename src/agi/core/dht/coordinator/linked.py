@@ -16,7 +16,7 @@ from typing import TypeAlias
 
 from agi.core.dht.coordinator.chosen_cache import ChosenValues
 from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
-from agi.core.dht.protocol.formats.record import FLAGS, LINKED
+from agi.core.dht.protocol.formats.record import FLAGS, LINKED_FLAG
 from agi.core.dht.protocol.registers.consensus import LOOK_NAME, PROBE, RESOLVE, CommitLink, CommitRecord, State
 from agi.core.dht.protocol.registers.linked import HAS_LINK, KnownCommits, has_committed, keys_to_probe_again
 from agi.core.dht.protocol.timers import TimerWheel
@@ -25,14 +25,14 @@ from agi.core.dht.runtime.clock import Clock
 
 LINGER_S = 1.0
 """How long a link waits for its key's next write. It must be gone before the replicas take it for abandoned."""
-CROWDED = 4
+CLEANUP_AT_COMMIT_RECORDS = 4
 """A key with this many commit records has their transactions cleaned up immediately."""
 STEP_S = 1.0
 """The timeout of a probe or a rollback."""
 RETRY_S = 0.02
 """The pause before the operations of a key in doubt run again, if its outcome could not be determined."""
 
-_Probed: TypeAlias = Callable[[dict[bytes, int] | None], None]
+_ProbeCallback: TypeAlias = Callable[[dict[bytes, int] | None], None]
 """Receives the trace at each key, or None if a probe has failed."""
 
 
@@ -74,10 +74,10 @@ class LinkResolver:
         """
         link = state.link
         if link is None:
-            return self.known.simplified(state), b""
+            return self.known.prune_state(state), b""
         if is_vouched:
             self.note_committed(link.name, [key, *link.keys])
-        state = self.known.simplified(state)
+        state = self.known.prune_state(state)
         return state, link.name if state.link is None else b""
 
     def note_committed(self, name: bytes, keys: list[bytes]) -> None:
@@ -93,9 +93,9 @@ class LinkResolver:
         parked = self._parked.setdefault((key, link.name), [])
         parked.append(pending)
         if len(parked) == 1:
-            self._probe(link.name, link.keys, partial(self._probed_once, key, link))
+            self._probe(link.name, link.keys, partial(self._on_first_probe, key, link))
 
-    def _probed_once(self, key: bytes, link: CommitLink, traces: dict[bytes, int] | None) -> None:
+    def _on_first_probe(self, key: bytes, link: CommitLink, traces: dict[bytes, int] | None) -> None:
         if traces is None:
             self._decide(key, link, None)
             return
@@ -124,9 +124,9 @@ class LinkResolver:
     # --- committed transactions
 
     def relieve(self, commit_records: Sequence[CommitRecord]) -> None:
-        """Starts cleaning up the transactions of a key that has CROWDED or more commit records. They would otherwise
-        pile up at a hot key while the transactions' other keys are idle."""
-        if len(commit_records) >= CROWDED:
+        """Starts cleaning up the transactions of a key that has CLEANUP_AT_COMMIT_RECORDS or more commit records. They
+        would otherwise pile up at a hot key while the transactions' other keys are idle."""
+        if len(commit_records) >= CLEANUP_AT_COMMIT_RECORDS:
             for record in commit_records:
                 if record.name in self.known:
                     self._clean_up(record.name, record.keys)
@@ -145,15 +145,15 @@ class LinkResolver:
             return
         if linked := self.known.next_to_unlink(name):
             self._cleaning.add(name)
-            self._probe(name, linked, partial(self._unlinked, name, keys))
+            self._probe(name, linked, partial(self._on_unlinked, name, keys))
             return
         for key in keys:
             record = self._chosen.get(key)
             # Skip a key with a newer link, whose own cleanup covers it. Uncached keys are left to the replicas.
-            if record is not None and not record[FLAGS] & LINKED and name in record:
+            if record is not None and not record[FLAGS] & LINKED_FLAG and name in record:
                 self._run_step(key, PROBE, name, lambda result: None)
 
-    def _unlinked(self, name: bytes, keys: list[bytes], traces: dict[bytes, int] | None) -> None:
+    def _on_unlinked(self, name: bytes, keys: list[bytes], traces: dict[bytes, int] | None) -> None:
         self._cleaning.remove(name)
         if traces is None or HAS_LINK in traces.values():
             self.known.discard(name)  # The replicas find what is left.
@@ -164,7 +164,7 @@ class LinkResolver:
 
     # --- rounds
 
-    def _probe(self, name: bytes, keys: list[bytes], done: _Probed) -> None:
+    def _probe(self, name: bytes, keys: list[bytes], done: _ProbeCallback) -> None:
         results: dict[bytes, OpResult] = {}
 
         def probed(key: bytes, result: OpResult) -> None:

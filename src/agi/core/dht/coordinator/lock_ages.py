@@ -14,11 +14,11 @@ import xxhash
 from msgspec.structs import replace
 
 from agi.core.dht.protocol.registers.consensus import State
-from agi.core.dht.protocol.registers.locks import Sighting, holder_of
+from agi.core.dht.protocol.registers.locks import LockObservation, holder_of
 from agi.core.dht.replica.identity import NodeIdentity
 from agi.core.dht.runtime.clock import Clock, origin_of
 
-SIGHTINGS_MAX = 4
+OBSERVATIONS_MAX = 4
 """A register keeps the sightings of this many clocks, so that coordinators which take turns do not reset each other."""
 
 
@@ -29,8 +29,8 @@ def clock_id(clock: Clock, identity: NodeIdentity) -> int:
 
 
 class LockAges:
-    """Measures how long this node has known a lock's version, from the timestamps (`Sighting`) in the lock's state.
-    `name` is the id of this node's clock."""
+    """Measures how long this node has known a lock's version, from the timestamps (`LockObservation`) in the lock's
+    state. `name` is the id of this node's clock."""
 
     def __init__(self, clock: Clock, name: int) -> None:
         self._clock = clock
@@ -38,7 +38,7 @@ class LockAges:
 
     def age_ms(self, state: State) -> int | None:
         """Returns for how long this node has known the state's version, or None if it has no sighting of it."""
-        for each in state.sightings:
+        for each in state.lock_observations:
             if each.clock == self._name and each.version == state.version:
                 age_ms = math.ceil(self._clock.boottime() * 1000) - each.at_ms
                 # Some systems cannot tell one boot from the next. The age is then too low, or negative.
@@ -50,6 +50,8 @@ class LockAges:
         unchanged."""
         if self.age_ms(state) is not None or not holder_of(state.value):
             return state
-        others = [each for each in state.sightings if each.clock != self._name and each.version == state.version]
-        own = Sighting(self._name, state.version, math.ceil(self._clock.boottime() * 1000))
-        return replace(state, sightings=(*others, own)[-SIGHTINGS_MAX:])
+        others = [
+            each for each in state.lock_observations if each.clock != self._name and each.version == state.version
+        ]
+        own = LockObservation(self._name, state.version, math.ceil(self._clock.boottime() * 1000))
+        return replace(state, lock_observations=(*others, own)[-OBSERVATIONS_MAX:])

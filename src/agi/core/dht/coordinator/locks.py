@@ -18,7 +18,7 @@ from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, VersionConflict
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, LOOK, LOOK_NAME, PUT, State, state_of
-from agi.core.dht.protocol.registers.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_in
+from agi.core.dht.protocol.registers.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_record_or_none
 from agi.core.dht.protocol.timers import TimerWheel
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Op, OpResult
 from agi.core.dht.runtime.clock import Clock
@@ -33,7 +33,7 @@ WAKE_S = 0.5
 PLACE_S = 3.0
 """How long a waiter keeps its position in a lock's queue between two wait requests, while it tries to acquire the
 lock."""
-AGE_TIMEOUT_S = 2.0
+LOCK_AGE_TIMEOUT_S = 2.0
 """The time allowed for the round that finds a lock's age."""
 
 
@@ -134,7 +134,7 @@ class LockWaitQueues:
         line = self._lines.get(op.key)
         if line is None or op.kind != PUT or op.retry or op.condition not in (IF_ABSENT, IF_VERSION):
             return None
-        lock, state = lock_in(op.value), self._state(op.key)
+        lock, state = lock_record_or_none(op.value), self._state(op.key)
         if lock is None or not lock.holder or lock.token or lock.holder == holder_of(state.value):
             return None  # It is a release, a renewal, or another attempt of the holder.
         if state.value is not None and op.version < state.version:
@@ -196,7 +196,7 @@ class LockWaitQueues:
             deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0))
 
         if request.key.startswith(LOCK_PREFIX) and self._state(request.key).version < request.version:
-            self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + AGE_TIMEOUT_S, report)
+            self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + LOCK_AGE_TIMEOUT_S, report)
         else:
             report()
 

@@ -14,14 +14,14 @@ from agi.core.dht.runtime.clock import Clock
 
 
 @dataclass(slots=True)
-class _Gap:
-    """The period in which a replica missed writes. `first` and `last` are monotonic times. `overdue` is the id of the
-    last request if the replica has only been slow to answer, and otherwise None."""
+class _MissedPeriod:
+    """The period in which a replica missed writes. `first` and `last` are monotonic times. `overdue_request` is the id
+    of the last request if the replica has only been slow to answer, and otherwise None."""
 
     since_ms: int
     first: float
     last: float
-    overdue: int | None
+    overdue_request: int | None
 
 
 class MissedRounds:
@@ -34,19 +34,19 @@ class MissedRounds:
     def __init__(self, clock: Clock) -> None:
         self.repaired_at: Callable[[str], float] = lambda replica: -math.inf
         self._clock = clock
-        self._gaps: dict[str, _Gap] = {}
+        self._gaps: dict[str, _MissedPeriod] = {}
 
     def add(self, replica: str, overdue: int | None = None) -> None:
-        """Records a missed write. `overdue` is the id of its request if the replica may still answer."""
+        """Records a missed write. `overdue_request` is the id of its request if the replica may still answer."""
         now, gap = self._clock.monotonic(), self._gaps.get(replica)
         if gap is None or gap.last < self.repaired_at(replica):
-            self._gaps[replica] = _Gap(self._clock.wall_ms(), now, now, overdue)
+            self._gaps[replica] = _MissedPeriod(self._clock.wall_ms(), now, now, overdue)
         else:
-            gap.last, gap.overdue = now, None if gap.overdue is None else overdue
+            gap.last, gap.overdue_request = now, None if gap.overdue_request is None else overdue
 
     def answered_late(self, replica: str, request: int) -> None:
         """Records an acknowledgement that came after its deadline. A replica handles its requests in order."""
-        if (gap := self._gaps.get(replica)) is not None and gap.overdue == request:
+        if (gap := self._gaps.get(replica)) is not None and gap.overdue_request == request:
             del self._gaps[replica]
 
     def since_ms(self) -> int | None:

@@ -25,7 +25,7 @@ from agi.core.dht.runtime.tasks import all_of
 TIMEOUT_S = 0.2
 """How long a peer may take to answer. The round then goes ahead, and the acceptors decide."""
 
-Decided: TypeAlias = Callable[[StorageFull | None], None]
+SpaceCallback: TypeAlias = Callable[[StorageFull | None], None]
 
 
 class _Check(NamedTuple):
@@ -34,7 +34,7 @@ class _Check(NamedTuple):
     demand: Demand
     replicas: tuple[str, ...]
     refusals: dict[str, str]
-    decided: Decided
+    decided: SpaceCallback
 
 
 class SpaceChecks:
@@ -73,7 +73,7 @@ class SpaceChecks:
             return None  # The round reads the other replicas, or reports the damage.
         return None if demand.frees else demand
 
-    def check(self, key: bytes, demand: Demand, decided: Decided) -> None:
+    def check(self, key: bytes, demand: Demand, decided: SpaceCallback) -> None:
         """Calls `decided` with the error that refuses a write of this key, or with None."""
         me, replicas = self._requests.me, self._requests.replicas(key)
         check = _Check(demand, replicas, {}, decided)

@@ -24,7 +24,7 @@ from agi.core.dht.client.api.search import (
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.protocol.formats.vectors import HITS_MAX, TOO_LARGE, Definition, Vector, item_of
+from agi.core.dht.protocol.formats.vectors import HITS_MAX, REPLY_TOO_LARGE, Definition, Vector, item_of
 from agi.core.dht.search.filters import Filter
 
 log = logging.getLogger("agi.core.dht.integrations")
@@ -157,7 +157,7 @@ class OwnCollection:
             try:
                 items = await self._keys.call_with_retries(partial(page, size, last))
             except InvalidRequest as error:
-                if size == 1 or TOO_LARGE not in error.message:
+                if size == 1 or REPLY_TOO_LARGE not in error.message:
                     raise
                 size = most = size // 2
                 continue

@@ -19,7 +19,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.errors import ClientClosed, DHTError
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.locks import lock_in
+from agi.core.dht.protocol.registers.locks import lock_record_or_none
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.runtime.tasks import all_of, cancel_all
 from agi.core.dht.types import LOCK_PREFIX
@@ -193,7 +193,7 @@ class _SlotStates:
         name = key.removeprefix(_LOCKS)
         if version <= self._versions.get(name, version):  # An outdated event, or another lock under the same prefix.
             return
-        record, left_s = lock_in(value), 0.0
+        record, left_s = lock_record_or_none(value), 0.0
         if record is not None and record.holder:  # A wrong wall clock only makes the next try early or late.
             left_s = max(0, record.lease_ms - max(0, self._clock.wall_ms() - physical_ms(version))) / 1000
         self._versions[name], self._due[name] = version, self._clock.monotonic() + left_s

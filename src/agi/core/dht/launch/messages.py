@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from agi.core.dht.storage.directory_kinds import LAUNCHED
+from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX
 
 
 class Seat(msgspec.Struct):
@@ -55,7 +55,7 @@ class LaunchCommand(msgspec.Struct):
 def node_id(rank: int) -> str:
     """Returns the id of the launched node with this index (rank). The id does not depend on the host, so a later job on
     other hosts finds each node's data."""
-    return f"{LAUNCHED}{rank}"
+    return f"{LAUNCHED_NODE_PREFIX}{rank}"
 
 
 class MemberPlace(msgspec.Struct, tag="place"):

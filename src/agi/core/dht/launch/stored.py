@@ -17,7 +17,7 @@ from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.security.authority import certified_cluster
-from agi.core.dht.storage.directory_kinds import LAUNCHED, launched_nodes
+from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX, launched_nodes
 
 DIRECTORIES_TO_READ = 3
 """How many nodes' directories are read. One is not enough, because its node may have missed a membership change."""
@@ -51,9 +51,9 @@ class StoredCluster:
         if self._topology is None:
             return ""
         members = {each.node_id for each in self._topology.members if each.state != JOINING}
-        launched = {name for name in members if name.removeprefix(LAUNCHED).isdigit()}
+        launched = {name for name in members if name.removeprefix(LAUNCHED_NODE_PREFIX).isdigit()}
         missing = launched - {node_id(rank) for rank in range(count)}
-        needed = 1 + max((int(name.removeprefix(LAUNCHED)) for name in launched), default=0)
+        needed = 1 + max((int(name.removeprefix(LAUNCHED_NODE_PREFIX)) for name in launched), default=0)
         found = f"{self._path} has the data of {_nodes(needed)}, but this launch starts {count}"
         replicas = self._topology.replica_count
         if len(missing) > replicas - majority(replicas) or (len(members) == 1 and count > 1):

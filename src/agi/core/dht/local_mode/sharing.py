@@ -14,7 +14,7 @@ def node_umask(folder: str, umask: int) -> int:
     directory = Path(folder).stat()
     if system.effective_user_id() == 0 != directory.st_uid:
         umask &= 0o022  # If the node crashes, the owner must still be able to read root's newest files.
-    return umask & ~files.shared_bits(directory)
+    return umask & ~files.shared_permission_bits(directory)
 
 
 def share(directory: str, name: str) -> None:

@@ -11,7 +11,7 @@ import logging
 from typing import NamedTuple, Protocol
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionConflict
-from agi.core.dht.protocol.registers.fences import KEPT_MS
+from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS
 from agi.core.dht.protocol.registers.locks import LockRecord, holder_s, pack_lock, unpack_lock
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply
 from agi.core.dht.runtime.clock import Clock
@@ -89,7 +89,7 @@ class LockStore(Protocol):
 async def write_free(store: LockStore, key: str, token: int, version: int, timeout: float) -> int:
     """Releases a lock by writing a record without a holder. Only such a record may expire (L1). Fencing tokens still
     increase after it has expired, as all versions do (R8)."""
-    return await store.write_record(key, pack_lock(LockRecord("", 0, token)), KEPT_MS, version, timeout)
+    return await store.write_record(key, pack_lock(LockRecord("", 0, token)), TOKEN_RETENTION_MS, version, timeout)
 
 
 async def pause(lease_ms: int) -> None:

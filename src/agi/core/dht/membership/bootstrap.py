@@ -58,7 +58,7 @@ async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
         return Topology.first(cluster.name, config.replication.factor, ring.virtual_nodes, ring.hash_algorithm, members)
 
     restored = await node.ledger.restored.load()
-    if await node.ledger.whole_snapshot():
+    if await node.ledger.restored_snapshot_name():
         # It is the copy of a cluster of one. Version 0.8.0 may have let it vote for a larger cluster.
         restored, vote = first([me]), None
     return Bootstrap(

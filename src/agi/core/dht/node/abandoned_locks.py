@@ -11,8 +11,8 @@ from agi.core.dht.errors import StorageCorrupt, VersionConflict
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, NAME_BYTES, PUT, state_of
-from agi.core.dht.protocol.registers.fences import KEPT_MS
-from agi.core.dht.protocol.registers.locks import LockRecord, lock_in, pack_lock
+from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS
+from agi.core.dht.protocol.registers.locks import LockRecord, lock_record_or_none, pack_lock
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Op
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import answered
@@ -35,7 +35,9 @@ class AbandonedLocks:
         """The key at which an interrupted sweep continues."""
 
     def chore(self) -> Chore:
-        return Chore("locks", self._sweep, PERIOD_S, RETRY_S, jitter=0, place=lambda: self._start, parses=True)
+        return Chore(
+            "locks", self._sweep, PERIOD_S, RETRY_S, jitter=0, place=lambda: self._start, survives_any_error=True
+        )
 
     async def _sweep(self) -> float:
         """Releases the abandoned locks, and returns the pause before the next sweep. Raises DHTError kinds,
@@ -58,7 +60,7 @@ class AbandonedLocks:
         """Releases a lock if it is abandoned. Returns for how many seconds its lease may still last."""
         node = self._node
         state = state_of(await node.store.get(key))
-        lock = lock_in(state.value)
+        lock = lock_record_or_none(state.value)
         if lock is None or not lock.holder or physical_ms(state.version) > node.clock.wall_ms() - ABANDONED_MS:
             return 0.0
         proposer = node.ready_coordinator().proposer
@@ -69,6 +71,6 @@ class AbandonedLocks:
         if seen.known_ms < lock.lease_ms:
             return (lock.lease_ms - seen.known_ms) / 1000
         free = pack_lock(LockRecord("", 0, lock.token or state.version))
-        op = Op(secrets.token_bytes(NAME_BYTES), key, PUT, IF_VERSION, free, state.version, ttl_ms=KEPT_MS)
+        op = Op(secrets.token_bytes(NAME_BYTES), key, PUT, IF_VERSION, free, state.version, ttl_ms=TOKEN_RETENTION_MS)
         decided(await proposer.operate(op, ANSWER_S))
         return 0.0

@@ -34,8 +34,8 @@ from agi.core.dht.runtime.tasks import all_of
 
 NAME = "chunks"
 SWEEP_INTERVAL_S = 50.0
-"""The shortest pause between sweeps. It is below `chores.STORED_FROM_S`, so that no due time is stored and an idle node
-writes nothing to its disk."""
+"""The shortest pause between sweeps. It is below `chores.PERSISTED_PERIOD_MIN_S`, so that no due time is stored and an
+idle node writes nothing to its disk."""
 GRACE_S = 120.0
 """How long orphaned chunks are kept, so that open readers can finish."""
 IDLE_FACTOR, PAUSE_MAX_S = 10, 300.0
@@ -80,7 +80,9 @@ class ChunkCollector(Sweep):
                     orphans.put(name, since_ms, version)
                 else:
                     orphans, self._at = self._found, b"%b%016x" % (_PREFIX, version) if version else b""
-        self._node.chores.add(Chore(NAME, self.sweep, SWEEP_INTERVAL_S, SWEEP_INTERVAL_S, 0, self._place, parses=True))
+        self._node.chores.add(
+            Chore(NAME, self.sweep, SWEEP_INTERVAL_S, SWEEP_INTERVAL_S, 0, self._place, survives_any_error=True)
+        )
 
     def _place(self) -> bytes:
         """Encodes the known orphans and the sweep's position for the next process, so that short-lived nodes free them

@@ -38,7 +38,7 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.registers.queues import adds_inline, job_of
+from agi.core.dht.protocol.registers.queues import adds_inline_jobs, job_of
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -51,7 +51,7 @@ KEY_OVERHEAD = 240
 SMALL_BYTES = 4096
 """The most that a write may store and still count as freeing space. A disk regains the old space only later, so a
 larger write counts as moving data."""
-SLACK_BYTES = 16
+IGNORED_GROWTH_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~?[a-z-]+(?=:))")
@@ -80,20 +80,20 @@ class Demand(NamedTuple):
 
     @property
     def adds(self) -> bool:
-        return self.growth > SLACK_BYTES
+        return self.growth > IGNORED_GROWTH_BYTES
 
     def without(self, stored: Demand) -> Demand:
         """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole
         transaction adds data, the remainder also counts as adding data, so that both are admitted by the same rule."""
-        growth = max(self.growth - max(stored.growth, 0), SLACK_BYTES + 1) if self.adds else self.growth
+        growth = max(self.growth - max(stored.growth, 0), IGNORED_GROWTH_BYTES + 1) if self.adds else self.growth
         return Demand(growth, self.size - stored.size)
 
 
-FREES = Demand(-1, 0)
+FREES_SPACE = Demand(-1, 0)
 """The demand of a write that counts as freeing space, whatever its size."""
 
 
-class Space(Protocol):
+class SpaceLimits(Protocol):
     """The two checks of a store that `admit` uses (storage/base.py). Each raises StorageFull."""
 
     def check_room(self, growth: int) -> None: ...
@@ -101,7 +101,7 @@ class Space(Protocol):
     def check_reserve(self, growth: int, size: int) -> None: ...
 
 
-def admit(store: Space, demands: Iterable[Demand], *, are_copies: bool = False, queued: int = 0) -> None:
+def admit(store: SpaceLimits, demands: Iterable[Demand], *, are_copies: bool = False, queued: int = 0) -> None:
     """Raises StorageFull unless the store admits all of these writes.
 
     Args:
@@ -126,23 +126,23 @@ def _sum(demands: list[Demand]) -> Demand:
 def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand:
     """Returns the demand of changing a key's value. None stands for an absent key."""
     if new is None:
-        return FREES if old is None else Demand(-_footprint(key, old), 0)
-    size = _footprint(key, new)
+        return FREES_SPACE if old is None else Demand(-_stored_bytes(key, old), 0)
+    size = _stored_bytes(key, new)
     if (queue_key := _QUEUE_KEY.match(key)) is not None:
         kind = queue_key[1]
         # Only producers create a head record or an idempotency key, and workers then record their progress there.
         if kind in _WORKER_KEYS or (kind in (b"head", b"job-key") and old is not None):
-            return FREES
+            return FREES_SPACE
         if (
             kind == b"~state" and old is not None and size <= SMALL_BYTES
         ):  # A submitted job starts, ends or is cancelled.
-            return FREES
+            return FREES_SPACE
         if _moves_jobs(kind, new):
             return Demand(-1, size)
     elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_RECEIPT_MARK in new):
-        return FREES  # It belongs to a delete, or records the result of a write that was admitted.
+        return FREES_SPACE  # It belongs to a delete, or records the result of a write that was admitted.
     elif key.startswith(DEFINITIONS) and old is not None and _drops_collection(new):
-        return FREES
+        return FREES_SPACE
     elif key.startswith(LOCK_PREFIX):
         return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
     elif key.startswith(_REDIS_PARTS) and is_moved(new):
@@ -152,7 +152,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
     return Demand(size if old is None else len(new) - len(old), size)
 
 
-def _footprint(key: bytes, value: bytes) -> int:
+def _stored_bytes(key: bytes, value: bytes) -> int:
     return KEY_OVERHEAD + len(key) + len(value)
 
 
@@ -181,18 +181,18 @@ def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | N
     if any(demand.adds for demand in demands.values()):
         return Demand(growth, size)
     # Several counters may each gain a digit. Completing a job frees more than that.
-    return Demand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else SLACK_BYTES), size)
+    return Demand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else IGNORED_GROWTH_BYTES), size)
 
 
 def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> Demand:
     """Returns the demand of replacing a stored record with another. Raises StorageCorrupt."""
     if is_deletion(record):
-        return FREES
+        return FREES_SPACE
     before, after = state_of(stored), state_of(record)
     new = _values(after)
     if is_register(record):  # Reads and the later steps of a transaction write the same values again.
         new = [value for value in new if value not in _values(before)]
-    return demand_of_change(key, before.value, max(new, key=len)) if new else FREES
+    return demand_of_change(key, before.value, max(new, key=len)) if new else FREES_SPACE
 
 
 def is_deletion(record: bytes) -> bool:
@@ -212,18 +212,18 @@ def growth_bound(op: Op) -> int:
         return 0
     if op.tx is not None and op.tx.demand is not None:
         return max(op.tx.demand)
-    return _footprint(op.key, op.value)
+    return _stored_bytes(op.key, op.value)
 
 
 def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> Demand:
     """Returns the demand of a consensus operation, were it applied to this record. Raises StorageCorrupt."""
     if op.kind == QUEUE:
-        size = _footprint(op.key, op.value)
-        return Demand(size, size) if adds_inline(op.value) else FREES
+        size = _stored_bytes(op.key, op.value)
+        return Demand(size, size) if adds_inline_jobs(op.value) else FREES_SPACE
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
         return demand_of_change(op.key, before.value, after.value)
     if op.tx.demand is not None:
         return Demand(*op.tx.demand)
-    return FREES if op.tx.keeps or op.tx.deletes else demand_of_change(op.key, before.value, op.value)
+    return FREES_SPACE if op.tx.keeps or op.tx.deletes else demand_of_change(op.key, before.value, op.value)

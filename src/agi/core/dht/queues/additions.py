@@ -18,8 +18,8 @@ from agi.core.dht.protocol.formats.chunked_list import (
     INLINE_MEMBERS,
     PIECE,
     Segment,
-    as_moved,
     encode_chunk,
+    mark_as_moved,
 )
 from agi.core.dht.protocol.registers.queues import AddJobs, JobsDue, StoredJob, SweptKeys, pack
 from agi.core.dht.queues.commands import CommandSteps
@@ -146,7 +146,7 @@ class AdditionSteps(CommandSteps):
         with (
             _unavailable_as_outcome_unknown() if len(items) > 1 else contextlib.nullcontext()
         ):  # A put may fail for only some keys.
-            await self.store.put({key: as_moved(value) for key, value in items.items()} if moved else items)
+            await self.store.put({key: mark_as_moved(value) for key, value in items.items()} if moved else items)
         with _unavailable_as_outcome_unknown():
             # Read the head only after storing the jobs, because a sweeper clears the due time before it scans (Q8).
             if not 0 < (await self.head()).due_ms <= due_ms:
@@ -161,23 +161,29 @@ class AdditionSteps(CommandSteps):
         return keys
 
     async def append(
-        self, jobs: list[bytes], name: bytes, sweep: int = 0, swept: SweptKeys | None = None, *, moved: bool = False
+        self,
+        jobs: list[bytes],
+        name: bytes,
+        sweep: int = 0,
+        swept_keys: SweptKeys | None = None,
+        *,
+        moved: bool = False,
     ) -> bool:
         """Appends encoded jobs to the head record. The id `name` deduplicates retries.
 
-        If a sweep for delayed jobs found them, `sweep` is its id and `swept` their keys. Returns False, and adds
+        If a sweep for delayed jobs found them, `sweep` is its id and `swept_keys` their keys. Returns False, and adds
         nothing, if that sweep is over. With `moved`, a full store admits the jobs, because the caller deletes their old
         keys next.
         """
         size = sum(map(len, jobs))
-        command = partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept=swept, moved=moved)
+        command = partial(AddJobs, name, sweep=sweep, fenced=bool(sweep), swept_keys=swept_keys, moved=moved)
         if 2 * len(jobs) <= INLINE_MEMBERS and 2 * size <= INLINE_BYTES and max(map(len, jobs)) <= INLINE_JOB_BYTES:
             return not (await self.change(command(jobs))).refused
         if not self._has_commanded:
             await self.head()  # A command needs read permission and a valid queue, and its refusal would orphan chunks.
         chunks = {self.store.new_id(): part for part in in_batches(jobs, CHUNK_JOBS, JOB_CHUNK_BYTES)}
         values = {self.keys.chunk_key(chunk): encode_chunk(part) for chunk, part in chunks.items()}
-        await self.store.put({key: as_moved(value) for key, value in values.items()} if moved else values)
+        await self.store.put({key: mark_as_moved(value) for key, value in values.items()} if moved else values)
         runs = [Segment(len(part), PIECE, chunk) for chunk, part in chunks.items()]
         return not (await self.change(command(runs=runs))).refused
 

@@ -198,7 +198,7 @@ async def _change_dead_letters(
 
     until = store.boottime() + SWEEP_WAIT_S
     while await store.first_key(start, end) is not None:
-        before, answer = start, await steps.change(JobsDue(0, sweeps=True))
+        before, answer = start, await steps.change(JobsDue(0, requests_sweep=True))
         if answer.sweep:
             await steps.sweep(answer.now_ms, answer.sweep, partial(change_page, answer.sweep))
         elif answer.refused:
@@ -286,7 +286,7 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
         await steps.relay_abandoned()
         left &= set(await steps.store.list_keys(steps.keys.outbox))
         await asyncio.sleep(RELAY_GRACE_S / 20 if left else 0)  # Their clients may still be relaying them.
-    answer = await steps.change(JobsDue(0, sweeps=True))  # The clock of this machine may be wrong.
+    answer = await steps.change(JobsDue(0, requests_sweep=True))  # The clock of this machine may be wrong.
     await (steps.sweep(answer.now_ms, answer.sweep) if answer.sweep else steps.schedule_sweep())
     return len(dead), await delete_orphans(steps, answer.now_ms - 1000 * older_than_s)
 
@@ -329,7 +329,7 @@ async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
             await store.replace(keys.head, value, pack(msgspec.structs.replace(head, finished_ms=0)), None)
         if found.delayed and not head.is_being_swept(now_ms):
             await steps.schedule_sweep()
-    elif head.sweep_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
+    elif head.next_sweep_ms(now_ms):  # A producer may rely on this time, so clear it before another scan (Q8).
         await store.replace(keys.head, value, pack(msgspec.structs.replace(head, due_ms=0, sweeping_until_ms=0)), None)
         await steps.schedule_sweep()
     elif not head.finished_ms:

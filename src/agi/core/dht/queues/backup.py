@@ -329,7 +329,7 @@ class QueueDump:
 def _remove_workers(head: QueueHead) -> None:
     """Requeues the running jobs without counting an attempt, since their workers do not serve the copy."""
     head.requeue(head.taken)
-    head.swept = None
+    head.swept_keys = None
     head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
     head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
 
@@ -361,10 +361,10 @@ def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
     _remove_workers(head)
     for run in head.segments:
         if run.level != MEMBERS:
-            reported = head.reported.pop(place_of(run), 0)
+            reported = head.reported_failures.pop(place_of(run), 0)
             run.id = rename(run.id)
             if reported:
-                head.reported[place_of(run)] = reported
+                head.reported_failures[place_of(run)] = reported
     return key, _encode(head)
 
 
@@ -408,8 +408,8 @@ def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
     requeued = [(run, again) for again in other.again for run in missing(again.run)]
     head.again[:0] = [RequeuedJob(run, again.tries) for run, again in requeued]
     for run, again in requeued:
-        if reported := other.reported.get(place_of(again.run)):
-            head.reported[place_of(run)] = reported
+        if reported := other.reported_failures.get(place_of(again.run)):
+            head.reported_failures[place_of(run)] = reported
     head.runs[:0] = [part for run in other.runs for part in missing(run)]
     head.added = [*other.added, *head.added, name][-ADDED:]
     head.loaded = name

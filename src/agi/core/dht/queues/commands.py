@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 
-from agi.core.dht.protocol.formats.chunked_list import as_moved, packed
+from agi.core.dht.protocol.formats.chunked_list import mark_as_moved, packed
 from agi.core.dht.protocol.registers.queues import (
     ChunkStored,
     IndexRead,
@@ -90,7 +90,7 @@ class CommandSteps:
     async def _move(self, answer: QueueAnswer) -> None:
         """Spills inline jobs or segments from the head record to a chunk."""
         chunks, new = packed(answer.move, self.store.new_id)
-        await self.store.put({self.keys.chunk_key(chunk): as_moved(value) for chunk, value in chunks.items()})
+        await self.store.put({self.keys.chunk_key(chunk): mark_as_moved(value) for chunk, value in chunks.items()})
         done = await self.change(ChunkStored(answer.moves, [run.named() for run in answer.move], new))
         if done.gone:  # Workers have taken all of these jobs in the meantime.
             await self.store.delete([self.keys.chunk_key(chunk) for chunk in chunks])

@@ -42,8 +42,8 @@ class SweepSteps(AdditionSteps):
 
         async def sweep() -> None:
             head = await self.head()
-            if head.swept is not None:
-                await self._delete_swept(head.swept)
+            if head.swept_keys is not None:
+                await self._delete_swept(head.swept_keys)
             if first is not None:
                 await first(head)
             while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
@@ -68,16 +68,16 @@ class SweepSteps(AdditionSteps):
         Returns False, and moves nothing, if the caller's sweep is over."""
         # The id is the same in another sweep, because an older node does not record the keys.
         addition = xxhash.xxh3_64_digest(" ".join(jobs).encode() + head.loaded)
-        swept = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
-        if not await self.append(list(jobs.values()), addition, sweep, swept, moved=True):
+        swept_keys = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
+        if not await self.append(list(jobs.values()), addition, sweep, swept_keys, moved=True):
             return False
         await self.store.delete(list(jobs))
         return True
 
-    async def _delete_swept(self, swept: SweptKeys) -> None:
+    async def _delete_swept(self, swept_keys: SweptKeys) -> None:
         """Deletes the keys of a batch that an interrupted sweep has already enqueued."""
-        hashes = set(swept.hashes)
-        async for found in self.pages(swept.first, swept.last + "\0", SWEEP_JOBS):
+        hashes = set(swept_keys.hashes)
+        async for found in self.pages(swept_keys.first, swept_keys.last + "\0", SWEEP_JOBS):
             if keys := [key for key, _ in found if _hash_of(key) in hashes]:
                 await self.store.delete(keys)
 

@@ -32,7 +32,7 @@ ROOM_S = 3.0
 """How long a request for a membership change waits while this node drops leftover data."""
 
 
-class Leftovers:
+class LeftoverCleaner:
     """Drops one node's leftover records.
 
     Args:

@@ -17,14 +17,14 @@ from pathlib import Path
 from agi.core.dht.errors import FolderUnusable
 
 BACKUP_MARKER = "agi-dht-backup"
-STAGING = ".restoring-agi-dht"
+STAGING_DIRECTORY = ".restoring-agi-dht"
 """A restore builds its store in a directory of this name inside the target, or with this suffix beside it."""
-INCOMPLETE = "RESTORING"
+INCOMPLETE_MARKER = "RESTORING"
 """Marks the staging directory until its store is complete, even if it is renamed."""
-LAUNCHED = "dht-"
+LAUNCHED_NODE_PREFIX = "dht-"
 """The prefix of the ids of launched nodes, which are also the names of their directories."""
 SNAPSHOT_LABEL, STORE_SETTINGS = "SNAPSHOT", "rocksdict-config.json"
-MARKERS = frozenset({BACKUP_MARKER, SNAPSHOT_LABEL, STORE_SETTINGS})
+MARKER_FILES = frozenset({BACKUP_MARKER, SNAPSHOT_LABEL, STORE_SETTINGS})
 """A directory with one of these files may be a backup, a snapshot or a data directory."""
 DUMP_ADVICE = "If `agi-dht dump` wrote it, use `agi-dht load {path}`"
 
@@ -46,7 +46,7 @@ class DirectoryFacts:
     """What a path holds, as far as this user can tell. The facts that need a listing are found on demand.
 
     Attributes:
-        real: the path without symbolic links.
+        real_path: the path without symbolic links.
         has_marker: whether it has the marker of a backup. A store may have been created there by mistake.
         outer_backup: the backup of which it is a part.
         is_staging, is_restoring: whether an unfinished restore builds its store here, or has this as its target.
@@ -55,7 +55,7 @@ class DirectoryFacts:
     """
 
     path: Path
-    real: Path
+    real_path: Path
     is_readable: bool
     has_store: bool
     has_marker: bool
@@ -85,26 +85,32 @@ def inspect_directory(directory: str | Path) -> DirectoryFacts:
         has_store=store,
         has_marker=_exists(path / BACKUP_MARKER),
         outer_backup=next((each for each in outer if _exists(each / BACKUP_MARKER)), None),
-        is_staging=path.name.endswith(STAGING) or _exists(path / INCOMPLETE),  # Version 0.8.0 wrote no marker.
-        is_restoring=not store and (_exists(path / STAGING) or _exists(f"{path}{STAGING}")),
+        is_staging=path.name.endswith(STAGING_DIRECTORY)
+        or _exists(path / INCOMPLETE_MARKER),  # Version 0.8.0 wrote no marker.
+        is_restoring=not store and (_exists(path / STAGING_DIRECTORY) or _exists(f"{path}{STAGING_DIRECTORY}")),
         is_snapshot=store and _exists(path / SNAPSHOT_LABEL) and has_store(real.parent.parent),
         is_own_store=store and (_exists(path / STORE_SETTINGS) or _exists(path / SNAPSHOT_LABEL)),
     )
 
 
 _Rules = list[tuple[Callable[[DirectoryFacts], object], str]]
-_UNFINISHED = "a restore into {path} has not finished: if it was interrupted, run `agi-dht restore BACKUP --into "
-_LAUNCHED = "{path} has the directories of launched nodes: use `agi-dht launch --path {path}`"
-_NOT_FOR_NODES: _Rules = [
+_UNFINISHED_RESTORE_ERROR = (
+    "a restore into {path} has not finished: if it was interrupted, run `agi-dht restore BACKUP --into "
+)
+_LAUNCHED_NODES_ERROR = "{path} has the directories of launched nodes: use `agi-dht launch --path {path}`"
+_RULES_FOR_NODES: _Rules = [
     (
         lambda it: it.has_marker and not it.has_store,
         "{path} is a backup: run `agi-dht restore {path} --into NEW`, and use that directory",
     ),
-    (lambda it: it.is_staging, _UNFINISHED + "NEW` again"),
-    (lambda it: it.is_restoring, _UNFINISHED + "{path}` again"),
+    (lambda it: it.is_staging, _UNFINISHED_RESTORE_ERROR + "NEW` again"),
+    (lambda it: it.is_restoring, _UNFINISHED_RESTORE_ERROR + "{path}` again"),
 ]
-_NOT_FOR_ONE_NODE: _Rules = [*_NOT_FOR_NODES, (lambda it: not it.has_store and it.has_launched_nodes, _LAUNCHED)]
-_STORED_DATA: _Rules = [
+_RULES_FOR_ONE_NODE: _Rules = [
+    *_RULES_FOR_NODES,
+    (lambda it: not it.has_store and it.has_launched_nodes, _LAUNCHED_NODES_ERROR),
+]
+_RULES_FOR_FILES: _Rules = [
     (lambda it: it.has_marker and not it.has_store, "{path} is a backup: use `agi-dht restore {path}`"),
     (lambda it: it.outer_backup, "{path} is a part of a backup: use `agi-dht restore {it.outer_backup}`"),
     (
@@ -117,29 +123,29 @@ _STORED_DATA: _Rules = [
         "{path} is a data directory: run `agi-dht serve --path {path}`, or export its keys with `agi-dht dump "
         "--connect {absolute}`. A copy of a cluster member's directory needs `agi-dht restore-folder` first",
     ),
-    (lambda it: it.has_launched_nodes, _LAUNCHED),
+    (lambda it: it.has_launched_nodes, _LAUNCHED_NODES_ERROR),
 ]
 _REFUSALS: dict[Purpose, _Rules] = {
-    Purpose.NODE: _NOT_FOR_ONE_NODE,
+    Purpose.NODE: _RULES_FOR_ONE_NODE,
     Purpose.READ_ONLY: [
-        *_NOT_FOR_ONE_NODE,
+        *_RULES_FOR_ONE_NODE,
         (
             lambda it: not it.has_store,
             "{path} contains no store that this user may read, and read_only=True creates none",
         ),
     ],
     Purpose.LAUNCH: [
-        *_NOT_FOR_NODES,
+        *_RULES_FOR_NODES,
         (
             lambda it: it.has_store and not it.has_launched_nodes,
             "{path} is the data directory of a single node: use `agi-dht serve --path {path}`. To move data into a "
             "job, run `agi-dht launch --path NEW -- agi-dht restore BACKUP`",
         ),
     ],
-    Purpose.FILES: _STORED_DATA,
+    Purpose.FILES: _RULES_FOR_FILES,
     Purpose.BACKUP: [
         (lambda it: it.has_marker or not it.is_readable, ""),  # Opening the backup reports the latter.
-        *((applies, f"a backup is required, but {reason}") for applies, reason in _STORED_DATA),
+        *((applies, f"a backup is required, but {reason}") for applies, reason in _RULES_FOR_FILES),
         (lambda it: it.inner_backup, "{path} is not a backup, but {it.inner_backup} is one"),
         (lambda it: True, "{path} is not a backup: `agi-dht snapshot --to` creates one. " + DUMP_ADVICE),
     ],
@@ -168,7 +174,11 @@ def has_store(directory: str | Path) -> bool:
 def launched_nodes(path: Path) -> list[Path]:
     """Returns the data directories that `agi-dht launch` has created in this directory."""
     try:
-        named = [node for node in path.glob(f"{LAUNCHED}*") if node.name.removeprefix(LAUNCHED).isdigit()]
+        named = [
+            node
+            for node in path.glob(f"{LAUNCHED_NODE_PREFIX}*")
+            if node.name.removeprefix(LAUNCHED_NODE_PREFIX).isdigit()
+        ]
     except OSError:  # Opening the store reports it.
         return []
     return sorted(filter(has_store, named))

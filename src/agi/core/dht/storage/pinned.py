@@ -13,7 +13,7 @@ from pathlib import Path
 from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.runtime import working_directory
 
-_pinned: set[Path] = set()
+_pinned_directories: set[Path] = set()
 
 
 def pin(directory: Path) -> None:
@@ -23,12 +23,12 @@ def pin(directory: Path) -> None:
         working_directory.enter(directory)
     except OSError as error:
         raise FolderUnusable(f"cannot open {directory}: {error.strerror or error}") from error
-    _pinned.add(directory)
+    _pinned_directories.add(directory)
 
 
 def unpin() -> None:
     """Undoes `pin`, if it was called. The store must be closed, or it would write into the next working directory."""
-    _pinned.clear()
+    _pinned_directories.clear()
     working_directory.leave()
 
 
@@ -44,4 +44,4 @@ def pinned(directory: Path) -> Iterator[None]:
 
 def stable_path(directory: Path) -> Path:
     """Returns the path by which an open store reaches its files. A symbolic link that changes does not affect it."""
-    return Path() if directory in _pinned else directory.resolve()
+    return Path() if directory in _pinned_directories else directory.resolve()

@@ -30,7 +30,7 @@ FIRST_BYTES, MARGIN_SHARE = 2 * MIB, 4
 size divided by MARGIN_SHARE, up to STEP_BYTES."""
 LOW_BYTES = 128 * MIB
 """A disk with less free space than this may soon be full, so even an empty store reserves the whole margin on it."""
-REMOVAL_BYTES = 384 * MIB
+REMOVAL_SPACE_BYTES_MAX = 384 * MIB
 """The room for removing records is limited to this, or to the size of the tables divided by SHARE if that is more. It
 is enough to compact the tables that piled up while the disk was filling, after which deletions return space as they
 go. A smaller store has no room to compact while most of its bytes are live, and a small record stays live as its
@@ -180,7 +180,9 @@ def _extend(handle: int, size: int, more: int) -> bool:
 def removal_bytes_of(records: int, key_bytes: float, table_bytes: int) -> int:
     """Returns the disk space that it takes to delete and purge this many records, given the average size of their keys
     and the size of the tables that contain them."""
-    return min(int(records * (TOMBSTONE_BYTES + KEY_COPIES * key_bytes)), max(REMOVAL_BYTES, table_bytes // SHARE))
+    return min(
+        int(records * (TOMBSTONE_BYTES + KEY_COPIES * key_bytes)), max(REMOVAL_SPACE_BYTES_MAX, table_bytes // SHARE)
+    )
 
 
 def wanted_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bool = False) -> int:

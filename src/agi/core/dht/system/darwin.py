@@ -81,12 +81,12 @@ def signal_group(group: int, number: int) -> None:
     try:
         os.killpg(group, number)
     except PermissionError:  # A group of zombies gives the same error as one of another user.
-        if only_zombies(group):
+        if has_only_zombies(group):
             raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH)) from None
         raise
 
 
-def only_zombies(group: int) -> bool:
+def has_only_zombies(group: int) -> bool:
     import subprocess
 
     listed = subprocess.run(["/bin/ps", "-A", "-o", "pgid=", "-o", "stat="], capture_output=True, check=False)

@@ -81,7 +81,7 @@ def signal_group(group: int, number: int) -> None:
     os.killpg(group, number)
 
 
-def only_zombies(group: int) -> bool:
+def has_only_zombies(group: int) -> bool:
     """Whether a process group has only zombies left, which remain if nothing reaps them, as in some containers."""
     for path in Path("/proc").glob("[0-9]*/stat"):
         with contextlib.suppress(OSError):  # The process has just exited.

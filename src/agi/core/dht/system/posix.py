@@ -34,7 +34,7 @@ ROCKSDB_HINT = ""
 
 HANG_UP: tuple[signal.Signals, ...] = (signal.SIGHUP,)
 """The signal of a closed terminal, if the system has one. Daemons take it as a request to reload."""
-WARNINGS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
+BATCH_WARNING_SIGNALS: tuple[signal.Signals, ...] = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGXCPU)
 """The signals with which batch systems warn all processes of a job that it is about to reach a limit."""
 
 

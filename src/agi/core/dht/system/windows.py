@@ -54,7 +54,7 @@ boottime, boottime_ns = real_time.perf_counter, real_time.perf_counter_ns
 # --- event loops and signals
 
 HANG_UP: tuple[signal.Signals, ...] = ()
-WARNINGS: tuple[signal.Signals, ...] = ()
+BATCH_WARNING_SIGNALS: tuple[signal.Signals, ...] = ()
 _WAKE_S = 0.1
 
 

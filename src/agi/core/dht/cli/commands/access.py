@@ -125,10 +125,10 @@ def show() -> None:
 
         agi-dht access show
     """
-    from agi.core.dht.protocol.roles import CURRENT, RoleCommand
+    from agi.core.dht.protocol.roles import SHOW_AT_QUORUM, RoleCommand
 
     try:
-        _send_command(RoleCommand("show", CURRENT))
+        _send_command(RoleCommand("show", SHOW_AT_QUORUM))
     except (Unavailable, OutcomeUnknown) as error:
         _send_command(RoleCommand("show"))
         output.note(f"this is one node's copy of the roles, which may be stale: {error}")

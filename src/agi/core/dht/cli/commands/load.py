@@ -35,7 +35,7 @@ from agi.core.dht.parts.reserved import PROCESS_PREFIXES
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.keys import KEYS as QUEUES
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.storage.directory_kinds import MARKERS, Purpose, refusal
+from agi.core.dht.storage.directory_kinds import MARKER_FILES, Purpose, refusal
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import BATCH_BYTES_MAX, LOCK_PREFIX, VALUE_BYTES_MAX, encode_key
 
@@ -227,7 +227,7 @@ def _count_files(directory: Path, walk: Callable[[], Iterator[files.FoundFile]])
     count, stores = 0, dict[Path, str]()
     for found in walk():
         count += 1
-        if found.path.name in MARKERS:
+        if found.path.name in MARKER_FILES:
             inner = (directory / found.name).parent
             if advice := refusal(inner, Purpose.FILES):
                 stores[inner] = advice

@@ -15,7 +15,7 @@ from agi.core.dht.cli.commands.keys import NOT_FOUND_EXIT_CODE
 from agi.core.dht.cli.connection import cluster_options, connected, with_early_fallback
 from agi.core.dht.errors import InvalidRequest, LockHeld, LockLost
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.locks import lease_ms_of, lock_in
+from agi.core.dht.protocol.registers.locks import lease_ms_of, lock_record_or_none
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.types import LOCK_PREFIX, Consistency, lock_key
 
@@ -188,7 +188,7 @@ def lock_list(prefix: str) -> None:
     locks = LOCK_PREFIX.decode()
     with connected() as client:
         entries = client.iterate_entries(locks + prefix, consistency=Consistency.QUORUM)
-        held = ((entry, record) for entry in entries if (record := lock_in(entry.value)) and record.holder)
+        held = ((entry, record) for entry in entries if (record := lock_record_or_none(entry.value)) and record.holder)
         for entry, record in output.listed(held, "no locks are held"):
             name, token, lease_s = entry.key.removeprefix(locks), record.token or entry.version, record.lease_ms / 1000
             renewed_ms = physical_ms(entry.version)

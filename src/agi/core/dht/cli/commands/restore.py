@@ -59,7 +59,7 @@ def restore_folder(folder: Path) -> None:
         raise FolderMismatch(f"{NO_CLUSTER_DATA}. {advice}")
 
     async def restore() -> tuple[str, Topology]:
-        await Ledger(StoredMetadata(folder)).restorable()  # Opening the store would change its files.
+        await Ledger(StoredMetadata(folder)).identity_to_restore()  # Opening the store would change its files.
         # No key is looked up, so any hash will do.
         store = RocksStore(folder, token_bytes("xxh3"), facts_only=True)
         await store.open()

@@ -17,7 +17,7 @@ from agi.core.dht.client.api.locks import Lock, LockManager, lock_timeout_of
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest, LockHeld
 from agi.core.dht.locks.acquisition import pause
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of, lock_in
+from agi.core.dht.protocol.registers.locks import holder_of, lease_ms_of, lock_record_or_none
 from agi.core.dht.runtime.loop_affinity import Unsendable
 from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import Consistency, lock_key, whole_number
@@ -217,7 +217,7 @@ class Semaphore(Unsendable):
         """
         core, holders, seen = self._manager.core, {}, {}
         async for entry in self._client.iterate_entries(self._prefix, consistency=Consistency.QUORUM):
-            number, record = entry.key.removeprefix(self._prefix), lock_in(entry.value)
+            number, record = entry.key.removeprefix(self._prefix), lock_record_or_none(entry.value)
             if (
                 record is None
                 or not (size := record.holder.rpartition(_SIZE_SEPARATOR)[2]).isdecimal()

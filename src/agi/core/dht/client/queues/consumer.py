@@ -210,7 +210,9 @@ class Consumer:
         lanes += [each for each in view.known if waits and each not in lanes and each not in joined]
         if request.ended is not None and (request.ended.steps is not lanes[0] or changes != view.changes):
             await self._acknowledge_previous(request)
-        merged.sweep_ms = earliest(*(head.sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes))
+        merged.next_sweep_ms = earliest(
+            *(head.next_sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes)
+        )
         for steps in lanes if changes == view.changes else ():
             delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
             if (
@@ -223,7 +225,7 @@ class Consumer:
             if delivery is not None:
                 view.move_to_back(steps)
                 return delivery, answer
-            merged.sweep_ms = earliest(merged.sweep_ms, answer.sweep_ms)
+            merged.next_sweep_ms = earliest(merged.next_sweep_ms, answer.next_sweep_ms)
             merged.sweep, merged.now_ms = merged.sweep or answer.sweep, answer.now_ms
         return None, merged
 
@@ -286,17 +288,17 @@ class Consumer:
     ) -> bool:
         """Waits until a job may be available. Returns False on timeout, or when halted."""
         loop, rng, changes = asyncio.get_running_loop(), self.manager.core.rng, self.view.changes
-        began, sweep_ms = loop.time() - answer.now_ms / 1000, answer.sweep_ms
+        began, next_sweep_ms = loop.time() - answer.now_ms / 1000, answer.next_sweep_ms
         while not is_halted():
             poll_at = loop.time() + POLL_S * (1.1 + 0.1 * rng.random())
-            if sweep_ms:
-                poll_at = min(poll_at, began + sweep_ms / 1000 + JITTER_S * rng.random())
+            if next_sweep_ms:
+                poll_at = min(poll_at, began + next_sweep_ms / 1000 + JITTER_S * rng.random())
             if (found := await worker.wait(min(poll_at, until) - loop.time())) is None or worker.ended:
                 return not is_halted()
             heads = found.values()
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
-            sweep_ms = earliest(*(head.sweep_ms(now_ms) for head in heads))
+            next_sweep_ms = earliest(*(head.next_sweep_ms(now_ms) for head in heads))
             if worker.must_register or changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
                 return not is_halted()
             if loop.time() >= until:
@@ -327,7 +329,7 @@ class Consumer:
             return True
         for steps, head in heads.items():
             await steps.relay_abandoned()
-            if not 0 < head.sweep_ms(now_ms) <= now_ms:
+            if not 0 < head.next_sweep_ms(now_ms) <= now_ms:
                 await steps.schedule_sweep()
         return False
 

@@ -79,7 +79,7 @@ class QueueView:
 
 
 def has_work(head: QueueHead, now_ms: int) -> bool:
-    return head.ready > 0 or 0 < head.sweep_ms(now_ms) <= now_ms
+    return head.ready > 0 or 0 < head.next_sweep_ms(now_ms) <= now_ms
 
 
 def earliest(*times_ms: int) -> int:

@@ -18,7 +18,7 @@ import structlog
 from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_heads import SignedHead
-from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, deleted_by, refuse
+from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, keys_deleted_by, refuse
 from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.tasks import in_thread
@@ -145,7 +145,7 @@ class Auditor:
         trace = trace or f"{session.name}:{message.id}"
         try:
             self.write(what, session.author, link.peer, keys_as_text(keys), trace)
-            if type(message) is Update and what != "delete" and (deleted := deleted_by(message)):
+            if type(message) is Update and what != "delete" and (deleted := keys_deleted_by(message)):
                 self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
         except StorageError as error:
             link.send(refuse(message, error.to_wire()))

@@ -32,11 +32,11 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
     EDIT,
-    HIDDEN_OUTCOME,
     IF_ABSENT,
     IF_EQUALS,
     IF_VERSION,
     LOOK,
+    OUTCOME_FORGOTTEN,
     PUT,
     REMOVE,
     TOUCH,
@@ -231,7 +231,7 @@ def error_to_report(error: DHTError, *, wrote: bool, resent: bool, repeatable: b
     earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
-        return error, repeatable and error.to_wire() != HIDDEN_OUTCOME
+        return error, repeatable and error.to_wire() != OUTCOME_FORGOTTEN
     if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
         cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
         what = f"{cause}; an earlier step or attempt may have taken effect"

@@ -230,7 +230,19 @@ def nearest_of(request: Filtered, call: ServiceCall, level: int, limit: int = HI
     collection, start = encode_key(request.collection), encode_key(request.collection + request.under)
     end, where = prefix_end(start), Filter(_object(request.where, "where")).packed
     return Nearest(
-        call.number, level, call.timeout_ms, collection, 0, "", start, end, b"", limit, where, large=True, resumes=True
+        call.number,
+        level,
+        call.timeout_ms,
+        collection,
+        0,
+        "",
+        start,
+        end,
+        b"",
+        limit,
+        where,
+        large=True,
+        follows_cursor=True,
     )
 
 

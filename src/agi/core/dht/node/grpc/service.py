@@ -41,7 +41,7 @@ from agi.core.dht.observability.metrics import ANSWERS
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
-from agi.core.dht.protocol.catalog import WRITES, deleted_by
+from agi.core.dht.protocol.catalog import WRITES, keys_deleted_by
 from agi.core.dht.protocol.registers.consensus import LOOK
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.transport.grpc import SERVICE_NAME
@@ -154,7 +154,7 @@ class Service:
         audit(node, call, row.level, row.event, lambda: row.keys(call.request))
         message = row.to_message(call.request, call)
         authorize(node, message, call)
-        if row.event != "delete" and type(message) is messages.Update and (deleted := deleted_by(message)):
+        if row.event != "delete" and type(message) is messages.Update and (deleted := keys_deleted_by(message)):
             audit(node, call, WRITES, "delete", partial(keys_as_text, deleted))
         if not row.is_client_streaming and (row.level == WRITES or type(message) is messages.Update):
             call.stage = Stage.WRITING

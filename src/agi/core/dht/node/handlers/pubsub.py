@@ -16,7 +16,7 @@ import structlog
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.protocol.access import PUBLISH, PUBLISHED
+from agi.core.dht.protocol.access import PUBLISH, PUBLISH_BARRIER_QUERY
 from agi.core.dht.protocol.wire.messages import Query, QueryReply
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
@@ -82,7 +82,9 @@ class PubSubRelay:
     async def _confirm(self, name: str) -> None:
         try:
             async with asyncio.timeout(CONFIRM_S):
-                await self._node.calls.call(name, Query(0, PUBLISHED, int(IGNORED_S * 1000), b""), in_order=True)
+                await self._node.calls.call(
+                    name, Query(0, PUBLISH_BARRIER_QUERY, int(IGNORED_S * 1000), b""), in_order=True
+                )
         except TimeoutError:
             _log.warning("messages_not_confirmed", peer=name, effect="its subscribers may miss messages")
             self._ignored.add(name)

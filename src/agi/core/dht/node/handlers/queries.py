@@ -32,12 +32,19 @@ from agi.core.dht.node.restore_target import RestoreTarget
 from agi.core.dht.node.snapshots import NodeSnapshots
 from agi.core.dht.node.stats import NodeStats, rss_bytes
 from agi.core.dht.observability.client_stats import CallReport
-from agi.core.dht.protocol.access import CHANGES, PUBLISH, PUBLISHED
+from agi.core.dht.protocol.access import CHANGES, PUBLISH, PUBLISH_BARRIER_QUERY
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
-from agi.core.dht.protocol.wire.snapshots import AT, RELAYED, RESTORE, RESTORE_RECORDS, SNAPSHOT, SNAPSHOT_READ
+from agi.core.dht.protocol.wire.snapshots import (
+    RELAY_SEPARATOR,
+    RELAYED_QUERIES,
+    RESTORE,
+    RESTORE_RECORDS,
+    SNAPSHOT,
+    SNAPSHOT_READ,
+)
 from agi.core.dht.results import (
     ClusterTopology,
     FastTransports,
@@ -116,7 +123,7 @@ class Queries:
             if request.what == NUMBER and self._node.roles is not None:
                 return self._node.roles.compare(session, request.key), None
             async with asyncio.timeout(min(max(1, request.timeout_ms), TIMEOUT_MS_MAX) / 1000):
-                if AT in request.what:
+                if RELAY_SEPARATOR in request.what:
                     return await self._relay(session, request), None
                 return await self.answer(request.what, request.key), None
         except DHTError as error:
@@ -129,8 +136,8 @@ class Queries:
 
     async def _relay(self, session: PeerSession, request: Query) -> bytes:
         """Forwards a query to the node that it names, and returns that node's answer."""
-        what, _, name = request.what.partition(AT)
-        if what not in RELAYED:
+        what, _, name = request.what.partition(RELAY_SEPARATOR)
+        if what not in RELAYED_QUERIES:
             raise InvalidRequest(f"the query {what!r:.40} cannot be forwarded")
         if what == "queues" and session.permissions is not None and b"" not in session.permissions.readable:
             # The other node does not know the user, so it would list every queue.
@@ -182,7 +189,7 @@ class Queries:
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
             "change": lambda: node.changes.order(_order(key)),
             "room": lambda: node.reclaimer.leftovers.ready_for_change(gains=bool(key)),
-            PUBLISHED: self._pubsub.wait_until_drained,
+            PUBLISH_BARRIER_QUERY: self._pubsub.wait_until_drained,
             "repair_state": node.antientropy.repair_state,
             "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), SURVIVING_KEYS_PER_PAGE),
             "compact": lambda: node.compaction.order(key),

@@ -69,7 +69,7 @@ class DirectoryReader:
             cleanup.push_async_callback(store.close)
             ledger = Ledger(store)
             topology = await ledger.topology.load()
-            if await ledger.whole_snapshot():  # It forms its cluster in memory.
+            if await ledger.restored_snapshot_name():  # It forms its cluster in memory.
                 return self._node(defaults, await ledger.owner() or "restored", "127.0.0.1:1")
             if topology is None:
                 await ledger.check_copy(defaults)

@@ -194,13 +194,13 @@ class Bootstrap:
     @property
     def members_seen(self) -> list[tuple[str, str]]:
         """The (node id, disk id) of every node discovered so far through the peer lists, sorted."""
-        return self._discovery()[1]
+        return self._discovery_state()[1]
 
     @property
     def settled(self) -> bool:
-        return self._discovery()[0]
+        return self._discovery_state()[0]
 
-    def _discovery(self) -> tuple[bool, list[tuple[str, str]]]:
+    def _discovery_state(self) -> tuple[bool, list[tuple[str, str]]]:
         if self._cached_discovery is None:
             seen = sorted((member.node_id, member.disk_id) for member in self._members())
             self._cached_discovery = not self._missing() and self._doubt() is None, seen

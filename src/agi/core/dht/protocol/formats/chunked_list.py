@@ -57,7 +57,7 @@ def encode_chunk(members: list[bytes]) -> bytes:
     return _encode(members)
 
 
-def as_moved(chunk: bytes) -> bytes:
+def mark_as_moved(chunk: bytes) -> bytes:
     """Marks an encoded chunk, or any other array, as one that adds no data, so that a full store accepts it.
 
     The mark is the 32-bit form of the MessagePack array header, which decodes like the shorter forms. The encoder
@@ -69,7 +69,7 @@ def as_moved(chunk: bytes) -> bytes:
 
 
 def is_moved(chunk: bytes) -> bool:
-    """Returns whether an encoded chunk has the mark of `as_moved`."""
+    """Returns whether an encoded chunk has the mark of `mark_as_moved`."""
     return chunk.startswith(_ARRAY_32)
 
 

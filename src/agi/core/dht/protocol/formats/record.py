@@ -36,7 +36,7 @@ import xxhash
 
 from agi.core.dht.errors import StorageCorrupt
 
-LARGE_MARK = b"\0agi.dht.large\1\0"
+LARGE_MANIFEST_PREFIX = b"\0agi.dht.large\1\0"
 """The start of a stored value that is the manifest of a chunked value (parts/large.py)."""
 HEADER = 40
 FLAGS = 16
@@ -46,7 +46,7 @@ SHRUNK = 0x80
 REGISTER = 0x04
 HELD = 0x08
 """The header flag of a record that contains transaction state: a write intent, a link or a commit record."""
-LINKED = 0x10
+LINKED_FLAG = 0x10
 """The header flag of a record that belongs to a one-round commit (protocol/registers/linked.py)."""
 UNVOTED = 0x40
 CUT = 0x20

@@ -39,7 +39,7 @@ VECTORS_MAX = 1024
 """An item has at most this many vectors."""
 HITS_MAX = 1000
 """A search returns at most this many items."""
-TOO_LARGE = "the matching items are too large for one reply: request fewer results"
+REPLY_TOO_LARGE = "the matching items are too large for one reply: request fewer results"
 """The message by which integrations recognize a page that must be smaller."""
 LOADING_S = 600.0
 """How long a search without a timeout waits for nodes that are loading the collection."""
@@ -100,13 +100,13 @@ class Definition(msgspec.Struct, frozen=True, omit_defaults=True):
         return msgspec.json.encode(self)
 
 
-_definition = msgspec.json.Decoder(Definition).decode
+_decode_definition = msgspec.json.Decoder(Definition).decode
 
 
 def definition_of(value: bytes) -> Definition:
     """Decodes and validates a stored definition. Raises StorageCorrupt."""
     try:
-        found = _definition(value)
+        found = _decode_definition(value)
         found.check()
     except (*UNREADABLE, InvalidRequest) as error:
         raise StorageCorrupt(f"the definition of a collection cannot be read: {error}") from None

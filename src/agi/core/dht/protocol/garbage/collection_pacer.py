@@ -25,11 +25,11 @@ GROWTH_RECORDS_MIN = 100_000
 """A store must grow by more records than this to get an early round."""
 REMOVALS_PER_WRITE = 4
 """During a cycle, writers may add one further record for this many that were removed."""
-SLOWED_KEYS_PER_S = 500
+THROTTLED_KEYS_PER_S = 500
 """The rate of writes that one coordinator acknowledges while collection is behind."""
 
 
-def slowed_keys(ops: list[Op]) -> int:
+def count_throttled_keys(ops: list[Op]) -> int:
     """Returns how many keys a batch may add to the store, which determines its delay. Writes that are conditional on a
     version add none. A batch that touches a lock counts as 0, because a lease renewal must be answered in time."""
     if any(op.key.startswith(LOCK_PREFIX) for op in ops):
@@ -40,7 +40,7 @@ def slowed_keys(ops: list[Op]) -> int:
     return sum(1 if op.tx is None else max(1, len(op.tx.keys)) for op in adding)
 
 
-def may_slow(keys: list[bytes]) -> bool:
+def may_throttle(keys: list[bytes]) -> bool:
     """Returns whether a plain write of these keys may be delayed.
 
     A queue worker's write may not, because it renews a lease.
@@ -95,7 +95,7 @@ class CollectionPacer:
         return self._has_grown(0.25, 0)
 
     @property
-    def hurries(self) -> bool:
+    def is_urgent(self) -> bool:
         """Whether collection is as urgent as client requests: a cycle is in progress, and the store has already grown
         enough for the next one."""
         return self.active and self.is_due
@@ -105,7 +105,7 @@ class CollectionPacer:
         """How many seconds garbage collection may run for each second of other work."""
         if self.is_behind:
             return 8.0
-        if self.hurries:
+        if self.is_urgent:
             return 1.0
         return 0.2 if self.active else 0.0
 
@@ -121,7 +121,7 @@ class CollectionPacer:
         self.delayed += keys
         self._free_at = max(self._free_at, now)
         # The reply must arrive before its deadline, even if that exceeds the rate.
-        delay_s = min(self._free_at - now + keys / SLOWED_KEYS_PER_S, longest_s)
+        delay_s = min(self._free_at - now + keys / THROTTLED_KEYS_PER_S, longest_s)
         self._free_at = max(self._free_at, now + delay_s)
         return delay_s
 

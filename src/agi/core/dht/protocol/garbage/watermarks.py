@@ -150,7 +150,7 @@ class Watermarks:
                 merged.append((first, end - 1, watermark))
         return Watermarks(merged)
 
-    def check_follows(self, old: Watermarks) -> None:
+    def check_successor_of(self, old: Watermarks) -> None:
         """Raises InvariantViolation if any watermark is lower than in `old`, or if a token range is closed or reclaimed
         further than it is sealed (G1)."""
         for _, _, watermark in self.spans:

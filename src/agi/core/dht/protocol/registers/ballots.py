@@ -20,9 +20,9 @@ from agi.core.dht.protocol.registers.consensus import (
     round_of,
 )
 
-SHARED_KEYS_MAX = 4096
+KEYS_PER_BALLOT_MAX = 4096
 """Maximum number of keys whose rounds begin with the same ballot."""
-LEAD_S = 0.016
+CLOCK_LEAD_MAX_S = 0.016
 """How far a proposer may take its ballots ahead of the clock, or ahead of a competing ballot that was."""
 
 
@@ -49,7 +49,7 @@ class Ballots:
 
     def pause_s(self, key: bytes, wall_ms: int, now: float) -> float:
         """Returns how long a new round of this key must wait so that ballots do not outrun the clock."""
-        if self._caught_up_at <= now or wall_ms > self.ms or not self._is_spent(key):
+        if self._caught_up_at <= now or wall_ms > self.ms or not self._is_millisecond_used(key):
             return 0.0  # The round may take another millisecond early, or needs none.
         return self._caught_up_at - now
 
@@ -58,11 +58,11 @@ class Ballots:
         if wall_ms > self.ms:
             self.ms = wall_ms
             self._keys = set()
-        elif self._is_spent(key):
-            # The next millisecond is taken early. As in a token bucket, a burst of LEAD_S is free.
+        elif self._is_millisecond_used(key):
+            # The next millisecond is taken early. As in a token bucket, a burst of CLOCK_LEAD_MAX_S is free.
             self.ms += 1
             self._keys = set()
-            self._caught_up_at = max(self._caught_up_at, now - LEAD_S) + 0.001
+            self._caught_up_at = max(self._caught_up_at, now - CLOCK_LEAD_MAX_S) + 0.001
         assert self._keys is not None
         self._keys.add(key)
         return ballot(self.ms, self._proposer)
@@ -84,6 +84,6 @@ class Ballots:
         assert following is not None, "a round begins with room in its sequence"
         return following
 
-    def _is_spent(self, key: bytes) -> bool:
+    def _is_millisecond_used(self, key: bytes) -> bool:
         """Whether the millisecond `ms` is used up for this key, so that its next round needs a later one."""
-        return self._keys is None or key in self._keys or len(self._keys) >= SHARED_KEYS_MAX
+        return self._keys is None or key in self._keys or len(self._keys) >= KEYS_PER_BALLOT_MAX

@@ -46,7 +46,7 @@ from agi.core.dht.protocol.formats.record import (
     FLAGS,
     HEADER,
     HELD,
-    LINKED,
+    LINKED_FLAG,
     REGISTER,
     REGISTERED,
     TOMBSTONE,
@@ -59,7 +59,7 @@ from agi.core.dht.protocol.formats.record import (
 )
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.fences import KeyFence, ReadFence, kept_until_ms, raised
-from agi.core.dht.protocol.registers.locks import Sighting
+from agi.core.dht.protocol.registers.locks import LockObservation
 from agi.core.dht.protocol.registers.queues import is_single_use
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import KEY_BYTES_MAX, TTL_MS_MAX, VALUE_BYTES_MAX
@@ -91,7 +91,7 @@ PROBE = 14
 UNCONDITIONAL, IF_ABSENT, IF_VERSION, IF_EQUALS = 0, 1, 2, 3
 """The conditions under which a write applies: always, if the key is absent, if it has a given version or a given
 value."""
-_IDEMPOTENT = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE, PROBE)
+_IDEMPOTENT_KINDS = (LOOK, RESOLVE, TRY_ABORT, FORGET, QUEUE, PROBE)
 LOOK_NAME = bytes(16)
 """The operation id shared by all linearizable reads. They need no unique id, because retried reads are not
 deduplicated."""
@@ -175,7 +175,7 @@ def accept_refusal(record: bytes, promise: bytes, stored: bytes | None) -> bytes
     return None
 
 
-def whole_refusals(refusals: dict[int, bytes], groups: Sequence[int]) -> dict[int, bytes]:
+def refuse_whole_transactions(refusals: dict[int, bytes], groups: Sequence[int]) -> dict[int, bytes]:
     """Returns an Accept's refusals, extended so that each transaction's records are refused all or none (X12).
     `refusals` maps record indexes to ballots, and `groups` has the record count of each transaction, in order."""
     first = 0
@@ -272,9 +272,9 @@ class Body(msgspec.Struct, array_like=True, gc=False):
     commit_records: tuple[CommitRecord, ...] = ()
     abort_marker: int = 0
     is_read_fence: bool = False
-    sightings: tuple[Sighting, ...] = ()
+    lock_observations: tuple[LockObservation, ...] = ()
     other_readers: tuple[tuple[bytes, int], ...] = ()
-    unclaimed: tuple[tuple[bytes, int], ...] = ()
+    fence_after_rollback: tuple[tuple[bytes, int], ...] = ()
     link: CommitLink | None = None
 
 
@@ -304,15 +304,15 @@ class State(msgspec.Struct, frozen=True, gc=False):
     abort_marker: int = 0
     """Set when a transaction that would commit at this key is aborted, so that its delayed COMMIT fails. The key's
     current version refuses any transaction whose starting version (`since`) is below this number (X3)."""
-    sightings: tuple[Sighting, ...] = ()
-    unclaimed: ReadFence | None = None
+    lock_observations: tuple[LockObservation, ...] = ()
+    fence_after_rollback: ReadFence | None = None
     """The key's fence after a rollback, if its intent has made it belong to a lock (X16). An older node drops this, so
     the key then keeps that lock."""
     link: CommitLink | None = None
 
 
 def _body_of(record: bytes) -> Body:
-    start = HEADER + (2 if record[FLAGS] & LINKED else record.startswith(_NEWER, HEADER))
+    start = HEADER + (2 if record[FLAGS] & LINKED_FLAG else record.startswith(_NEWER, HEADER))
     try:
         return _decode(record[start:])
     except UNREADABLE as error:
@@ -345,8 +345,8 @@ def state_of(record: bytes | None) -> State:
         body.intent,
         body.commit_records,
         body.abort_marker,
-        body.sightings,
-        ReadFence(*body.unclaimed[0], body.unclaimed[1:]) if body.unclaimed else None,
+        body.lock_observations,
+        ReadFence(*body.fence_after_rollback[0], body.fence_after_rollback[1:]) if body.fence_after_rollback else None,
         body.link,
     )
 
@@ -363,9 +363,9 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
         state.commit_records,
         state.abort_marker,
         type(state.fence) is ReadFence,
-        state.sightings,
+        state.lock_observations,
         state.fence.others if type(state.fence) is ReadFence else (),
-        () if state.unclaimed is None else tuple(state.unclaimed.tokens.items()),
+        () if state.fence_after_rollback is None else tuple(state.fence_after_rollback.tokens.items()),
         state.link,
     )
     flags = REGISTER
@@ -375,7 +375,7 @@ def register_of(key: bytes, ballot: bytes, state: State) -> bytes:
         flags |= HELD  # Abandoned transactions can then be found from the headers alone.
     prefix = _NEWER if flags & HELD or state.abort_marker else b""
     if state.link is not None:
-        flags, prefix = flags | HELD | LINKED, 2 * _NEWER
+        flags, prefix = flags | HELD | LINKED_FLAG, 2 * _NEWER
     hlc, writer = _BALLOT.unpack(ballot)
     return pack(key, prefix + _encode(body), hlc, writer, state.created_ms, 0, flags)
 
@@ -416,7 +416,7 @@ def has_expired(record: bytes, now_ms: int) -> bool:
     return 0 < expiry_of(record) <= now_ms
 
 
-def reclaimable_from(record: bytes) -> int | None:
+def reclaim_watermark_of(record: bytes) -> int | None:
     """Returns the lowest watermark at which the consensus record of a deleted or expiring key may be garbage-collected.
 
     The watermark must cover the ballot, all versions, the expiry time, and the time for which a fencing token is kept
@@ -446,11 +446,11 @@ def reclaimable_from(record: bytes) -> int | None:
 
 def is_reclaimable(record: bytes, watermark: int) -> bool:
     """Whether a consensus record may be garbage-collected at this watermark. Raises StorageCorrupt."""
-    needed = reclaimable_from(record)
+    needed = reclaim_watermark_of(record)
     return needed is not None and needed <= watermark
 
 
-def long_expired(key: bytes, record: bytes) -> bytes:
+def with_past_expiry(key: bytes, record: bytes) -> bytes:
     """Returns the consensus record with an expiry time that has passed on every clock. Raises StorageCorrupt."""
     return register_of(key, record[:BALLOT_BYTES], replace(state_of(record), expires_ms=1))
 
@@ -474,7 +474,7 @@ def unvoted(record: bytes) -> bytes:
 
 # --- operations
 
-HIDDEN_OUTCOME = OutcomeUnknown(
+OUTCOME_FORGOTTEN = OutcomeUnknown(
     f"the operation may have taken effect, but {WINDOW} other operations or a delete have hidden its result"
 ).to_wire()
 """The error of an operation that has left its key's history, so that no retry can determine its outcome (R4)."""
@@ -527,7 +527,7 @@ def highest_version(op: Op, state: State) -> int:
     return max(state.version, state.abort_marker, op.since, newest_in_history)
 
 
-def history_with(state: State, entry: Done) -> tuple[Done, ...]:
+def append_to_history(state: State, entry: Done) -> tuple[Done, ...]:
     """Returns the key's recent operations with one more. The oldest is displaced once there are WINDOW (R4)."""
     return (*state.done, entry)[-WINDOW:]
 
@@ -535,7 +535,7 @@ def history_with(state: State, entry: Done) -> tuple[Done, ...]:
 def with_refusal(state: State, op: Op, version: int, error: DHTError, now_ms: int) -> State:
     """Records that an operation was refused, so that no other coordinator applies it later (R4)."""
     created_ms = now_ms if state.value is None else state.created_ms  # A tombstone's age counts from the refusal.
-    return replace(state, done=history_with(state, Done(op.name, -version, error.code)), created_ms=created_ms)
+    return replace(state, done=append_to_history(state, Done(op.name, -version, error.code)), created_ms=created_ms)
 
 
 def expiry_after(op: Op, lives_from_ms: int) -> int:
@@ -567,7 +567,7 @@ def overtaken(op: Op, record: bytes | None, now_ms: int) -> OpResult | None:
     """
     if record is None or op.condition != IF_VERSION or op.retry or has_expired(record, now_ms):
         return None
-    if record[FLAGS] & LINKED:  # Its version may be rolled back (X20).
+    if record[FLAGS] & LINKED_FLAG:  # Its version may be rolled back (X20).
         return None
     state = state_of(record)
     if state.value is None or state.version <= op.version:
@@ -600,7 +600,7 @@ def outcome(
         floor: the version up to which the key may have been reclaimed.
         late: whether LOOK_WITHIN_S has passed since the client sent the operation.
     """
-    if op.kind in _IDEMPOTENT:  # Reads and idempotent operations are safe to apply again.
+    if op.kind in _IDEMPOTENT_KINDS:  # Reads and idempotent operations are safe to apply again.
         return None
 
     # The operation may be recorded. Both histories are searched, because this round's operations displace old entries.
@@ -632,7 +632,7 @@ def outcome(
         return OpResult(error=error.to_wire())
     if not may_be_displaced:
         return None
-    return OpResult(error=HIDDEN_OUTCOME)
+    return OpResult(error=OUTCOME_FORGOTTEN)
 
 
 def forgotten_up_to(state: State, floor: int) -> int:

@@ -31,7 +31,7 @@ class ReturnTimes:
         self._clients: OrderedDict[bytes, tuple[float, float]] = OrderedDict()
         """For each client: when it was last given a turn, and how long its previous retry took."""
 
-    def reserved(self, client: bytes, now: float) -> float:
+    def note_reservation(self, client: bytes, now: float) -> float:
         """Records that a client has the next turn, and returns when that reservation expires."""
         _, took_s = self._clients.pop(client, (now, 0.0))
         self._clients[client] = now, took_s
@@ -39,7 +39,7 @@ class ReturnTimes:
             self._clients.popitem(last=False)
         return now + max(BACK_S, min(2 * took_s, BACK_MAX_S))
 
-    def arrived(self, client: bytes, now: float) -> None:
+    def note_arrival(self, client: bytes, now: float) -> None:
         """Records that a client's write has arrived."""
         reserved_at, _ = self._clients.get(client, (-BACK_MAX_S, 0.0))
         if now < reserved_at + BACK_MAX_S:  # A later write is unrelated, not a retry.
@@ -71,7 +71,7 @@ class WaitQueue(Generic[T]):
 
     def join(self, client: bytes, write: T, now: float) -> T | None:
         """Enqueues a write. Returns the same client's earlier write if this one replaces it."""
-        self._retry_times.arrived(client, now)
+        self._retry_times.note_arrival(client, now)
         slot = self._slots.get(client)
         if slot is None:
             self._slots[client] = _QueueSlot(write, now + HELD_S)
@@ -95,7 +95,7 @@ class WaitQueue(Generic[T]):
 
     def reserve_turn(self, client: bytes, now: float) -> None:
         """Gives the next turn to a client whose write was refused."""
-        self._slots[client] = _QueueSlot(None, self._retry_times.reserved(client, now))
+        self._slots[client] = _QueueSlot(None, self._retry_times.note_reservation(client, now))
         self._slots.move_to_end(client, last=False)
 
     def take_overdue(self, now: float) -> list[T]:
@@ -105,7 +105,7 @@ class WaitQueue(Generic[T]):
             if slot.write is not None and now >= slot.until:
                 writes.append(slot.write)
                 slot.write = None
-                slot.until = self._retry_times.reserved(client, now)
+                slot.until = self._retry_times.note_reservation(client, now)
         return writes
 
     def due(self) -> float:

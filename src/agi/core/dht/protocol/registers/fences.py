@@ -10,9 +10,9 @@ from typing import NamedTuple, TypeAlias
 from agi.core.dht.errors import FenceRejected, WrongFence
 from agi.core.dht.protocol.hlc import physical_ms
 
-KEPT_MS = 24 * 3600 * 1000
+TOKEN_RETENTION_MS = 24 * 3600 * 1000
 """How long a released lock keeps its record, and how old a token must be before a deleted key may forget it."""
-_ISSUED = range(1 << 56, 1 << 58)
+_ISSUED_TOKEN_RANGE = range(1 << 56, 1 << 58)
 """The versions of the years 2004 to 2109."""
 READERS_MAX = 8
 """How many locks a key remembers as its readers. It keeps those with the highest tokens."""
@@ -33,7 +33,7 @@ class ReadFence(NamedTuple):
     def tokens(self) -> dict[bytes, int]:
         return {self.lock: self.token, **dict(self.others)}
 
-    def may_have_dropped(self, fence: tuple[bytes, int]) -> bool:
+    def may_have_dropped_token(self, fence: tuple[bytes, int]) -> bool:
         """Whether the key may have dropped a higher token of this fence's lock, to make room for other readers."""
         lock, token = fence
         if len(self.others) + 1 < READERS_MAX or lock in self.tokens:
@@ -45,22 +45,22 @@ class ReadFence(NamedTuple):
 KeyFence: TypeAlias = tuple[bytes, int] | ReadFence
 
 
-def is_issued(token: int) -> bool:
+def is_own_lock_token(token: int) -> bool:
     """Whether a fencing token could have been issued by one of this store's locks, as the version of its record. Other
     tokens, such as those of another lock service, cannot be checked against a record, so keys keep them forever."""
-    return token in _ISSUED
+    return token in _ISSUED_TOKEN_RANGE
 
 
 def kept_until_ms(token: int) -> int | None:
     """Returns the time until which garbage collection must keep a tombstone with this fencing token, or None for
     forever."""
-    return physical_ms(token) + KEPT_MS if is_issued(token) else None
+    return physical_ms(token) + TOKEN_RETENTION_MS if is_own_lock_token(token) else None
 
 
 def may_be_forgotten(token: int, now_ms: int) -> bool:
     """Whether a fencing token is so old that a tombstone with a higher one may have been garbage-collected. The limit
-    is only half of KEPT_MS, as a margin for the clocks of a restored store, which has no watermarks."""
-    return is_issued(token) and physical_ms(token) + KEPT_MS // 2 <= now_ms
+    is only half of TOKEN_RETENTION_MS, as a margin for the clocks of a restored store, which has no watermarks."""
+    return is_own_lock_token(token) and physical_ms(token) + TOKEN_RETENTION_MS // 2 <= now_ms
 
 
 def _highest_token(known: KeyFence | None, lock: bytes) -> int:

@@ -39,7 +39,7 @@ NO_TRACE, HAS_LINK, HAS_COMMIT_RECORD = 0, 1, 2
 """The results of a PROBE."""
 PASSING_KINDS = frozenset((PROBE, RESOLVE, FORGET))
 """The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""
-FINISHED_MAX = 16_384
+FINISHED_COMMITS_MAX = 16_384
 """How many committed transactions a coordinator remembers after their last link is gone, so that later writes can drop
 their commit records."""
 
@@ -64,7 +64,7 @@ def with_link(before: State, after: State, name: bytes, other_keys: list[bytes])
     return replace(after, link=CommitLink(name, other_keys, undo))
 
 
-def confirmed(state: State, *, needs_record: bool) -> State:
+def confirm_link(state: State, *, needs_record: bool) -> State:
     """Returns the state without the link of a committed transaction. With `needs_record`, a commit record replaces the
     link, which is required unless another key of the transaction already has one (X21)."""
     link = state.link
@@ -74,7 +74,7 @@ def confirmed(state: State, *, needs_record: bool) -> State:
     return replace(state, link=None, commit_records=(*state.commit_records, CommitRecord(link.name, link.keys)))
 
 
-def rolled_back(state: State) -> State:
+def roll_back_link(state: State) -> State:
     """Removes the link of a transaction that cannot commit, and restores the key's content."""
     assert state.link is not None
     if (undo := state.link.undo) is None:
@@ -142,8 +142,10 @@ class KnownCommits:
         if not linked:
             del self._linked[name]
             self._finished[name] = None
-            if len(self._finished) > FINISHED_MAX:  # Removing the first entries one by one takes quadratic time.
-                self._finished = dict.fromkeys([*self._finished][FINISHED_MAX // 2 + 1 :])
+            if (
+                len(self._finished) > FINISHED_COMMITS_MAX
+            ):  # Removing the first entries one by one takes quadratic time.
+                self._finished = dict.fromkeys([*self._finished][FINISHED_COMMITS_MAX // 2 + 1 :])
 
     def next_to_unlink(self, name: bytes) -> list[bytes]:
         """Returns the keys whose links to remove next. At first that is a single key, which gets the commit record, so
@@ -151,7 +153,7 @@ class KnownCommits:
         count, linked = self._linked.get(name, (0, []))
         return linked[: 1 if len(linked) == count else None]
 
-    def simplified(self, state: State) -> State:
+    def prune_state(self, state: State) -> State:
         """Returns the state without the link and the commit records that are known to be unnecessary."""
         # No key can be in doubt about a finished transaction (X5).
         needed = tuple([record for record in state.commit_records if record.name not in self._finished])
@@ -161,4 +163,4 @@ class KnownCommits:
             return state
         count, linked = known
         # The first link to go always leaves a commit record, so there is one if any link has gone.
-        return confirmed(state, needs_record=len(linked) == count)
+        return confirm_link(state, needs_record=len(linked) == count)

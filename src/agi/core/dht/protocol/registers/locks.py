@@ -16,7 +16,7 @@ import msgspec
 
 from agi.core.dht.errors import UNREADABLE, FenceRejected, InvalidRequest, InvalidTTL
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
-from agi.core.dht.protocol.registers.fences import is_issued
+from agi.core.dht.protocol.registers.fences import is_own_lock_token
 from agi.core.dht.types import real_number
 
 LEASE_MS_MIN = 100
@@ -40,7 +40,7 @@ class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     token: int = 0
 
 
-class Sighting(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class LockObservation(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The time at which a coordinator first saw a version of a lock. `clock` identifies the clock that was
     read (L2)."""
 
@@ -51,7 +51,7 @@ class Sighting(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(LockRecord).decode
-msgspec.msgpack.Decoder(Sighting)  # Resolves its fields before other modules share it (runtime/decoders.py).
+msgspec.msgpack.Decoder(LockObservation)  # Resolves its fields before other modules share it (runtime/decoders.py).
 
 
 def pack_lock(record: LockRecord) -> bytes:
@@ -69,7 +69,7 @@ def unpack_lock(value: bytes) -> LockRecord:
     return record
 
 
-def lock_in(value: bytes | None) -> LockRecord | None:
+def lock_record_or_none(value: bytes | None) -> LockRecord | None:
     """Decodes a lock record, or returns None if the value is absent or not one."""
     try:
         return None if value is None else unpack_lock(value)
@@ -79,10 +79,10 @@ def lock_in(value: bytes | None) -> LockRecord | None:
 
 def holder_of(value: bytes | None) -> str:
     """Returns the holder in a lock's value. It is empty if the lock is free, or the value is not a lock."""
-    return "" if (lock := lock_in(value)) is None else lock.holder
+    return "" if (lock := lock_record_or_none(value)) is None else lock.holder
 
 
-def successor_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
+def refusal_if_superseded(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
     """Returns FenceRejected if the lock's record shows a later holder than the fencing token's (X16). A missing record
     passes, because the lock may belong to another store."""
     lock_key, token = fence
@@ -93,22 +93,22 @@ def successor_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRe
 
 
 def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
-    """Like `successor_refusal`, but also rejects a token that this store may have issued if the lock's record is
+    """Like `refusal_if_superseded`, but also rejects a token that this store may have issued if the lock's record is
     missing or shows no holder's token, because a later holder cannot be ruled out then (L5)."""
     lock_key, token = fence
-    if not _latest_token(record) and is_issued(token):  # A token that the application made up has no record.
+    if not _latest_token(record) and is_own_lock_token(token):  # A token that the application made up has no record.
         name = lock_key.decode(errors="replace")
         return FenceRejected(
             f"{name} was deleted, or released over a day ago, so token {token} is no longer valid. If the lock belongs "
             "to another store, set reclaim.trust_unknown_locks"
         )
-    return successor_refusal(fence, record)
+    return refusal_if_superseded(fence, record)
 
 
 def _latest_token(record: bytes | None) -> int:
     """Returns the fencing token of a lock's latest holder, or 0 if the record shows none. That is so if the lock is
     absent, or was only written by a withdrawn attempt to acquire it."""
-    if record is None or (lock := lock_in(record[HEADER:])) is None or not (lock.holder or lock.token):
+    if record is None or (lock := lock_record_or_none(record[HEADER:])) is None or not (lock.holder or lock.token):
         return 0
     return lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.
 

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
-from agi.core.dht.protocol.formats.record import LARGE_MARK
+from agi.core.dht.protocol.formats.record import LARGE_MANIFEST_PREFIX
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
@@ -29,10 +29,10 @@ from agi.core.dht.protocol.registers.consensus import (
     UNKNOWN_OPERATION,
     Done,
     State,
+    append_to_history,
     expiry_after,
     fence_after,
     highest_version,
-    history_with,
     plain_of,
     with_refusal,
 )
@@ -63,14 +63,14 @@ def apply(
     if state.link is not None and op.kind not in PASSING_KINDS:
         violated("X20", f"an operation must wait while its key is in doubt; got one of kind {op.kind}")
     if 0 < state.expires_ms <= now_ms:
-        state = _expired(state, now_ms, tick)
+        state = _delete_expired(state, now_ms, tick)
     lives_from_ms = now_ms + uncertainty_ms
     if op.tx is not None:
         return apply_step(op, op.tx, state, now_ms, tick, lives_from_ms, floor)
 
     result_record = None
     try:
-        if _is_late(op, now_ms):
+        if _is_past_deadline(op, now_ms):
             raise Unavailable(f"{PAST_DEADLINE}; nothing was written")
         fence = fence_after(op, state)
         _check(op, state)
@@ -81,19 +81,19 @@ def apply(
     except DHTError as error:
         return _refused(op, key, state, now_ms, tick, error)
     if after is None:
-        return _unchanged(op, key, state, now_ms, tick, fence)
+        return _complete_without_change(op, key, state, now_ms, tick, fence)
 
     if state.intent is not None:
         # The proposer should have parked this write, whose new state would drop the intent.
         violated("X4", f"a write must wait until the key's intent is resolved; got one of kind {op.kind}")
     version = tick(highest_version(op, state))
-    done = history_with(state, Done(op.name, version, number))
+    done = append_to_history(state, Done(op.name, version, number))
     # Other keys may still have intents that depend on the commit records (X5). The abort marker can go, because the
     # new version is above it (X3).
     return State(version, *after, done, fence, None, state.commit_records), OpResult(version, number, result_record)
 
 
-def _expired(state: State, now_ms: int, tick: Callable[[int], int]) -> State:
+def _delete_expired(state: State, now_ms: int, tick: Callable[[int], int]) -> State:
     """Deletes a value that is past its expiry time, so that no coordinator with a slower clock sees it again (V4)."""
     if state.value is None or state.intent is not None or state.link is not None:
         return state  # A transaction relies on the value, which therefore stays for now (X9).
@@ -101,7 +101,7 @@ def _expired(state: State, now_ms: int, tick: Callable[[int], int]) -> State:
     return State(version, None, 0, now_ms, state.done, state.fence, None, state.commit_records)
 
 
-def _is_late(op: Op, now_ms: int) -> bool:
+def _is_past_deadline(op: Op, now_ms: int) -> bool:
     return 0 < op.deadline_ms < now_ms
 
 
@@ -116,16 +116,16 @@ def _refused(
 ) -> tuple[State, OpResult]:
     # The current value saves a queued writer a read. And only the client can compare a chunked value with the
     # expected one.
-    is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MARK)
+    is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MANIFEST_PREFIX)
     record = plain_of(key, state) if op.turn or is_chunked else None
     result = OpResult(state.version if state.value is not None else 0, 0, record, error.to_wire())
     # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
-    if _is_retried_write(op) and (_is_late(op, now_ms) or op.condition != IF_VERSION):
+    if _is_retried_write(op) and (_is_past_deadline(op, now_ms) or op.condition != IF_VERSION):
         state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
     return state, result
 
 
-def _unchanged(
+def _complete_without_change(
     op: Op, key: bytes, state: State, now_ms: int, tick: Callable[[int], int], fence: KeyFence | None
 ) -> tuple[State, OpResult]:
     """Completes a read, or a write that found no value to change."""
@@ -136,7 +136,7 @@ def _unchanged(
         state = replace(state, fence=fence, created_ms=created_ms)
     if _is_retried_write(op):
         applied = Done(op.name, tick(highest_version(op, state)), 0)
-        state = replace(state, done=history_with(state, applied), created_ms=now_ms)
+        state = replace(state, done=append_to_history(state, applied), created_ms=now_ms)
     return state, OpResult(state.version, 0, record)
 
 
@@ -170,7 +170,9 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Co
         return (op.value, expires_ms, created_ms), int(bool(op.turn))
     if op.kind == TOUCH:
         extends_ttl = state.expires_ms != 0 and (expires_ms == 0 or expires_ms > state.expires_ms)
-        if extends_ttl and (state.value or b"").startswith(LARGE_MARK):  # The manifest would outlive its chunks.
+        if extends_ttl and (state.value or b"").startswith(
+            LARGE_MANIFEST_PREFIX
+        ):  # The manifest would outlive its chunks.
             raise InvalidRequest(
                 "the TTL of a chunked value can be extended only by a Python client or `agi-dht touch`"
             )

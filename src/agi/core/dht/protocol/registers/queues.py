@@ -39,13 +39,13 @@ DUE_SOON_MS = 15_000
 """Idle workers learn of a later due time when they poll."""
 IN_FLIGHT_MAX = 4096
 """Maximum number of running jobs, each of which makes every write of the head record larger."""
-_SINGLE_USE = re.compile(rb"queue:[^:]+:(?:~[a-z]+:)?job-(?:outbox|done):")
+_SINGLE_USE_KEY = re.compile(rb"queue:[^:]+:(?:~[a-z]+:)?job-(?:outbox|done):")
 
 
 def is_single_use(key: bytes) -> bool:
     """Returns whether a key is an outbox entry (Q12) or a completion mark (Q19). At most one transaction ever commits
     such a key."""
-    return _SINGLE_USE.match(key) is not None
+    return _SINGLE_USE_KEY.match(key) is not None
 
 
 class StoredJob(msgspec.Struct, array_like=True, gc=False):
@@ -78,8 +78,8 @@ class JobClaim(NamedTuple):
 
 class InFlightJob(msgspec.Struct, array_like=True):
     """A running job in the head record: its worker, the worker's sequence number for it, and a segment with just this
-    job. `tries` counts its failed attempts since it was stored, and `reported` those of them that were not crashes.
-    `shared` is whether its process has other workers, whose jobs may be to blame for a crash (Q13)."""
+    job. `tries` counts its failed attempts since it was stored, and `reported_failures` those of them that were not
+    crashes. `shared` is whether its process has other workers, whose jobs may be to blame for a crash (Q13)."""
 
     worker: str
     number: int
@@ -87,11 +87,11 @@ class InFlightJob(msgspec.Struct, array_like=True):
     tries: int = 0
     since_ms: int = 0
     shared: bool = False
-    reported: int = 0
+    reported_failures: int = 0
 
     @property
     def crashes(self) -> int:
-        return self.tries - self.reported
+        return self.tries - self.reported_failures
 
     @property
     def claim(self) -> JobClaim:
@@ -134,10 +134,10 @@ class QueueHead(msgspec.Struct, array_like=True):
         done: how many jobs have completed.
         finished_ms: when a node found that the queue has no jobs of any kind and no workers, or 0. Every command resets
             it, and an older node drops it (Q18).
-        reported: the `InFlightJob.reported` of requeued jobs, by place. An older node drops it, so that those attempts
-            count as crashes.
-        swept: the keys of the last batch that a sweep has added, until a sweep completes. They may still exist, so the
-            next sweep deletes them first (Q20). An older node drops it.
+        reported_failures: the `InFlightJob.reported_failures` of requeued jobs, by place. An older node drops it, so
+            that those attempts count as crashes.
+        swept_keys: the keys of the last batch that a sweep has added, until a sweep completes. They may still exist, so
+            the next sweep deletes them first (Q20). An older node drops it.
         loaded: the id of the last load of a dump, which may have restored keys that were swept before.
         slots: detects retransmitted additions (protocol/registers/slot_table.py). An older node drops it.
     """
@@ -155,8 +155,8 @@ class QueueHead(msgspec.Struct, array_like=True):
     done: int = 0
     sweep: int = 0
     finished_ms: int = 0
-    reported: dict[bytes, int] = {}
-    swept: SweptKeys | None = None
+    reported_failures: dict[bytes, int] = {}
+    swept_keys: SweptKeys | None = None
     loaded: bytes = b""
     slots: bytes = b""
 
@@ -193,14 +193,16 @@ class QueueHead(msgspec.Struct, array_like=True):
     def requeue(self, jobs: list[InFlightJob], *, crashed: bool = False, failed: bool = False) -> None:
         """Puts jobs that were running at the front of the queue."""
         self.again[:0] = [RequeuedJob(job.run, job.tries + crashed + failed) for job in jobs]
-        self.reported |= {place_of(job.run): job.reported + failed for job in jobs if job.reported or failed}
+        self.reported_failures |= {
+            place_of(job.run): job.reported_failures + failed for job in jobs if job.reported_failures or failed
+        }
 
     def is_being_swept(self, now_ms: int) -> bool:
         """Returns whether some client currently has the exclusive right to sweep for due jobs. A deadline more than
         SWEEP_MS away is ignored, because it was set by a clock that was ahead."""
         return now_ms < self.sweeping_until_ms <= now_ms + SWEEP_MS
 
-    def sweep_ms(self, now_ms: int) -> int:
+    def next_sweep_ms(self, now_ms: int) -> int:
         """Returns the time of the next sweep for delayed jobs, or 0 if none is known. Sweeps do not overlap, but the
         current sweeper may crash."""
         if self.is_being_swept(now_ms):
@@ -211,7 +213,7 @@ class QueueHead(msgspec.Struct, array_like=True):
 class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     """Appends jobs: `jobs` inline, and `runs` in chunks that are already stored. For delayed jobs, `sweep` is the id of
     the sweep that found them, whose deadline is then extended. With `fenced`, any sweep but the latest is refused.
-    Older clients do not set it, because they would delete the refused jobs. `swept` are the keys that stored the
+    Older clients do not set it, because they would delete the refused jobs. `swept_keys` are the keys that stored the
     jobs. `slot` is the same in each retransmission, and older clients send none. `moved` means that the jobs
     come from other keys, which the caller deletes next."""
 
@@ -220,7 +222,7 @@ class AddJobs(msgspec.Struct, array_like=True, tag="add"):
     runs: list[Segment] = []
     sweep: int = 0
     fenced: bool = False
-    swept: SweptKeys | None = None
+    swept_keys: SweptKeys | None = None
     slot: Slot | None = None
     moved: bool = False
 
@@ -261,11 +263,12 @@ class WorkersLeft(msgspec.Struct, array_like=True, tag="left"):
 
 class JobsDue(msgspec.Struct, array_like=True, tag="due"):
     """Sets the time at which the next delayed job is due. `sweep` is the id of the caller's sweep, if that has just
-    enqueued all due jobs. `sweeps` asks for the right to run a sweep, which is granted unless one is in progress."""
+    enqueued all due jobs. `requests_sweep` asks for the right to run a sweep, which is granted unless one is in
+    progress."""
 
     ms: int
     sweep: int = 0
-    sweeps: bool = False
+    requests_sweep: bool = False
 
 
 class ChunkStored(msgspec.Struct, array_like=True, tag="stored"):
@@ -297,7 +300,7 @@ class QueueAnswer(msgspec.Struct, array_like=True):
         gone: unreferenced chunks to delete.
         open: an index chunk that must be read before another job can be taken.
         sweep: the id of a sweep for delayed jobs that the caller must run, or 0.
-        sweep_ms: the time of the next sweep, or 0 if no delayed jobs are known.
+        next_sweep_ms: the time of the next sweep, or 0 if no delayed jobs are known.
         now_ms: the time at which the command was applied, by the applying process's clock.
         ready: the number of waiting jobs.
         move: segments that the caller must spill to a chunk, under the id `moves`.
@@ -311,7 +314,7 @@ class QueueAnswer(msgspec.Struct, array_like=True):
     gone: list[bytes] = []
     open: bytes = b""
     sweep: int = 0
-    sweep_ms: int = 0
+    next_sweep_ms: int = 0
     ready: int = 0
     move: list[Segment] = []
     moves: bytes = b""
@@ -354,7 +357,7 @@ def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[byt
     return after, _encode(answer)
 
 
-def adds_inline(command: bytes) -> bool:
+def adds_inline_jobs(command: bytes) -> bool:
     """Returns whether an encoded command adds new jobs inline, and so needs space. Jobs in chunks are
     already stored."""
     try:
@@ -367,9 +370,9 @@ def adds_inline(command: bytes) -> bool:
 def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:
     """Applies a command to the head record, at a cost independent of the queue's length. Raises InvalidRequest."""
     head, answer = head_of(value), QueueAnswer()
-    head.finished_ms, head.slots = 0, slot_table.without_idle(head.slots, now_ms)
+    head.finished_ms, head.slots = 0, slot_table.without_idle_slots(head.slots, now_ms)
     _CHANGES[type(command)](head, command, now_ms, answer)
-    answer.ready, answer.sweep_ms, answer.now_ms = head.ready, head.sweep_ms(now_ms), now_ms
+    answer.ready, answer.next_sweep_ms, answer.now_ms = head.ready, head.next_sweep_ms(now_ms), now_ms
     return _encode(head), answer
 
 
@@ -388,11 +391,11 @@ def _add(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) ->
             answer.gone += [run.id for run in command.runs]
         return
     if slot is not None:
-        head.slots = slot_table.recorded(head.slots, slot, now_ms)
+        head.slots = slot_table.record_slot(head.slots, slot, now_ms)
     if is_known:
         return
     head.added = [*head.added[1 - ADDED :], command.name]
-    head.swept = command.swept or head.swept
+    head.swept_keys = command.swept_keys or head.swept_keys
     if head.sweeping_until_ms and command.sweep and command.sweep == head.sweep:
         head.sweeping_until_ms = now_ms + SWEEP_MS
     if command.jobs:
@@ -420,7 +423,7 @@ def _plan_move(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -
         answer.move, answer.moves = move, name
 
 
-def _chunk_stored(head: QueueHead, command: ChunkStored, now_ms: int, answer: QueueAnswer) -> None:
+def _apply_chunk_stored(head: QueueHead, command: ChunkStored, now_ms: int, answer: QueueAnswer) -> None:
     if head.moves != command.name:
         return  # A duplicate, or another client took over. The chunk may be in use, so keep it.
     head.moves, head.moves_until_ms = b"", 0
@@ -472,7 +475,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
     elif was_idle and _is_due_soon(head, now_ms):
         _wake(head, 1, answer)
-    if command.take and 0 < head.sweep_ms(now_ms) <= now_ms:
+    if command.take and 0 < head.next_sweep_ms(now_ms) <= now_ms:
         _start_sweep(head, now_ms, answer)
     answer.gone += _unnamed(head, chunks)
 
@@ -483,7 +486,14 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
         return None
     if head.again and (place := _first_unskipped_job(head, command.crash_limit)) is not None:
         run, attempts = head.again.pop(place)
-        taken = InFlightJob(command.worker, number, run, attempts, now_ms, reported=head.reported.pop(place_of(run), 0))
+        taken = InFlightJob(
+            command.worker,
+            number,
+            run,
+            attempts,
+            now_ms,
+            reported_failures=head.reported_failures.pop(place_of(run), 0),
+        )
     elif (first := take_first(head.runs)) is not None:
         taken = InFlightJob(command.worker, number, first, 0, now_ms)
     else:
@@ -494,7 +504,7 @@ def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: 
 
 
 def _first_unskipped_job(head: QueueHead, crash_limit: int) -> int | None:
-    crashes = (job.tries - head.reported.get(place_of(job.run), 0) for job in head.again)
+    crashes = (job.tries - head.reported_failures.get(place_of(job.run), 0) for job in head.again)
     return next((place for place, count in enumerate(crashes) if not 0 < crash_limit <= count), None)
 
 
@@ -532,13 +542,13 @@ def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer) -> None:
 def _due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
     before = head.due_ms, head.sweeping_until_ms
     if command.sweep and command.sweep == head.sweep:
-        head.sweeping_until_ms, head.swept = 0, None
+        head.sweeping_until_ms, head.swept_keys = 0, None
     if command.ms and (not head.due_ms or command.ms < head.due_ms):
         head.due_ms = command.ms
     if head.due_ms and before != (head.due_ms, head.sweeping_until_ms):
         _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
-    answer.refused = command.sweeps and head.is_being_swept(now_ms)
-    if command.sweeps and not answer.refused:
+    answer.refused = command.requests_sweep and head.is_being_swept(now_ms)
+    if command.requests_sweep and not answer.refused:
         _start_sweep(head, now_ms, answer)
 
 
@@ -547,6 +557,6 @@ _CHANGES: dict[type[Any], Callable[[QueueHead, Any, int, QueueAnswer], None]] = 
     NextJobs: _next,
     WorkersLeft: _left,
     JobsDue: _due,
-    ChunkStored: _chunk_stored,
+    ChunkStored: _apply_chunk_stored,
     IndexRead: _index_read,
 }

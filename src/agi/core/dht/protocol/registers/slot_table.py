@@ -14,11 +14,11 @@ import msgspec
 
 IDLE_S = 60
 """An unused slot is forgotten after this time."""
-REMEMBERED = 8192
+REMEMBERED_SLOTS_MAX = 8192
 """The number of slots beyond which the least recently used one is forgotten early."""
 _ENTRY = struct.Struct(">QQI")
 """A slot's id, its last sequence number, and when that was applied, in seconds."""
-_WRAP_S = 1 << 32
+_TIMESTAMP_MODULUS_S = 1 << 32
 """An entry stores its time in seconds modulo this."""
 
 
@@ -43,17 +43,17 @@ def has_seen(table: bytes, slot: Slot) -> bool:
     return (at := _find(table, slot)) >= 0 and slot.sequence <= _ENTRY.unpack_from(table, at)[1]
 
 
-def recorded(table: bytes, slot: Slot, now_ms: int) -> bytes:
+def record_slot(table: bytes, slot: Slot, now_ms: int) -> bytes:
     """Returns the table with `slot` recorded as the latest request of its slot."""
     if (at := _find(table, slot)) >= 0:
         table = table[:at] + table[at + _ENTRY.size :]
-    return (table + _ENTRY.pack(*slot, now_ms // 1000 % _WRAP_S))[-REMEMBERED * _ENTRY.size :]
+    return (table + _ENTRY.pack(*slot, now_ms // 1000 % _TIMESTAMP_MODULUS_S))[-REMEMBERED_SLOTS_MAX * _ENTRY.size :]
 
 
-def without_idle(table: bytes, now_ms: int) -> bytes:
+def without_idle_slots(table: bytes, now_ms: int) -> bytes:
     """Returns the table without the slots unused for IDLE_S. A time far in the future counts as idle too, because it
     comes from a clock that was ahead."""
-    at, now_s = 0, now_ms // 1000 % _WRAP_S
+    at, now_s = 0, now_ms // 1000 % _TIMESTAMP_MODULUS_S
     while at + _ENTRY.size <= len(table) and abs(now_s - _ENTRY.unpack_from(table, at)[2]) > IDLE_S:
         at += _ENTRY.size
     return table[at:]

@@ -44,11 +44,11 @@ from agi.core.dht.protocol.registers.consensus import (
     Done,
     Intent,
     State,
+    append_to_history,
     expiry_after,
     fence_after,
     forgotten_up_to,
     highest_version,
-    history_with,
     plain_of,
     with_refusal,
 )
@@ -62,9 +62,9 @@ PAST, COMMITTED, ABORTED = 0, 1, 2
 that it did not commit only if one of its intents still exists (X6)."""
 ALIVE = 3
 """The result of a TRY_ABORT that spared the transaction. The result's `version` is the latest heartbeat (X14)."""
-BULK_HEARTBEAT = 1 << 20
+BULK_HEARTBEAT_BASE = 1 << 20
 """A bulk transaction counts its heartbeats from here, so that waiters can tell that it is costly to abort (X14)."""
-SILENCE_MAX_S = 60.0
+HEARTBEAT_TIMEOUT_MAX_S = 60.0
 """The longest silence that a transaction can announce in its heartbeats (X14)."""
 NOT_STARTED = 0
 """The `number` of a COMMIT_ALL that has written nothing, and never will."""
@@ -73,16 +73,16 @@ SHOWN = 2
 """The `number` of a WRITE_INTENT result that includes the key's value. A deduplicated retry does not include it."""
 
 
-def heartbeat_announcing(silence_s: float) -> int:
+def encode_heartbeat_timeout(silence_s: float) -> int:
     """Returns the initial heartbeat counter of a transaction that may go `silence_s` without a heartbeat. Nodes up to
     0.8.0 read such a counter as that of a bulk transaction."""
     # The bits above the lowest 32 are the silence in tenths of a second.
-    return math.ceil(10 * min(silence_s, SILENCE_MAX_S)) << 32
+    return math.ceil(10 * min(silence_s, HEARTBEAT_TIMEOUT_MAX_S)) << 32
 
 
-def announced_s(beat: int) -> float:
+def decode_heartbeat_timeout(beat: int) -> float:
     """Returns how long a transaction may go without a heartbeat, as encoded in its heartbeat counter, or 0."""
-    return min((beat >> 32) / 10, SILENCE_MAX_S)
+    return min((beat >> 32) / 10, HEARTBEAT_TIMEOUT_MAX_S)
 
 
 class Blocked:
@@ -160,7 +160,7 @@ def apply_step(
     current_version = state.version if state.value is not None else 0
     try:
         # Another transaction's intent is only a conflict, because the key belongs to its lock only if it commits.
-        fence = fence_after(op, _rolled_back(state))
+        fence = fence_after(op, _roll_back_intent(state))
         _check(op, step, state, floor)
     except DHTError as error:
         if op.retry and op.condition != IF_VERSION:
@@ -189,8 +189,14 @@ def apply_step(
     # changed.
     beat = 0 if intent is None else intent.beat
     intent = Intent(step.name, step.anchor, step.version, step.since, value, expires_ms, step.keeps, beat)
-    unclaimed = _unclaimed(_rolled_back(state).fence, fence)
-    state = replace(state, intent=intent, fence=fence, unclaimed=unclaimed, done=history_with(state, applied))
+    fence_after_rollback = _unclaimed(_roll_back_intent(state).fence, fence)
+    state = replace(
+        state,
+        intent=intent,
+        fence=fence,
+        fence_after_rollback=fence_after_rollback,
+        done=append_to_history(state, applied),
+    )
     if step.waits:  # The transaction has not read the key yet.
         return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
     return state, OpResult(current_version, 1)
@@ -205,12 +211,12 @@ def _unclaimed(before: KeyFence | None, after: KeyFence | None) -> ReadFence | N
     return as_read if isinstance(as_read, ReadFence) else None
 
 
-def _rolled_back(state: State) -> State:
+def _roll_back_intent(state: State) -> State:
     """Returns the state without its intent. The key remembers the intent's fencing token, but the intent no longer ties
     the key to that lock (X16)."""
     if state.intent is None:
         return state
-    return replace(state, intent=None, fence=state.unclaimed or state.fence, unclaimed=None)
+    return replace(state, intent=None, fence=state.fence_after_rollback or state.fence, fence_after_rollback=None)
 
 
 def _check(op: Op, step: TransactionStep, state: State, floor: int) -> None:
@@ -247,8 +253,10 @@ def _commit(
     commit_records = state.commit_records
     if step.keys:  # Without other keys there is no intent whose waiter could ask for the outcome.
         commit_records = (*commit_records, CommitRecord(step.name, step.keys))
-    done = history_with(state, applied)
-    state = replace(state, intent=None, unclaimed=None, commit_records=commit_records, fence=fence, done=done)
+    done = append_to_history(state, applied)
+    state = replace(
+        state, intent=None, fence_after_rollback=None, commit_records=commit_records, fence=fence, done=done
+    )
     if not step.keeps:  # Otherwise the anchor was only locked.
         state = _with_value(state, applied.version, value, expires_ms, now_ms)
     return state, OpResult(applied.version, 1)
@@ -264,7 +272,7 @@ def _with_value(state: State, version: int, value: bytes | None, expires_ms: int
         expires_ms=0 if value is None else expires_ms,
         created_ms=state.created_ms if is_update else now_ms,
         intent=None,
-        unclaimed=None,
+        fence_after_rollback=None,
         abort_marker=0,  # The new version is above the marker, so it refuses the same late commits (X3).
     )
 
@@ -275,7 +283,7 @@ def _resolve(
     """Applies or discards the transaction's intent or link. The result's `number` is 1 if it still existed (X6)."""
     if state.link is not None and state.link.name == step.name:
         # The sender learns of a commit only from a commit record, so this key needs none (X21).
-        state = linked.confirmed(state, needs_record=False) if step.committed else linked.rolled_back(state)
+        state = linked.confirm_link(state, needs_record=False) if step.committed else linked.roll_back_link(state)
         return state, OpResult(state.version, 1)
     intent = state.intent
     if intent is None or intent.name != step.name:
@@ -284,7 +292,7 @@ def _resolve(
     if step.committed and not intent.lock_only:
         version = tick(max(highest, intent.since))
         return _with_value(state, version, intent.value, intent.expires_ms, now_ms), OpResult(version, 1)
-    return _rolled_back(state), OpResult(state.version, 1)
+    return _roll_back_intent(state), OpResult(state.version, 1)
 
 
 def _forget(step: TransactionStep, state: State) -> tuple[State, OpResult]:
@@ -335,6 +343,6 @@ def _try_abort(
         # The intents would be rolled back, and the transaction could still commit.
         violated("X3", f"an abort marker must be above {step.since}; got {abort_marker}")
     # The version stays, because the value has not changed (X9). A tombstone's age counts from its marker.
-    state = state if own_intent is None else _rolled_back(state)
+    state = state if own_intent is None else _roll_back_intent(state)
     state = replace(state, abort_marker=abort_marker, created_ms=now_ms if state.value is None else state.created_ms)
     return state, OpResult(state.version, PAST if may_be_reclaimed else ABORTED)

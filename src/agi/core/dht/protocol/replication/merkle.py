@@ -287,7 +287,7 @@ class MerkleTrees:
             pending.update(dict.fromkeys(filterfalse(pending.__contains__, keys), 0))
         else:
             if self._building:
-                self._discount_unscanned([key for key in keys if key not in pending])
+                self._mark_unscanned_as_absent([key for key in keys if key not in pending])
             for key, header in zip(keys, headers, strict=True):
                 if key not in pending:
                     pending[key] = contribution(key, header) if header is not None else 0
@@ -296,7 +296,7 @@ class MerkleTrees:
                 self.lose()
             self.wake()
 
-    def _discount_unscanned(self, keys: list[bytes]) -> None:
+    def _mark_unscanned_as_absent(self, keys: list[bytes]) -> None:
         """Marks those of these changed keys that a running tree build has not reached yet as absent from the tree. If
         such a key is purged, the build never adds it, so its old record must not be subtracted."""
         for key, token in zip(keys, self._tokens(keys), strict=True):

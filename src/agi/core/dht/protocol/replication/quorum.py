@@ -36,14 +36,14 @@ NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady,
 """Error codes which prove that the replica did not store the write (D3)."""
 SUPERSEDED = "the key already has a newer value"
 """The error text by which a client recognizes that the versions which it gave a write were too low."""
-SPLIT_BYTES = 16 * 1024
+SPLIT_REQUEST_BYTES_MIN = 16 * 1024
 """If a replica has no room for a request smaller than this, it is simply full, so splitting the request cannot help."""
 
 
 def may_blame_one_key(error: DHTError | None, size: int = 0) -> bool:
     """Whether a replica may have failed a whole request, with `size` bytes of records, because one key is damaged or
     too large. The coordinator then retries each half separately, until only such keys fail."""
-    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageFull) and size >= SPLIT_BYTES)
+    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageFull) and size >= SPLIT_REQUEST_BYTES_MIN)
 
 
 def halves(count: int) -> list[slice]:

@@ -18,7 +18,7 @@ class Nearest(Request):
         keys_only: the reply's records are empty.
         waits: the sender understands a reply with `loading`.
         large: the sender understands records that are manifests of large items (parts/large.py).
-        resumes: the sender continues a listing at the reply's `cursor`, so a page may be empty.
+        follows_cursor: the sender continues a listing at the reply's `cursor`, so a page may be empty.
     """
 
     consistency: int
@@ -37,7 +37,7 @@ class Nearest(Request):
     keys_only: bool = False
     waits: bool = False
     large: bool = False
-    resumes: bool = False
+    follows_cursor: bool = False
 
 
 class NearestReply(Message):

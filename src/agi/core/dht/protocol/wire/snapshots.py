@@ -16,12 +16,14 @@ from agi.core.dht.ring.transition import has_quorum
 
 SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS = "snapshot", "snapshot_read", "restore", "restore_records"
 """The queries that carry a `SnapshotCommand`, a `SnapshotRead`, a `RestoreCommand` and `RestoredRecords`."""
-MONITORING = frozenset(("status", "stats", "work", "slow", "spans", "prefixes", "waiters", "indexes", "queues"))
+MONITORING_QUERIES = frozenset(("status", "stats", "work", "slow", "spans", "prefixes", "waiters", "indexes", "queues"))
 """The queries by which a node reports on itself."""
 _MAINTENANCE_QUERIES = "repair", "give_up", "repair_state", "compact", "compact_state"
-RELAYED = frozenset((SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING, *_MAINTENANCE_QUERIES))
-AT = "@"
-"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED."""
+RELAYED_QUERIES = frozenset(
+    (SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING_QUERIES, *_MAINTENANCE_QUERIES)
+)
+RELAY_SEPARATOR = "@"
+"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED_QUERIES."""
 PAUSE_MS_MAX = 5000
 NAME_PATTERN = r"\A\d{8}T\d{6}Z-[0-9a-f]{8}\Z"
 """A snapshot's name is its time in UTC and a random suffix. It is also a file name, as is the name of each file."""

@@ -18,7 +18,7 @@ from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, StorageFull, Unavailable
 from agi.core.dht.parts.redis_lists import chunk_prefix, has_room
 from agi.core.dht.parts.redis_trees import NODE_ID_BYTES, nodes_under
-from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, as_moved
+from agi.core.dht.protocol.formats.chunked_list import INLINE_BYTES, INLINE_MEMBERS, PIECE, Segment, mark_as_moved
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.redis.engine.endpoints import all_ports_support_chunks
 from agi.core.dht.redis.model.chunked_list import (
@@ -119,7 +119,7 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool, 
             parts, reason = {key: parts[key] for key in error.failed}, next(iter(error.failed.values()))
             # If only some replicas are full, the outcome is unknown.
             if may_move and not is_moved and isinstance(reason, StorageFull | OutcomeUnknown):
-                parts, is_moved = {key: as_moved(part) for key, part in parts.items()}, True
+                parts, is_moved = {key: mark_as_moved(part) for key, part in parts.items()}, True
             elif not isinstance(reason, OutcomeUnknown):
                 raise reason from None
     raise Unavailable("the replicas did not confirm the new parts of this collection") from reason

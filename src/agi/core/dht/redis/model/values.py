@@ -21,7 +21,7 @@ from agi.core.dht.parts.large import CHUNK_PREFIX, WORK_PREFIX
 from agi.core.dht.parts.large import MARK as LARGE
 from agi.core.dht.parts.redis_lists import LONG_LIST, MARK, STREAM, SequenceHead
 from agi.core.dht.parts.redis_trees import HASH, SET, SORTED_SET, decode_head
-from agi.core.dht.protocol.formats.chunked_list import Segment, as_moved
+from agi.core.dht.protocol.formats.chunked_list import Segment, mark_as_moved
 from agi.core.dht.redis.model.chunked_list import Sequence
 from agi.core.dht.redis.model.large_collections import LargeCollection, LargeHash, LargeScores, LargeSet
 from agi.core.dht.redis.model.tree import BTree
@@ -296,7 +296,7 @@ def dump(value: Any, *, is_drained: bool = False) -> bytes:
     if type(value) not in STRING_TYPES:
         body = _encode(_stored(value))
         if is_drained and isinstance(value, LargeCollection | Sequence | Stream):
-            body = as_moved(body)
+            body = mark_as_moved(body)
         return b"%b%b%b" % (MARK, _KINDS[type(value)][0], body)
     if value.startswith((MARK, LARGE)):
         raise RedisError("ERR a string must not start with a byte prefix that is reserved for internal values")

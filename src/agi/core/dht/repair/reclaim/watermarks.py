@@ -79,7 +79,7 @@ class StoredWatermarks:
 
     def _advance_to(self, watermarks: Watermarks) -> None:
         """Makes the replica enforce higher watermarks. Only `forget` may lower them, for ranges that have moved."""
-        watermarks.check_follows(self._node.replica.watermarks)
+        watermarks.check_successor_of(self._node.replica.watermarks)
         self._node.replica.watermarks = watermarks
 
     async def persist(self) -> None:

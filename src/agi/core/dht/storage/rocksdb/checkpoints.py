@@ -45,21 +45,21 @@ class OpenStore(NamedTuple):
 
     Attributes:
         has_room: whether the store accepts all writes.
-        encrypting: whether the store has a key, but may still have plaintext.
+        may_have_plaintext: whether the store has a key, but may still have plaintext.
     """
 
     engine: Engine
     files: ValueFiles
     has_room: bool
-    encrypting: bool = False
+    may_have_plaintext: bool = False
 
 
-class _Pinned(NamedTuple):
+class _PinnedFiles(NamedTuple):
     image: StoreImage
     files: ValueFiles
     unsynced: list[str]
     """The value files that the store had not synced."""
-    encrypting: bool
+    may_have_plaintext: bool
 
     def close(self) -> None:
         self.image.close()
@@ -80,7 +80,7 @@ class CheckpointDirectory(Checkpoints):
         self._directory = directory.absolute()
         self._root = self._directory / SNAPSHOTS
         self._hold, self._writable = hold, writable
-        self._temporary: dict[str, _Pinned] = {}
+        self._temporary: dict[str, _PinnedFiles] = {}
         self._checksums: dict[tuple[object, ...], str] = {}
         self._plaintext: set[str] = set()
         self._retired_plaintext: list[Path] = []
@@ -96,13 +96,13 @@ class CheckpointDirectory(Checkpoints):
             raise as_storage_error(error, doing) from error
 
     @contextlib.asynccontextmanager
-    async def _pin(self, image: StoreImage, barrier: Barrier | None) -> AsyncIterator[_Pinned]:
+    async def _pin(self, image: StoreImage, barrier: Barrier | None) -> AsyncIterator[_PinnedFiles]:
         """Pins the store's files, and releases them after an error. Nothing here blocks the event loop, and nothing
         inside the barrier waits for a sync."""
         with contextlib.ExitStack() as on_error:
             try:
                 async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as (engine, files, has_room, encrypting):
-                    pinned = _Pinned(image, files, [], encrypting)
+                    pinned = _PinnedFiles(image, files, [], encrypting)
                     on_error.callback(pinned.close)
                     if self._writable and image.target.parent == self._root:
                         with contextlib.suppress(OSError):  # The disk may be full. Only `keep` needs the directory.
@@ -140,7 +140,7 @@ class CheckpointDirectory(Checkpoints):
             raise StorageError(f"snapshot {name} already exists")
         async with self._pin(StoreImage(self._directory, path), barrier) as pinned:
             self._temporary[name] = pinned
-            if pinned.encrypting:
+            if pinned.may_have_plaintext:
                 self._plaintext.add(name)
 
     async def keep(self, name: str, label: bytes) -> str:
@@ -215,11 +215,11 @@ class CheckpointDirectory(Checkpoints):
             lambda: [path for path in retired_directories(self._directory) if not _is_all_encrypted(path)]
         )
 
-    def retired_with_plaintext(self) -> list[str]:
+    def plaintext_retired_directories(self) -> list[str]:
         self._retired_plaintext = [path for path in self._retired_plaintext if path.exists()]
         return sorted(map(str, self._retired_plaintext))
 
-    def with_plaintext(self) -> list[str]:
+    def plaintext_checkpoints(self) -> list[str]:
         self._plaintext = {name for name in self._plaintext if name in self._temporary or self._path(name).exists()}
         return sorted(self._plaintext)
 

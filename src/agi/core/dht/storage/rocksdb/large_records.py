@@ -148,7 +148,7 @@ class LargeRecords:
         """Appends a record to the value files and adds its reference to a batch. Raises OSError, rocksdict's
         exceptions."""
         if engine.values is None or self.files.needs_new_file(len(stored)):
-            _check_in_place(engine)
+            _check_directory_in_place(engine)
         engine.with_values()
         try:
             before = get(engine.db, place) or b""
@@ -174,7 +174,7 @@ class LargeRecords:
         On a slow disk, both are synced concurrently. A crash may then leave a reference without its record, which
         kernel writeback can also cause at any time (see `_recover`). Raises OSError and rocksdict's exceptions.
         """
-        _check_in_place(engine)
+        _check_directory_in_place(engine)
         flush = bool if engine.read_only else engine.sync_wal
         if self.files.are_synced:
             flush()
@@ -203,7 +203,7 @@ class LargeRecords:
                 raise
 
 
-def _check_in_place(engine: Engine) -> None:
+def _check_directory_in_place(engine: Engine) -> None:
     if engine.seems_displaced:
         raise FolderUnusable("the data directory was emptied, moved or replaced while it was in use")
 

@@ -35,7 +35,7 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
 
 
 @contextlib.contextmanager
-def _read_only(directory: Path) -> Iterator[Rdict]:
+def _open_read_only(directory: Path) -> Iterator[Rdict]:
     try:
         options, access = Options(raw_mode=True), AccessType.read_only(False)
         database = Rdict(str(directory), options, column_families={META: options}, access_type=access)
@@ -47,7 +47,7 @@ def _read_only(directory: Path) -> Iterator[Rdict]:
 
 def has_values(directory: Path) -> bool:
     """Whether a closed store has any record other than a tombstone. Raises StorageError."""
-    with _read_only(directory) as database:
+    with _open_read_only(directory) as database:
         return any(stored[0] == MARK or not flags_of(stored) & TOMBSTONE for _, stored in walk(database, b""))
 
 
@@ -58,7 +58,7 @@ class StoredMetadata:
     """
 
     def __init__(self, directory: Path) -> None:
-        with _read_only(directory) as database, contextlib.closing(database.get_column_family(META)) as meta:
+        with _open_read_only(directory) as database, contextlib.closing(database.get_column_family(META)) as meta:
             self._stored = dict(walk(meta, stored_name("")))
 
     def get(self, name: str) -> bytes | None:

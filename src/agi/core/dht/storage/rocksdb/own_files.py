@@ -22,7 +22,7 @@ HEAD_BYTES = 4096
 """The first bytes of a MANIFEST list tables by their random ids, and never change."""
 
 
-class _Seen(NamedTuple):
+class _ManifestIdentity(NamedTuple):
     current: tuple[int, int]
     manifest: Path
     inode: int
@@ -80,7 +80,7 @@ class OwnFiles:
         except OSError:  # A network file system may be temporarily unavailable.
             return False
 
-    def disown(self) -> None:
+    def disown_directory(self) -> None:
         """Replaces the LOCK file if it has outlived the database's other files, because clients recognize their store
         by that file."""
         if is_replaced(self._directory, self._lock_file):
@@ -153,10 +153,10 @@ class OwnFiles:
         except FileNotFoundError:  # RocksDB deletes it, but so do tools that would also delete the marker.
             return (self._directory / MARKER).exists()
 
-    def _look(self) -> _Seen:
+    def _look(self) -> _ManifestIdentity:
         stamp, manifest = self._stamp(), manifest_of(self._directory)
         with open_shared(manifest) as file:
-            return _Seen(stamp, manifest, os.fstat(file.fileno()).st_ino, file.read(HEAD_BYTES))
+            return _ManifestIdentity(stamp, manifest, os.fstat(file.fileno()).st_ino, file.read(HEAD_BYTES))
 
     def _stamp(self) -> tuple[int, int]:
         found = os.stat(self._current)  # noqa: PTH116  # Every sync calls this, and a Path is slower.

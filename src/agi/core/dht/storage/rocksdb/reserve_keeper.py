@@ -76,7 +76,7 @@ class ReserveKeeper:
         self._quota: _Quota | None = None
 
     @property
-    def holds_writes(self) -> bool:
+    def blocks_writes(self) -> bool:
         """Whether writes must wait. Either they have outrun the flushes on a disk that is low on space, where a store
         with a long WAL could not be reopened, or an attempt to restore the reserve has taken all free space."""
         return self._is_flush_overdue or self._is_restoring
@@ -121,7 +121,7 @@ class ReserveKeeper:
                 return
             covered = 0 if fitted < sizes.FIRST_BYTES else fitted + fitted // sizes.MARGIN_SHARE + CHECK_BYTES
             if covered < data_bytes < 2 * WRITE_BUFFERS_BYTES and not self._is_low:
-                self._fitted = data_bytes if self._reserve.fit(data_bytes, self._emptying_bytes(engine)) else -1
+                self._fitted = data_bytes if self._reserve.fit(data_bytes, self._bytes_needed_to_empty(engine)) else -1
             else:
                 self._grown.set()
         except Exception as error:  # noqa: BLE001  # as in `check`
@@ -153,7 +153,7 @@ class ReserveKeeper:
             if (engine := self._writable()) is None:
                 return True
             try:
-                await self._adjust(engine)
+                await self._adjust_to_free_space(engine)
             except Exception as error:  # noqa: BLE001  # the next check may succeed, and writes report real faults
                 _log.debug("reserve_not_kept", error=str(error))
                 return False
@@ -163,16 +163,16 @@ class ReserveKeeper:
                         self._reserve.release()  # The disk may have filled up while the reserve was growing.
             return True
 
-    async def _adjust(self, engine: Engine) -> None:
+    async def _adjust_to_free_space(self, engine: Engine) -> None:
         store, short = self._store, self._store.short
         self._is_low = await in_thread(self._reserve.is_low)
         if self._writable() is engine:
-            engine.adjust_stalls(may_lack_room=self._is_low or short is not None)
+            engine.adjust_write_stalls(may_lack_room=self._is_low or short is not None)
         if (self._is_low or short is not None) and wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES:
             await self._compactor.flush()
             if short is not None:
                 with contextlib.suppress(StorageError):  # A failed compaction must not prevent restoring the reserve.
-                    await self._compactor.merge_promises()
+                    await self._compactor.compact_promises()
         if self._writable() is not engine or store.short is not short:
             return  # The disk has filled up meanwhile.
         if short is None:
@@ -189,7 +189,9 @@ class ReserveKeeper:
             return
         # A store that keeps overwriting its keys shrinks at every flush, and would need the space again at once.
         may_shrink = was_idle or self._is_low or size < self._fitted - WRITE_BUFFERS_BYTES
-        if await in_thread(partial(self._reserve.fit, size, self._emptying_bytes(engine), may_shrink=may_shrink)):
+        if await in_thread(
+            partial(self._reserve.fit, size, self._bytes_needed_to_empty(engine), may_shrink=may_shrink)
+        ):
             self._fitted = size if may_shrink else max(size, self._fitted)
         else:
             self._fitted = -1
@@ -198,7 +200,7 @@ class ReserveKeeper:
         """Restores the released reserve if there is room, and returns whether it did. If the allocation fails although
         the file system shows enough free space, the limit that it hit is remembered as a quota."""
         data_bytes = max(self._data_bytes(engine), sizes.FIRST_BYTES)  # An empty file would mean that it is in use.
-        wanted = sizes.wanted_bytes(data_bytes, self._emptying_bytes(engine), is_low=self._is_low)
+        wanted = sizes.wanted_bytes(data_bytes, self._bytes_needed_to_empty(engine), is_low=self._is_low)
         needed = wanted + min(wanted, sizes.SPARE_BYTES)
         if not self._compactor.settled(engine) or engine.compacting:
             needed += min(wanted, sizes.BYTES_MAX)
@@ -217,7 +219,7 @@ class ReserveKeeper:
             self._quota = _Quota(used + room, time.monotonic())
         return room == needed
 
-    def _emptying_bytes(self, engine: Engine) -> int:
+    def _bytes_needed_to_empty(self, engine: Engine) -> int:
         """Returns the free space that it takes to reopen the store and remove all of its records. Reopening replays
         the WAL into new tables and then frees it, so the removal can use the same space."""
         table_bytes = self._table_bytes(engine)

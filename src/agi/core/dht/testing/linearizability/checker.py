@@ -339,9 +339,9 @@ class _Path:
             if may_follow and (following := step.apply(self.state)) is not None:
                 self.state, self._held = following, self._take(_KNOWN, op)
                 return True
-        return self._advance_unknown()
+        return self._advance_by_unknown_op()
 
-    def _advance_unknown(self) -> bool:
+    def _advance_by_unknown_op(self) -> bool:
         known, used, twins = len(self._steps), self.used, self._twins
         for op in range(max(0, self._chosen - known), len(self._unknown)):
             invoked, step = self._unknown[op]
