@@ -19,7 +19,7 @@ from test_queue_races import slowly
 
 from agi.core.dht import InvalidRequest, JobLost, Transaction
 from agi.core.dht.protocol.registers.queues import head_of
-from agi.core.dht.queues.operations import EXEMPT_FAILURES_MAX
+from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 
 
 @pytest.mark.parametrize("call", ["add", "add with a key", "add_many", "done"])
@@ -121,9 +121,9 @@ def test_a_job_that_stops_its_workers_from_elsewhere_is_dead_lettered_in_the_end
                 contextvars.Context().run(queue.stop)  # As a thread would that the job has alerted.
                 raise LookupError
 
-        for _ in range(EXEMPT_FAILURES_MAX + 2):
+        for _ in range(EXCUSED_FAILURES_MAX + 2):
             await (queue := client.queue("jobs", tries=1)).work(function, idle=0)
-        assert runs == [b"bad"] * (EXEMPT_FAILURES_MAX + 1) + [b"good"]
+        assert runs == [b"bad"] * (EXCUSED_FAILURES_MAX + 1) + [b"good"]
         assert (await queue.status()).dead == 1
         await queue.delete()
         assert await client.scan("queue:jobs:job-") == []

@@ -34,7 +34,14 @@ SIGNAL_OBSERVER_EXIT_TIMEOUT_S = 5.0
 """How long the `_SIGNAL_OBSERVER_COMMAND` process may take to exit before it is killed."""
 LINGER_S = 10.0
 """How long the rest of a group may outlive a leader that failed by itself. Its workers could wait for it forever."""
-FORWARDED_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGTSTP, *system.WARNINGS)
+FORWARDED_SIGNALS = (
+    signal.SIGHUP,
+    signal.SIGINT,
+    signal.SIGQUIT,
+    signal.SIGTERM,
+    signal.SIGTSTP,
+    *system.BATCH_WARNING_SIGNALS,
+)
 _KEYBOARD_SIGNALS = frozenset((signal.SIGINT, signal.SIGQUIT))
 _WANT_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
 _SIGNAL_OBSERVER_COMMAND = ("/bin/sh", "-c", "trap 'exit 1' INT QUIT; read line; exit 0")
@@ -236,22 +243,22 @@ class _Terminal:
         self._group = group
         self._file: int | None = None
         self._given = False
-        self._witness: subprocess.Popen[bytes] | None = None
+        self._observer: subprocess.Popen[bytes] | None = None
         self._awaited = self._noted = self._last_chance = False
 
     def open(self) -> None:
-        """Opens the terminal, if there is one, and adds the witness to the command's process group.
+        """Opens the terminal, if there is one, and adds the observer to the command's process group.
 
-        The witness is an idle process whose exit status shows whether the group was signalled.
+        The observer is an idle process whose exit status shows whether the group was signalled.
         """
         if not _in_main_thread():
             return
         with contextlib.suppress(OSError):  # There is no terminal, or no shell.
             self._file = os.open("/dev/tty", os.O_RDWR)
-            # A prompt could otherwise stop the witness before its exec, which Popen waits for.
+            # A prompt could otherwise stop the observer before its exec, which Popen waits for.
             system.signal_group(self._group.number, signal.SIGSTOP)
             try:
-                self._witness = subprocess.Popen(
+                self._observer = subprocess.Popen(
                     _SIGNAL_OBSERVER_COMMAND, stdin=subprocess.PIPE, env={}, process_group=self._group.number
                 )
             finally:
@@ -263,13 +270,13 @@ class _Terminal:
         if not _in_main_thread():
             return
         number = _stop_signal(leader)
-        witnessed = _stop_signal(self._witness.pid) if self._witness else None
+        observed = _stop_signal(self._observer.pid) if self._observer else None
         if number == signal.SIGTSTP:  # SIGSTOP is left alone, because its sender also sends SIGCONT.
             self._suspend(allowed)
-        elif self._awaited or number in _WANT_TERMINAL or witnessed in _WANT_TERMINAL:
+        elif self._awaited or number in _WANT_TERMINAL or observed in _WANT_TERMINAL:
             self._answer_prompt()
-        elif self._witness and witnessed == signal.SIGTSTP:
-            self._witness.send_signal(signal.SIGCONT)
+        elif self._observer and observed == signal.SIGTSTP:
+            self._observer.send_signal(signal.SIGCONT)
 
     def _suspend(self, allowed: Callable[[], bool]) -> None:
         given = self._given
@@ -310,7 +317,7 @@ class _Terminal:
             if self._file is not None:
                 if (foreground := os.tcgetpgrp(self._file)) != os.getpgrp():
                     return foreground == self._group.number
-                if self._witness is None:
+                if self._observer is None:
                     self._group.signalled = True  # We cannot tell, and waiting is the safe choice.
                 os.tcsetpgrp(self._file, self._group.number)
                 self._given = True
@@ -319,14 +326,14 @@ class _Terminal:
     def close(self) -> None:
         """Takes the terminal back from the command for good, and records whether a key such as Ctrl-C has signalled the
         command's group."""
-        witness, self._witness = self._witness, None
-        if witness is not None:
-            witness.send_signal(signal.SIGCONT)
+        observer, self._observer = self._observer, None
+        if observer is not None:
+            observer.send_signal(signal.SIGCONT)
             try:
-                witness.communicate(timeout=SIGNAL_OBSERVER_EXIT_TIMEOUT_S)
+                observer.communicate(timeout=SIGNAL_OBSERVER_EXIT_TIMEOUT_S)
             except subprocess.TimeoutExpired:
-                witness.kill()
-            if witness.wait():
+                observer.kill()
+            if observer.wait():
                 self._group.signalled = True
         self._take_back()
         if self._file is not None:

@@ -1,9 +1,9 @@
 """How long a lock's record has been unchanged, which lets a process that tries only once replace a dead holder (L2).
 
-A coordinator that proposes the record of a held lock adds a *sighting* to the register: the version, and the time by
-its own `Clock.boottime`. No node knows a version before the holder has begun to count its lease, so the lease has run
-for at least as long as the sighting is old. Only the node that made a sighting evaluates it, and only by the same
-clock, which outlives the process but not a reboot. Wall clocks play no part.
+A coordinator that proposes the record of a held lock adds an *observation* to the register: the version, and the time
+by its own `Clock.boottime`. No node knows a version before the holder has begun to count its lease, so the lease has
+run for at least as long as the observation is old. Only the node that made an observation evaluates it, and only by the
+same clock, which outlives the process but not a reboot. Wall clocks play no part.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from agi.core.dht.replica.identity import NodeIdentity
 from agi.core.dht.runtime.clock import Clock, origin_of
 
 OBSERVATIONS_MAX = 4
-"""A register keeps the sightings of this many clocks, so that coordinators which take turns do not reset each other."""
+"""A register keeps the observations of this many clocks, so that coordinators which take turns do not reset each
+other."""
 
 
 def clock_id(clock: Clock, identity: NodeIdentity) -> int:
@@ -37,7 +38,7 @@ class LockAges:
         self._name = name
 
     def age_ms(self, state: State) -> int | None:
-        """Returns for how long this node has known the state's version, or None if it has no sighting of it."""
+        """Returns for how long this node has known the state's version, or None if it has no observation of it."""
         for each in state.lock_observations:
             if each.clock == self._name and each.version == state.version:
                 age_ms = math.ceil(self._clock.boottime() * 1000) - each.at_ms

@@ -41,9 +41,9 @@ from agi.core.dht.queues.sweeps import SweepSteps
 
 _log = logging.getLogger("agi.core.dht.queues")
 
-EXEMPT_FAILURES_MAX = 10
+EXCUSED_FAILURES_MAX = 10
 """How many of a job's failures during a shutdown use up no attempt. The job itself may be what stops its workers."""
-EXEMPT_FAILURES_TTL_S = 7 * 24 * 3600.0
+EXCUSED_FAILURES_TTL_S = 7 * 24 * 3600.0
 """How long the count of those failures is kept after the last one."""
 INDEX_STAYS_S = 3600.0
 """How long an index chunk is kept after it was expanded, because a dump in progress may have read an older head
@@ -192,13 +192,13 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self.store.delete(written)
         return False
 
-    async def try_exempt_failure(self, job: LoadedJob) -> bool:
+    async def try_excuse_failure(self, job: LoadedJob) -> bool:
         """Counts a failure of the job during a worker's shutdown. Returns whether the failure is excused, so that it
         uses up no attempt (Q15)."""
         key = f"{self.keys.failed}{job.id}:stop"
         before = (await self.store.get([key]))[key]
-        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXEMPT_FAILURES_TTL_S)
-        return count <= EXEMPT_FAILURES_MAX
+        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSED_FAILURES_TTL_S)
+        return count <= EXCUSED_FAILURES_MAX
 
     async def _first_failure_ms(self, attempt: bytes) -> int:
         """Returns when an attempt was first reported as failed. The key of its retry depends on that time."""

@@ -30,7 +30,7 @@ def ignore_warning_signals() -> None:
 
     Child processes inherit this, unless uvloop starts them.
     """
-    for number in system.WARNINGS:
+    for number in system.BATCH_WARNING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
 
 
@@ -38,7 +38,7 @@ def ignore_warning_signals() -> None:
 def ignoring_warning_signals() -> Iterator[None]:
     """Like `ignore_warning_signals`, for this block and for the whole life of the processes that it starts."""
     is_main = threading.current_thread() is threading.main_thread()
-    before = {number: signal.signal(number, signal.SIG_IGN) for number in system.WARNINGS if is_main}
+    before = {number: signal.signal(number, signal.SIG_IGN) for number in system.BATCH_WARNING_SIGNALS if is_main}
     try:
         yield
     finally:
@@ -54,6 +54,6 @@ def report_warning_signals() -> None:
         with contextlib.suppress(OSError):  # stderr may be closed.
             os.write(2, f"{signal.Signals(number).name} was not passed on, because no program is running\n".encode())
 
-    for number in system.WARNINGS:
+    for number in system.BATCH_WARNING_SIGNALS:
         if signal.getsignal(number) is signal.SIG_DFL:
             signal.signal(number, report)

@@ -115,8 +115,8 @@ _RULES_FOR_FILES: _Rules = [
     (lambda it: it.outer_backup, "{path} is a part of a backup: use `agi-dht restore {it.outer_backup}`"),
     (
         lambda it: it.is_snapshot,
-        "{path} is one node's part of a snapshot: fetch all parts with `agi-dht snapshot --copy {it.real.name} --to "
-        "BACKUP`, and use `agi-dht restore BACKUP`",
+        "{path} is one node's part of a snapshot: fetch all parts with `agi-dht snapshot --copy {it.real_path.name} "
+        "--to BACKUP`, and use `agi-dht restore BACKUP`",
     ),
     (
         lambda it: it.is_own_store,

@@ -39,7 +39,7 @@ from agi.core.dht.storage.directory_kinds import Purpose, check_directory
 WAIT_S = 120.0
 PER_HOST_MAX = 64
 GRACE_S = 10.0
-WARNING_SIGNALS = (signal.SIGTERM, *system.WARNINGS)
+WARNING_SIGNALS = (signal.SIGTERM, *system.BATCH_WARNING_SIGNALS)
 """The signals that ask the program to save its state. It may need its workers for that, which have no handlers."""
 NOT_FOUND = 127
 PER_NODE_SETTINGS = {

@@ -490,7 +490,7 @@ class ValueWriter(Unsendable):
 
 async def upload(client: KeyValueClient, key: str, value: bytes) -> tuple[bytes, str]:
     """Stores the chunks of a value without a TTL, and returns its manifest and work record. The caller must write the
-    manifest within LEASE_MS, and then delete the work record."""
+    manifest within UPLOAD_LEASE_MS, and then delete the work record."""
     writer = ValueWriter(client, key, WriteTerms(0.0, None))
     await writer.write(value)
     try:

@@ -103,7 +103,7 @@ class PartsScan:
         shared: the remaining ranges in which parts may be mixed with ordinary keys. Their keys are listed first, and
             each stretch of ordinary keys moves to `spans`.
         queue: the job queue whose key range the scan is in. `dump` reads its jobs once the scan leaves the range.
-        submitted_job_ids: the ids of the submitted_job_ids jobs that have been read.
+        submitted_job_ids: the ids of the submitted jobs that have been read.
     """
 
     spans: deque[ScanCursor]

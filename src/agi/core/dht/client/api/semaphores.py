@@ -1,7 +1,7 @@
 """Distributed semaphores, made of one lock per slot (L7 in docs/protocol.md).
 
-The locks alone enforce the limit, and give each holder its lease and fencing token. One more lock, the gate, makes the
-semaphore fair: only its holder looks for a slot, and the others wait for it in FIFO order.
+The locks alone enforce the limit, and give each holder its lease and fencing token. One more lock, the waiter lock,
+makes the semaphore fair: only its holder looks for a slot, and the others wait for it in FIFO order.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ SLOTS_MAX = 1024
 WAITER_LOCK_LEASE_MS = 5000
 """The longest that a waiter which has crashed at the front of the line holds up the others."""
 WAITER_LOCK_GRACE_S = 0.1
-"""After its timeout, a caller keeps waiting for the gate in steps of this length, as long as a slot is free."""
+"""After its timeout, a caller keeps waiting for the waiter lock in steps of this length, as long as a slot is free."""
 POLL_S = 1.0
 """How often the first waiter looks for the slots of dead holders, and for releases that its watch has missed."""
 _SIZE_SEPARATOR = ":n="
@@ -139,25 +139,25 @@ class Semaphore(Unsendable):
 
     async def _acquire(self, seconds: float) -> Permit | None:
         until = self._manager.clock.monotonic() + seconds
-        if (gate := await self._acquire_waiter_lock(until)) is None:
+        if (waiter_lock := await self._acquire_waiter_lock(until)) is None:
             return None
         try:
             return await self._await_slot(until)
         finally:
-            self._manager.spawn(_release(gate), f"release {gate.name}")
+            self._manager.spawn(_release(waiter_lock), f"release {waiter_lock.name}")
 
     async def _acquire_waiter_lock(self, until: float) -> Lock | None:
-        """Acquires the gate, the lock that lets one waiter at a time look for a slot. Returns None on a timeout.
+        """Acquires the waiter lock, which lets one waiter at a time look for a slot. Returns None on a timeout.
 
-        While a slot is free, this waits briefly beyond `until`, because the gate's holder will soon take the slot and
-        release the gate.
+        While a slot is free, this waits briefly beyond `until`, because that lock's holder will soon take the slot and
+        release it.
         """
         clock, lease_ms = self._manager.clock, min(self._lease_ms, WAITER_LOCK_LEASE_MS)
         while True:
             wait_s = None if until == math.inf else max(until - clock.monotonic(), WAITER_LOCK_GRACE_S)
-            gate = Lock(self._manager, f"{self.name}:gate", lease_ms, wait_s)
-            if await gate._acquire(wait=True):
-                return gate
+            waiter_lock = Lock(self._manager, f"{self.name}:gate", lease_ms, wait_s)
+            if await waiter_lock._acquire(wait=True):
+                return waiter_lock
             if clock.monotonic() > until + 2 * lease_ms / 1000 or not self._candidates(await self._holders()):
                 return None
 
@@ -239,9 +239,9 @@ class Semaphore(Unsendable):
                         freed.set()
 
 
-async def _release(gate: Lock) -> None:
+async def _release(waiter_lock: Lock) -> None:
     with contextlib.suppress(DHTError):  # Its lease expires, and it guards only the order of the waiters.
-        await gate.release()
+        await waiter_lock.release()
 
 
 class SemaphoreCalls(CallGroup):

@@ -1,7 +1,7 @@
 """Decides whether a job that has raised an exception uses up an attempt (Q15).
 
 It does, unless its worker is shutting down. A shutdown excuses neither a job that has called `stop` itself, nor one
-that shutdowns have already excused EXEMPT_FAILURES_MAX times.
+that shutdowns have already excused EXCUSED_FAILURES_MAX times.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ SIGNAL_WAIT_S = 0.25
 processes may kill a job's child process first."""
 PENDING_FAILURES_PER_TASK = 4
 """How many failures may wait for a signal at a time, per unit of concurrency. One more ends the oldest wait."""
-EXEMPTION_TIMEOUT_S = 1.0
+EXCUSED_COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
 
 
@@ -36,7 +36,7 @@ class FailureRecorder:
         broken: called with the error if a failure cannot be recorded.
 
     Attributes:
-        pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and EXEMPTION_TIMEOUT_S.
+        pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and EXCUSED_COUNT_TIMEOUT_S.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class FailureRecorder:
         self._waits.append(is_due := asyncio.get_running_loop().create_future())
         if len(self._waits) > PENDING_FAILURES_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)
-        self.pending.add(task := asyncio.create_task(self._count_unless_exempt(delivery, error, is_due)))
+        self.pending.add(task := asyncio.create_task(self._count_unless_excused(delivery, error, is_due)))
         task.add_done_callback(self.pending.discard)
         if len(self._recording) >= self._concurrency:
             await asyncio.wait(self._recording, return_when=asyncio.FIRST_COMPLETED)
@@ -85,23 +85,23 @@ class FailureRecorder:
         """Records in the background that a job has failed and used up an attempt."""
         return delivery.worker.finish(self._fail(delivery, error))
 
-    async def _count_unless_exempt(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
+    async def _count_unless_excused(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
         await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
         if (
             not is_due.done()
             and self._shutdown.done()
             and not delivery.stopped_worker
-            and await self._try_exempt_failure(delivery)
+            and await self._try_excuse_failure(delivery)
         ):
             self._excused(delivery)
         elif delivery.worker.check_lease():
             self._recording.add(task := self.count_failed_attempt(delivery, error))
             task.add_done_callback(self._on_recorded)
 
-    async def _try_exempt_failure(self, delivery: Delivery) -> bool:
+    async def _try_excuse_failure(self, delivery: Delivery) -> bool:
         with contextlib.suppress(DHTError, TimeoutError):
-            async with asyncio.timeout(EXEMPTION_TIMEOUT_S):
-                return await delivery.steps.try_exempt_failure(delivery.job)
+            async with asyncio.timeout(EXCUSED_COUNT_TIMEOUT_S):
+                return await delivery.steps.try_excuse_failure(delivery.job)
         return True
 
     def _on_recorded(self, task: asyncio.Task[None]) -> None:

@@ -74,7 +74,7 @@ class WorkLoop:
         self._now = consumer.manager.core.clock.monotonic
         self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
         self._polling = asyncio.Lock()
-        self._failures = FailureRecorder(consumer, concurrency, self._on_exempt_failure, self._stop_with_error)
+        self._failures = FailureRecorder(consumer, concurrency, self._on_excused_failure, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._interrupted = asyncio.Event()
@@ -99,7 +99,7 @@ class WorkLoop:
         if not self._stopped.done():
             self._stopped.set_exception(error)
 
-    def _on_exempt_failure(self, delivery: Delivery) -> None:
+    def _on_excused_failure(self, delivery: Delivery) -> None:
         self._unfinished.append(delivery)
         self._interrupted.set()
 

@@ -25,7 +25,7 @@ def chunked_string_size(item: Item) -> int:
 
 class Uploads:
     """The chunks of large strings that one operation uploads. Reruns of the operation reuse them. The end of the `async
-    with` block deletes the chunks that were certainly not note_committed."""
+    with` block deletes the chunks that were certainly not committed."""
 
     def __init__(self, client: DHTClient) -> None:
         self._client = client
