@@ -11,7 +11,7 @@ import pytest
 
 from agi.core.dht import DHTClient, InvalidRequest
 from agi.core.dht.integrations.pydantic_ai import DHTConcurrencyLimiter
-from agi.core.dht.integrations.slots import Slots
+from agi.core.dht.integrations.slots import LockSlots
 
 PROGRAM = """
 import asyncio, json, sys, time
@@ -95,13 +95,13 @@ def test_invalid_limit_is_refused(client):
 
 
 async def test_a_lost_slot_does_not_outlast_its_call(client, prefix, monkeypatch):
-    limiter, locks, acquire = DHTConcurrencyLimiter(client, prefix=prefix, max_running=1), [], Slots.acquire
+    limiter, locks, acquire = DHTConcurrencyLimiter(client, prefix=prefix, max_running=1), [], LockSlots.acquire
 
     async def recorded(slots):
         locks.append(await acquire(slots))
         return locks[-1]
 
-    monkeypatch.setattr(Slots, "acquire", recorded)
+    monkeypatch.setattr(LockSlots, "acquire", recorded)
     await limiter.acquire("slow")
     await limiter._run(locks[0].release())  # The same as an expired lease.
     await limiter.acquire("next")

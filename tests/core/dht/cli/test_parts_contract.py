@@ -180,8 +180,8 @@ def test_a_prefix_moves_the_parts_of_a_movable_layout_and_makes_the_others_plain
     value.delete([value.key, *value.parts])
     assert value.load(value.rows, "--prefix", "50%:") == 0
     plain = value.run(lambda client, _: client.get_many([f"50%:{part}" for part in value.parts]))
-    assert all((found is None) == value.case.layout.follow_manifest_key for found in plain.values())
-    if value.case.layout.follow_manifest_key or not value.parts:
+    assert all((found is None) == value.case.layout.is_movable for found in plain.values())
+    if value.case.layout.is_movable or not value.parts:
         assert value.run(value.case.read, "50%:") == value.content
 
 

@@ -12,7 +12,7 @@ from cluster import Cluster, until
 from still_time import StillLoop
 
 from agi.core.dht import AccessDenied, DHTClient, DHTError
-from agi.core.dht.integrations.slots import POLL_S, Slots
+from agi.core.dht.integrations.slots import POLL_S, LockSlots
 
 LEASE_S = 10.0
 AT_ONCE_S = 0.1
@@ -27,8 +27,8 @@ def in_virtual_time(test):
     return run
 
 
-def slots_of(client: DHTClient, count: int, seed: int = 0) -> Slots:
-    slots = Slots(client, "gpt:", count, LEASE_S, 30.0)
+def slots_of(client: DHTClient, count: int, seed: int = 0) -> LockSlots:
+    slots = LockSlots(client, "gpt:", count, LEASE_S, 30.0)
     slots._random = random.Random(seed)
     return slots
 
@@ -57,7 +57,7 @@ async def test_processes_share_the_limit_and_use_all_of_it() -> None:
         processes = [slots_of(await cluster.client(), 4, seed) for seed in range(3)]
         now, rng, running, most, served = asyncio.get_running_loop().time, random.Random(1), 0, 0, []
 
-        async def call(slots: Slots) -> None:
+        async def call(slots: LockSlots) -> None:
             nonlocal running, most
             lock = await slots.acquire()
             served.append(slots)

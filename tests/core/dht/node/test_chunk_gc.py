@@ -139,7 +139,7 @@ async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.Mon
 
 async def test_a_sweep_continues_across_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each process lives only long enough to check three of the eight values."""
-    orphans, left = chunk_gc.ChunkCollector._orphans, [0]
+    orphans, left = chunk_gc.ChunkCollector._find_orphans, [0]
 
     async def limited(self: chunk_gc.ChunkCollector, values: Any, read_heads: Any) -> Any:
         left[0] -= read_heads is self._read
@@ -147,7 +147,7 @@ async def test_a_sweep_continues_across_restarts(monkeypatch: pytest.MonkeyPatch
             raise TimeoutError
         return await orphans(self, values, read_heads)
 
-    monkeypatch.setattr(chunk_gc.ChunkCollector, "_orphans", limited)
+    monkeypatch.setattr(chunk_gc.ChunkCollector, "_find_orphans", limited)
     monkeypatch.setattr(chunk_gc, "PAGE_KEYS", 5)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()

@@ -25,7 +25,7 @@ from agi.core.dht import (
 )
 from agi.core.dht.client.queues import outcomes
 from agi.core.dht.client.queues.attempts import Attempt
-from agi.core.dht.client.queues.periodic import Settings, new_schedule
+from agi.core.dht.client.queues.periodic import StoredQueueSettings, new_schedule
 from agi.core.dht.client.queues.results import encode_result
 from agi.core.dht.client.queues.submissions import JobOptions
 from agi.core.dht.client.queues.upkeep import CANCEL_POLL_S
@@ -700,7 +700,7 @@ async def tick_without_advancing(self, name):
     await TICK(self, name)
 
 
-TICK = Settings.tick
+TICK = StoredQueueSettings.tick
 
 
 @pytest.mark.parametrize(
@@ -710,7 +710,7 @@ TICK = Settings.tick
         (JobRecord, "is_pending", True, test_a_job_whose_result_is_stored_does_not_run_again),
         (Attempt, "start", start_unrecorded, test_a_job_that_is_cancelled_after_it_was_taken_does_not_start),
         (TicketLine, "turns_ahead", lambda *_: 0, test_workers_share_a_limit_on_running_jobs),
-        (Settings, "tick", tick_without_advancing, test_each_tick_makes_one_job_however_many_workers_run),
+        (StoredQueueSettings, "tick", tick_without_advancing, test_each_tick_makes_one_job_however_many_workers_run),
     ],
     ids=["J1", "J2", "J3", "J4", "J5"],
 )

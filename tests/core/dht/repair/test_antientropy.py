@@ -309,7 +309,10 @@ async def test_busy_node_is_not_compared_again_until_its_writes_have_aged(
             each.schedule.missed()
         settled_s = 600 + 5  # This is the timeout plus the allowed clock skew.
         await until(
-            lambda: all(each.schedule._due[other] >= each.coverage.missed_at(other) + settled_s for each, other in both)
+            lambda: all(
+                each.schedule._due[other] >= each.coverage.last_missed_write_at(other) + settled_s
+                for each, other in both
+            )
         )
         assert all(each.coverage.not_compared == [other] for each, other in both)
 

@@ -254,7 +254,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
         while now is not None:
             entry = copy.copy(now)  # A store may return its own object, which the application can edit.
             there = await target.get(key)
-            if there is None or _supersedes(entry, there, intent, by_time=clustered):
+            if there is None or _supersedes_target_entry(entry, there, intent, by_time=clustered):
                 intent = _CopyIntent(key, _digest(entry.value), b"" if there is None else _digest(there.value))
                 await _put(source, NewEntry(intent_key, msgspec.msgpack.encode(intent)))
                 await _put(target, copy.copy(entry))
@@ -269,7 +269,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
             await source.delete(intent_key)
 
 
-def _supersedes(entry: DHTEntry, there: DHTEntry, intent: _CopyIntent | None, *, by_time: bool) -> bool:
+def _supersedes_target_entry(entry: DHTEntry, there: DHTEntry, intent: _CopyIntent | None, *, by_time: bool) -> bool:
     """Whether the source's entry is newer than the target's. `by_time` means that their versions are not comparable."""
     if intent is not None:
         if _digest(there.value) in (intent.sent, intent.replaced):

@@ -89,7 +89,7 @@ class MemoryIndex:
             try:
                 definition = (await self._collection(prefix)).definition
             except NotFound:
-                definition = new = _definition(vector)
+                definition = new = _collection_definition(vector)
                 await check_no_overlap(self._client, prefix)
                 with suppress(AccessDenied):  # Other dimensions would hide the embeddings of a loaded dump.
                     await check_dims(self._client, prefix, new)
@@ -208,7 +208,7 @@ class MemoryIndex:
         try:
             collection = await self._collection(prefix)
         except NotFound:
-            collection = await open_without_definition(self._client, prefix, _definition(vector))
+            collection = await open_without_definition(self._client, prefix, _collection_definition(vector))
         where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
@@ -246,7 +246,7 @@ def _prefix(memory_type: str) -> str:
     return entries_under(checked_id("memory_type", memory_type), "", "")
 
 
-def _definition(vector: Vector) -> Definition:
+def _collection_definition(vector: Vector) -> Definition:
     """Returns the definition of a collection whose vectors have the dimensions of this one. Raises InvalidRequest if
     the vector is invalid."""
     definition = Definition(dims_of(vector))

@@ -15,7 +15,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.slots import Slots
+from agi.core.dht.integrations.slots import LockSlots
 from agi.core.dht.types import whole_number
 
 with needs("pydantic-ai"):
@@ -67,7 +67,7 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
             log.warning("all applications without a prefix share this limit: set one, such as prefix='gpt-5:'")
         self.max_running = max_running
         self._lease = lease
-        self._slots: Slots | None = None
+        self._slots: LockSlots | None = None
         self._held: dict[int, deque[Callable[[], None]]] = {}
         """For each held slot, oldest first, the function that releases it. The key is the process ID, because a fork
         must not release its parent's slots."""
@@ -95,7 +95,7 @@ class DHTConcurrencyLimiter(Integration, AbstractConcurrencyLimiter):
     async def _take(self, waiter: _Waiter) -> Callable[[], None]:
         start = await self._keys.start()
         if self._slots is None or self._slots.client is not self._dht:  # A forked process has a new client.
-            self._slots = Slots(self._dht, start, self.max_running, self._lease, self.patience_s)
+            self._slots = LockSlots(self._dht, start, self.max_running, self._lease, self.patience_s)
         slots = self._slots
         waiter.release = release = partial(slots.release, await slots.acquire())
         if waiter.left:

@@ -34,7 +34,7 @@ POLL_S = 0.2
 _LOCKS = LOCK_PREFIX.decode()
 
 
-class Slots:
+class LockSlots:
     """One process's access to a semaphore whose slots are locks. Use it on the client's event loop.
 
     Args:

@@ -16,7 +16,7 @@ import msgspec
 
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.launch.messages import LaunchCommand, Seat
-from agi.core.dht.runtime.byte_order_mark import without_mark
+from agi.core.dht.runtime.byte_order_mark import without_byte_order_mark
 from agi.core.dht.runtime.working_directory import module_command
 
 MEMBER = tuple(module_command("agi.core.dht.launch.member"))
@@ -131,7 +131,7 @@ def on_hosts(
 def hosts_named(text: str) -> list[str]:
     """Parses a comma-separated host list, or an `mpirun`-style host file. Raises ConfigError."""
     try:
-        lines = without_mark(Path(text).read_bytes()).splitlines()
+        lines = without_byte_order_mark(Path(text).read_bytes()).splitlines()
         names = [name for line in lines for name in _hosts_in(line.partition(b"#")[0].decode(errors="replace"))]
     except OSError as error:
         if "/" in text or isinstance(error, PermissionError):

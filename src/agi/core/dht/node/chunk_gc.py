@@ -116,7 +116,7 @@ class ChunkCollector(Sweep):
         for first in range(0, len(led), READ_KEYS):
             began, some = clock.monotonic(), led[first : first + READ_KEYS]
             try:
-                orphans = await self._orphans(some, self._read)
+                orphans = await self._find_orphans(some, self._read)
                 self._searched_s += clock.monotonic() - began
                 for chunks, version in orphans:
                     await self._collect(chunks, version)
@@ -141,7 +141,7 @@ class ChunkCollector(Sweep):
             if abs(now_ms - since_ms) >= GRACE_S * 1000:
                 await self._delete_older_chunks(list(filter(self._node.leads, chunks)), version)
 
-    async def _orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
+    async def _find_orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
         """Returns the values that have neither a running writer nor a manifest. Each of `values` is a list of chunk
         keys, and is returned with the version of the user key that it belonged to, or 0."""
         assert CHUNKS.kept_by is not None
@@ -174,7 +174,7 @@ class ChunkCollector(Sweep):
                 for key, header in zip(some, self._node.replica.headers(some), strict=True)
                 if header and is_live(header, now_ms) and hlc_of(header) < version  # The store lists tombstones too.
             }
-            if older and not is_certain and not (is_certain := bool(await self._orphans([chunks], self._decide))):
+            if older and not is_certain and not (is_certain := bool(await self._find_orphans([chunks], self._decide))):
                 return
             await all_of(itertools.starmap(self._delete, older.items()))
             await asyncio.sleep(0)

@@ -19,7 +19,7 @@ TIMEOUT_S = 10.0
 ReadKeys = Callable[[list[str]], Awaitable[dict[str, bytes | None]]]
 
 
-class Candidates:
+class OrphanCandidates:
     """A compact table of the orphans that a collector may delete later. Each entry is packed, and starts with its name:
     an 8-byte hash of a key. Hashing also keeps key names out of the metadata."""
 
@@ -60,7 +60,7 @@ class Sweep:
 
     def __init__(self, node: NodeComponents, entry: struct.Struct) -> None:
         self._node, self._entry = node, entry
-        self._known, self._found = Candidates(entry), Candidates(entry)
+        self._known, self._found = OrphanCandidates(entry), OrphanCandidates(entry)
         """The candidates of earlier sweeps, and those that the current one has found so far."""
         self._at = b""
         """The key at which an interrupted sweep continues."""
@@ -89,4 +89,4 @@ class Sweep:
 
     def _finish(self) -> None:
         """Ends a sweep, and forgets the candidates that it has not found again."""
-        self._known, self._found, self._at = self._found, Candidates(self._entry), b""
+        self._known, self._found, self._at = self._found, OrphanCandidates(self._entry), b""

@@ -173,8 +173,8 @@ CHUNKS = AmbiguousParts(
     named=_named,
     head=_head,
     is_inner=_is_index,
-    recognizes=_is_part,
+    recognizes_part=_is_part,
     outlive_manifest=True,
     with_new_ids=_with_new_ids,
-    follow_manifest_key=True,
+    is_movable=True,
 )

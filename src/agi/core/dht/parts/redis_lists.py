@@ -106,5 +106,5 @@ CHUNKS = Parts(
     head=_head,
     outlive_manifest=True,
     with_new_ids=_with_new_ids,
-    follow_manifest_key=True,
+    is_movable=True,
 )

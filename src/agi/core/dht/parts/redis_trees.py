@@ -164,6 +164,6 @@ NODES = Parts(
     outlive_manifest=True,
     with_new_ids=_with_new_ids,
     sibling_prefix=_tree_of,
-    follow_manifest_key=True,
+    is_movable=True,
     describe_if_unmovable=_describe_if_unmovable,
 )

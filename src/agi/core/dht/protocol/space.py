@@ -56,9 +56,9 @@ IGNORED_GROWTH_BYTES = 16
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~?[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
-_WORKER_KEYS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~tickets".split())
+_WORKER_KEY_KINDS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~tickets".split())
 """The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
-_REDIS_PARTS = (b"resp:node:", b"resp:piece:")
+_REDIS_PART_PREFIXES = (b"resp:node:", b"resp:piece:")
 _REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
 """The keys of a large Redis collection's parts, and the start of its manifest (parts/redis_trees.py)."""
 
@@ -131,7 +131,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
     if (queue_key := _QUEUE_KEY.match(key)) is not None:
         kind = queue_key[1]
         # Only producers create a head record or an idempotency key, and workers then record their progress there.
-        if kind in _WORKER_KEYS or (kind in (b"head", b"job-key") and old is not None):
+        if kind in _WORKER_KEY_KINDS or (kind in (b"head", b"job-key") and old is not None):
             return FREES_SPACE
         if (
             kind == b"~state" and old is not None and size <= SMALL_BYTES
@@ -145,7 +145,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
         return FREES_SPACE
     elif key.startswith(LOCK_PREFIX):
         return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
-    elif key.startswith(_REDIS_PARTS) and is_moved(new):
+    elif key.startswith(_REDIS_PART_PREFIXES) and is_moved(new):
         return Demand(-1, max(size, SMALL_BYTES + 1))  # One removal may rewrite many parts, so none counts as small.
     elif old is not None and (manifest := _REDIS_MANIFEST.match(new)) and is_moved(new[manifest.end() :]):
         return Demand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from agi.core.dht import system
 from agi.core.dht.errors import ConfigError, KeyFileUnusable
-from agi.core.dht.runtime.byte_order_mark import without_mark
+from agi.core.dht.runtime.byte_order_mark import without_byte_order_mark
 from agi.core.dht.security.files import read_secret
 
 KEY_BYTES = 32
@@ -55,7 +55,7 @@ def read_keys(path: Path) -> list[Key]:
 
 
 def _secrets(path: Path, content: bytes) -> Iterator[bytes]:
-    for number, line in enumerate(without_mark(content).splitlines(), 1):
+    for number, line in enumerate(without_byte_order_mark(content).splitlines(), 1):
         text = line.strip()
         if not text or text.startswith(b"#"):
             continue

@@ -149,7 +149,7 @@ class Reserve:
             piece = STEP_BYTES * 4
             while size < wanted:
                 piece = min(piece, wanted - size)
-                if _extend(handle, size, piece):
+                if _grow_file(handle, size, piece):
                     size += piece
                 elif not (piece := piece // 2 // MIB * MIB):
                     break
@@ -158,7 +158,7 @@ class Reserve:
             os.close(handle)
 
 
-def _extend(handle: int, size: int, more: int) -> bool:
+def _grow_file(handle: int, size: int, more: int) -> bool:
     """Allocates `more` bytes at the end of a file of this size. Returns False if there is no room for them. Raises
     OSError. The size is unchanged in both cases."""
     try:

@@ -188,7 +188,7 @@ def _store(
     # A writer also escapes a value that looks like a manifest.
     if not keep_ttl and (len(data) > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
         writer = client.open_writer(key, **terms)
-        streams.upload(writer, data, rest, _size_of(rest))
+        streams.upload(writer, data, rest, _known_size(rest))
         return writer.version, writer.size
     if large:
         client.put_large(key, data, ttl_seconds=terms["ttl_seconds"])
@@ -272,7 +272,7 @@ def _read(source: BinaryIO, file: Path | None, size: int = -1) -> bytes:
         raise files.failure(file, error) from None
 
 
-def _size_of(source: BinaryIO) -> int | None:
+def _known_size(source: BinaryIO) -> int | None:
     """Returns a file's size, or None for a pipe."""
     with contextlib.suppress(OSError):
         return (os.fstat(source.fileno()).st_size or None) if source.seekable() else None

@@ -212,7 +212,7 @@ def _start_or_reuse(given: _Options, program: tuple[str, ...]) -> None:
             for option in (*claim.check_reuse(described), *["--hosts"] * bool(given.hosts)):
                 warn_ignored(option, when="on a cluster that is already running")
             output.note(f"reusing the cluster {given.name}, which is running {claim.found.where}")
-            _use_cluster(_join_running(claim.found, config), program, [], leader_first)
+            _use_cluster(_join_running_cluster(claim.found, config), program, [], leader_first)
             return
         if given.hosts:
             places = on_hosts(hosts_named(given.hosts), order, given.per_host, given.rsh)
@@ -270,7 +270,7 @@ def _described(given: _Options, chosen: Mapping[str, str]) -> dict[str, str]:
     return {option: value for option, value in options.items() if value} | settings
 
 
-def _join_running(found: Notice, config: Config) -> Notice:
+def _join_running_cluster(found: Notice, config: Config) -> Notice:
     """Sets the environment for the clients of another launch's cluster, and returns how they connect."""
     identity = found.identity
     if not identity and (identity := found.job_identity()):

@@ -16,13 +16,13 @@ def prefixed_key(prefix: str, key: str, value: bytes) -> str:
     if not prefix:
         return key
     for layout in declared():
-        if layout.follow_manifest_key and layout.has_part(key, value):
+        if layout.is_movable and layout.has_part(key, value):
             return layout.prefix + escaped(prefix) + key.removeprefix(layout.prefix)
     name, size = prefix + key, 0
     for layout in declared():
         if layout.describe_if_unmovable is not None and (kind := layout.describe_if_unmovable(value)):
             raise InvalidValue(f"{name!r} is {kind}, which must be loaded without --prefix")
-        if layout.follow_manifest_key:
+        if layout.is_movable:
             with contextlib.suppress(InvalidValue):  # An unparsable value is stored as is.
                 size = max([size, *(len(part.encode()) for part in layout.references(name, value))])
     if size > KEY_BYTES_MAX:

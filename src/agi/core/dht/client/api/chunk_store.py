@@ -81,7 +81,7 @@ class WriteTerms:
 
 
 @dataclass(slots=True)
-class Lease:
+class UploadLease:
     """The deadlines, by the nodes' clocks, that keep a manifest from referencing chunks that are gone.
 
     Attributes:
@@ -150,7 +150,7 @@ class ChunkStore:
         except OutcomeUnknown as error:
             raise Unavailable(f"the old value is unchanged: {error.message}") from None
 
-    async def commit(self, key: str, manifest: bytes, work: str, terms: WriteTerms, lease: Lease) -> int:
+    async def commit(self, key: str, manifest: bytes, work: str, terms: WriteTerms, lease: UploadLease) -> int:
         """Stores a manifest under its key while its chunks still exist, and returns the version."""
         deadline_ms = lease.deadline_ms
         if lease.expires_ms and (left_s := self.left_s(terms)):  # The TTL counts from the write's arrival.

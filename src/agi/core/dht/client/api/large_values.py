@@ -23,7 +23,7 @@ from agi.core.dht.client.api.chunk_store import (
     ATTEMPTS,
     OUTLIVE_S,
     ChunkStore,
-    Lease,
+    UploadLease,
     WriteTerms,
     chunks_of,
 )
@@ -274,7 +274,7 @@ class ValueWriter(Unsendable):
         self._rest = bytearray()
         self._start = bytearray()
         """The start of the value if it is a collection's item, whose manifest repeats the metadata and vectors."""
-        self._work, self._began_ms, self._lease = "", 0, Lease()
+        self._work, self._began_ms, self._lease = "", 0, UploadLease()
         self._is_busy = self._is_aborted = False
         self._timer: asyncio.TimerHandle | None = None
         self._renewal: asyncio.Task[None] | None = None

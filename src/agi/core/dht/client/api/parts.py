@@ -331,13 +331,13 @@ class PartsStore:
         try:
             for _ in read_attempts(repr(entry.key[:64])):
                 with contextlib.suppress(VersionConflict):
-                    found = await self._read_current(entry.key, timeout)
+                    found = await self._read_current_entry(entry.key, timeout)
                     break
         except StorageCorrupt as error:
             return [EntryWithParts(entry, lacks=error.message)]
         return found
 
-    async def _read_current(self, key: str, timeout: float | None) -> list[EntryWithParts]:
+    async def _read_current_entry(self, key: str, timeout: float | None) -> list[EntryWithParts]:
         entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, timeout)
         if entry is None or self.spool is None or size_of(entry.value) <= VALUE_BYTES_MAX:
             whole = await LargeValues(self._client).whole(entry, timeout)

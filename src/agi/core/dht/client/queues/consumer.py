@@ -12,7 +12,7 @@ from functools import partial
 from agi.core.dht.client.queues.admission import Admission
 from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
-from agi.core.dht.client.queues.view import QueueView, earliest, has_work
+from agi.core.dht.client.queues.view import QueueView, earliest_time, has_work
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import ClientClosed, JobLost
 from agi.core.dht.protocol.registers.queues import NextJobs, QueueAnswer
@@ -210,7 +210,7 @@ class Consumer:
         lanes += [each for each in view.known if waits and each not in lanes and each not in joined]
         if request.ended is not None and (request.ended.steps is not lanes[0] or changes != view.changes):
             await self._acknowledge_previous(request)
-        merged.next_sweep_ms = earliest(
+        merged.next_sweep_ms = earliest_time(
             *(head.next_sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes)
         )
         for steps in lanes if changes == view.changes else ():
@@ -225,7 +225,7 @@ class Consumer:
             if delivery is not None:
                 view.move_to_back(steps)
                 return delivery, answer
-            merged.next_sweep_ms = earliest(merged.next_sweep_ms, answer.next_sweep_ms)
+            merged.next_sweep_ms = earliest_time(merged.next_sweep_ms, answer.next_sweep_ms)
             merged.sweep, merged.now_ms = merged.sweep or answer.sweep, answer.now_ms
         return None, merged
 
@@ -298,7 +298,7 @@ class Consumer:
             heads = found.values()
             # The node's clock may have been behind when it replied. If ours is ahead, the take just finds nothing.
             now_ms = max(int(1000 * (loop.time() - began)), self.steps.store.wall_ms())
-            next_sweep_ms = earliest(*(head.next_sweep_ms(now_ms) for head in heads))
+            next_sweep_ms = earliest_time(*(head.next_sweep_ms(now_ms) for head in heads))
             if worker.must_register or changes != self.view.changes or any(has_work(head, now_ms) for head in heads):
                 return not is_halted()
             if loop.time() >= until:

@@ -60,7 +60,7 @@ class CrashSuspect:
         return self.crashes >= SPARED_CRASHES and not self.ended
 
 
-class Isolation:
+class CrashIsolation:
     """Tracks the `work` calls of one process, and makes their suspects run alone. Times are monotonic."""
 
     def __init__(self) -> None:
@@ -152,6 +152,6 @@ class Isolation:
         return all(now - started < ISOLATION_MAX_S for started in oldest)
 
 
-PROCESS_ISOLATION = Isolation()
+PROCESS_ISOLATION = CrashIsolation()
 """The isolation state that all clients of this process share."""
 system.at_fork(after_in_child=PROCESS_ISOLATION.reset)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction
-from agi.core.dht.client.queues.submissions import JobOptions, Submitter, submitted_body
+from agi.core.dht.client.queues.submissions import JobOptions, Submitter, checked_job_body
 from agi.core.dht.errors import InvalidKey, InvalidRequest
 from agi.core.dht.queues.arguments import priority_of, result_ttl_of, seconds_of
 from agi.core.dht.queues.records import record_of
@@ -47,7 +47,7 @@ def new_schedule(
         raise InvalidRequest(f"timezone applies only to `cron`; got {timezone!r:.40} with `every`")
     if not isinstance(overlap, bool):
         raise InvalidRequest(f"overlap must be True or False; got {overlap!r:.40}")
-    if len(checked := submitted_body(body)) > PERIODIC_BODY_BYTES_MAX:
+    if len(checked := checked_job_body(body)) > PERIODIC_BODY_BYTES_MAX:
         raise InvalidRequest(f"a schedule's body must be at most {PERIODIC_BODY_BYTES_MAX} bytes; got {len(checked)}")
     every_s = None if every is None else seconds_of("every", every, least=INTERVAL_S_MIN)
     zone = "UTC" if timezone is None else timezone
@@ -62,7 +62,7 @@ def _checked_name(name: str) -> str:
     return name
 
 
-class Settings:
+class StoredQueueSettings:
     """The limits and schedules of one queue."""
 
     def __init__(self, submitter: Submitter) -> None:

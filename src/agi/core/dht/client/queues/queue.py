@@ -28,7 +28,7 @@ from agi.core.dht.client.queues import handles
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.handles import JobHandle, JobHandleContext, JobStatus
 from agi.core.dht.client.queues.job import Job, run_submitted
-from agi.core.dht.client.queues.periodic import Settings, new_schedule
+from agi.core.dht.client.queues.periodic import StoredQueueSettings, new_schedule
 from agi.core.dht.client.queues.signals import is_terminating, stopped_by_sigterm
 from agi.core.dht.client.queues.submissions import JobOptions, Submitter
 from agi.core.dht.client.queues.transactions import post_commit_actions
@@ -117,8 +117,8 @@ class Queue(Unsendable):
         return QueueSteps(store, self._keys, self._attempts)
 
     @cached_property
-    def _settings(self) -> Settings:
-        return Settings(Submitter(self._manager, self._lanes))
+    def _settings(self) -> StoredQueueSettings:
+        return StoredQueueSettings(Submitter(self._manager, self._lanes))
 
     @cached_property
     def _handle_context(self) -> JobHandleContext:

@@ -71,7 +71,7 @@ class Submitter:
     def _new_jobs(self, bodies: list[bytes], options: JobOptions) -> list[StoredJob]:
         rng, now_ms = self.manager.core.rng, self.lanes.plain.store.wall_ms()
         return [
-            StoredJob(new_entry_id(options.key, rng.randbytes(ENTRY_ID_BYTES)), submitted_body(body), added_ms=now_ms)
+            StoredJob(new_entry_id(options.key, rng.randbytes(ENTRY_ID_BYTES)), checked_job_body(body), added_ms=now_ms)
             for body in bodies
         ]
 
@@ -100,7 +100,7 @@ class Submitter:
             opened[head] = now + POLL_S
 
 
-def submitted_body(body: object) -> bytes:
+def checked_job_body(body: object) -> bytes:
     """Validates the body of a job to submit, and returns it as bytes. Raises InvalidValue."""
     if isinstance(body, bytes | bytearray | memoryview) and (size := memoryview(body).nbytes) > SUBMITTED_BYTES_MAX:
         raise InvalidValue(

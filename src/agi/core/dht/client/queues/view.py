@@ -82,6 +82,6 @@ def has_work(head: QueueHead, now_ms: int) -> bool:
     return head.ready > 0 or 0 < head.next_sweep_ms(now_ms) <= now_ms
 
 
-def earliest(*times_ms: int) -> int:
+def earliest_time(*times_ms: int) -> int:
     """Returns the earliest of the times, ignoring zeros, or 0 if there is none."""
     return min(filter(None, times_ms), default=0)

@@ -18,7 +18,7 @@ from typing import Any
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.api.queue_store import QueueTraffic
-from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION, Isolation
+from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION, CrashIsolation
 from agi.core.dht.client.queues.lease_keeper import RESTART_S, KeptLease, LeaseKeeper, worker_place
 from agi.core.dht.client.queues.outcomes import OutcomeWatcher
 from agi.core.dht.client.queues.view import Heads, QueueView
@@ -69,7 +69,7 @@ class QueueManager:
         self.traffic = QueueTraffic(self.core)
         self.closed = False
         self.simulated = type(self.core.clock) is not SystemClock
-        self.isolation = Isolation() if self.simulated else PROCESS_ISOLATION
+        self.isolation = CrashIsolation() if self.simulated else PROCESS_ISOLATION
         self.keeper = LeaseKeeper(self.core, None if self.simulated else settings)
         self.relays: dict[asyncio.Task[None], None] = {}
         self.relay_turns = asyncio.Semaphore(CONCURRENT_RELAYS)

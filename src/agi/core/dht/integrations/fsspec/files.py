@@ -122,7 +122,7 @@ class _CompressorOutput:
         return b"".join(parts)
 
 
-def _exit_error() -> BaseException | None:
+def _error_passed_to_exit() -> BaseException | None:
     """Returns the exception that this thread's innermost running `__exit__` method has received, if any.
 
     The context managers of `fsspec.open` and pandas close a file without telling it that their block has failed.
@@ -157,7 +157,7 @@ def _find_wrappers(file: io.IOBase, kind: type[io.IOBase]) -> list[io.IOBase]:
     return [each for each in found if issubclass(type(each), kind)]
 
 
-class _AfterExitHandlers:
+class _UnclosedFileSaver:
     """Stores the files that were never closed, when this object is finalized after the exit handlers. Waiting for the
     files' own finalizers would be too late, because the client no longer works then. The files of a daemon thread that
     is still running are dropped, as if it had been killed."""
@@ -170,7 +170,7 @@ class _AfterExitHandlers:
 
 
 # The application's exit handlers may still write to its files. Python releases this argument after the last of them.
-atexit.register(id, _AfterExitHandlers())
+atexit.register(id, _UnclosedFileSaver())
 
 
 class _Upload:
@@ -282,7 +282,7 @@ class WritingFile(io.BufferedIOBase):
         self._compressor: Any = None
         self._compressed, self._uncompressed_bytes = _CompressorOutput(), 0
         self._thread = threading.current_thread()
-        self._earlier_error = _exit_error()
+        self._earlier_error = _error_passed_to_exit()
         self._handled_error = sys.exception()
         self._has_failed = self._is_ended = False
         _unfinished_files.add(self)
@@ -375,7 +375,7 @@ class WritingFile(io.BufferedIOBase):
             super().close()  # By a text wrapper, whose block may have failed. Only `__exit__` will know.
         elif self._is_closed_by_gc:
             self.__del__() if self.autocommit else self._finish()
-        elif (error := _exit_error()) not in (None, self._earlier_error):
+        elif (error := _error_passed_to_exit()) not in (None, self._earlier_error):
             _log.warning("dht://%s is unchanged, because its `with` block raised %r", self.path, error)
             self.discard()
         else:

@@ -190,7 +190,7 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
             if strategy == "delete":
                 await self._steps.drop(thread, lambda steps: steps)
             else:
-                await self._steps.prune(thread, self._select_older)
+                await self._steps.prune(thread, self._select_older_steps)
 
     # Serialization runs in the caller's thread, so that it does not block the client's shared thread.
 
@@ -292,7 +292,7 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
             name for name in steps if self.serde.loads_typed(steps[name].metadata).get("run_id") in runs
         ]
 
-    def _select_older(self, steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
+    def _select_older_steps(self, steps: Mapping[str, CheckpointStep]) -> Iterable[str]:
         """Selects the checkpoints to prune: all except the newest, and those of its ancestors that LangGraph needs to
         rebuild its delta channels."""
         name = max(steps)

@@ -48,7 +48,7 @@ def may_throttle(keys: list[bytes]) -> bool:
     return not any(key.startswith(b"queue:") and b":worker" in key for key in keys)
 
 
-class _Counts(NamedTuple):
+class _StoreCounts(NamedTuple):
     """The counts that were passed to one call of `CollectionPacer.observe`."""
 
     records: int
@@ -71,15 +71,15 @@ class CollectionPacer:
         self.active = self.has_garbage = False
         self.began = -inf
         self.delayed = 0
-        self._at_cycle_start: _Counts | None = None
-        self._latest = _Counts(0, 0, 0)
+        self._at_cycle_start: _StoreCounts | None = None
+        self._latest = _StoreCounts(0, 0, 0)
         self._free_at = -inf
         """When the last delayed reply is due. The next one queues behind it."""
 
     def observe(self, records: int, removed: int, flagged: int) -> None:
         """Records the latest counts: the stored records, the records that collection has removed so far, and the writes
         so far whose records have an expiry, a tombstone or consensus state."""
-        self._latest = _Counts(records, removed, flagged)
+        self._latest = _StoreCounts(records, removed, flagged)
         if self._at_cycle_start is None:  # Before the first cycle, growth counts from startup.
             self._at_cycle_start = self._latest
 

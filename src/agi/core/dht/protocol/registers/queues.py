@@ -239,7 +239,7 @@ class NextJobs(msgspec.Struct, array_like=True, tag="next"):
         back: sequence numbers of jobs to requeue at the front without counting an attempt.
         waits: whether to wake the worker later if there are not enough jobs.
         shared: marks the worker's jobs as sharing their process with other workers (Q13).
-        crash_limit: leaves requeued jobs with at least this many crashes to other workers. 0 crash_limit none.
+        crash_limit: leaves requeued jobs with at least this many crashes to other workers. 0 means no limit.
     """
 
     worker: str

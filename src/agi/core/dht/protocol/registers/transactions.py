@@ -127,10 +127,10 @@ def is_as_read(version: int, since: int, state: State, floor: int) -> bool:
     if version:
         return state.value is not None and state.version == version and state.abort_marker <= since
     # Unlike a version, absence can recur. But every later tombstone is above `since`.
-    return state.value is None and _min_since(state, floor) <= since
+    return state.value is None and _lowest_allowed_since(state, floor) <= since
 
 
-def _min_since(state: State, floor: int) -> int:
+def _lowest_allowed_since(state: State, floor: int) -> int:
     """Returns the lowest `since` with which a transaction may write this key."""
     if state.value is not None:
         return state.abort_marker
@@ -166,7 +166,7 @@ def apply_step(
         if op.retry and op.condition != IF_VERSION:
             # Another coordinator has this step too, and could apply it once the key is free again (R4).
             state = with_refusal(state, op, tick(highest), error, now_ms)
-        return state, OpResult(current_version, _min_since(state, floor), None, error.to_wire())
+        return state, OpResult(current_version, _lowest_allowed_since(state, floor), None, error.to_wire())
 
     intent = state.intent
     if intent is not None and intent.name != step.name:

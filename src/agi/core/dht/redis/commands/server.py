@@ -29,7 +29,7 @@ from agi.core.dht.redis.resp.replies import (
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.transport.refusals import Refusals
 
-_refusals = Refusals(SystemClock())
+_refusal_log = Refusals(SystemClock())
 _WRONG_PASSWORD = error_of("WRONGPASS invalid username-password pair or user is disabled.")
 
 
@@ -89,7 +89,7 @@ async def auth(session: Session, *words: bytes) -> Any:
             raise _WRONG_PASSWORD
         return OK  # Authentication is off, as for a Redis default user without a password.
     if who is None:
-        _refusals.add("redis_login_refused", "the password is invalid or has expired", peer=session.peer)
+        _refusal_log.add("redis_login_refused", "the password is invalid or has expired", peer=session.peer)
         raise _WRONG_PASSWORD
     session.log_in(who)
     recheck_subscriber(session)

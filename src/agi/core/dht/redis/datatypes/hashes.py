@@ -18,7 +18,7 @@ from agi.core.dht.redis.model.item import (
     options,
     register_query,
 )
-from agi.core.dht.redis.model.large_collections import SAMPLER, LargeCollection, preload
+from agi.core.dht.redis.model.large_collections import SAMPLING_RNG, LargeCollection, preload
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
 
 POOL_MEMBERS_MIN = 2048
@@ -132,4 +132,4 @@ def picked(item: Item, kind: type, count: int) -> list[bytes]:
     if item.pool is None and len(value) > POOL_MEMBERS_MIN:
         item.pool = MemberPool(value)
     members = list(value) if item.pool is None else item.pool.members
-    return [members[rank] for rank in draw(SAMPLER)]
+    return [members[rank] for rank in draw(SAMPLING_RNG)]

@@ -30,7 +30,7 @@ from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, Pi
 from agi.core.dht.redis.model.glob import glob
 from agi.core.dht.redis.model.item import Item, Until, options
 from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
-from agi.core.dht.redis.model.large_collections import SAMPLER
+from agi.core.dht.redis.model.large_collections import SAMPLING_RNG
 from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load
 from agi.core.dht.redis.resp.replies import (
     NO_LIST,
@@ -554,7 +554,7 @@ def _signed(number: int) -> int:
 
 
 def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: FetchKeys = lambda _: {}) -> ScriptResult:
-    SAMPLER.seed(work.seed)
+    SAMPLING_RNG.seed(work.seed)
     script, result = _Script(work, fetch, fetch_keys), ScriptResult(b"")
     try:
         reply = script.run()

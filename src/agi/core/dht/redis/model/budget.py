@@ -26,7 +26,7 @@ class OverBudget(Exception):  # control flow, not an error
     decoded again."""
 
 
-class Budget:
+class WorkBudget:
     __slots__ = ("left",)
 
     def __init__(self) -> None:
@@ -42,7 +42,7 @@ class Budget:
             _current.reset(before)
 
 
-_current: ContextVar[Budget | None] = ContextVar("the running command's budget", default=None)
+_current: ContextVar[WorkBudget | None] = ContextVar("the running command's budget", default=None)
 
 
 def spend(cost: float) -> None:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias
 
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_trees import TREE_ID_BYTES
-from agi.core.dht.redis.model.budget import Budget
+from agi.core.dht.redis.model.budget import WorkBudget
 from agi.core.dht.redis.model.chunked_list import ChunksMissing, PinnedChunks
 from agi.core.dht.redis.model.item import ONE_KEY, Item, Run
 from agi.core.dht.redis.model.large_collections import LargeCollection
@@ -97,7 +97,7 @@ class LoadedKeys:
         self.used: set[str] = set()
         self.listings: list[KeyRange] | None = None
         self.has_script = self.in_thread = self.is_multi = False
-        self.budget = Budget()
+        self.budget = WorkBudget()
         self._latest: list[str] = []
         """The keys of the latest command."""
 

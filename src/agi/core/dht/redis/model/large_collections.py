@@ -16,7 +16,7 @@ from agi.core.dht.redis.model.chunked_list import ChunksMissing
 from agi.core.dht.redis.model.tree import BTree, Pair
 
 T = TypeVar("T")
-SAMPLER = random.Random()
+SAMPLING_RNG = random.Random()
 """The source of all samples. The Lua worker seeds it, so that a script draws the same members when it is re-run."""
 _HASHES = 1 << 32
 _SIGN = 1 << 63
@@ -96,7 +96,7 @@ class LargeCollection:
     def sample(self, draw: Callable[[random.Random], list[int]]) -> list[bytes]:
         """Returns the members at the random ranks that `draw` returns. The seed is kept, so a command that is rerun
         after ChunksMissing draws the same ranks."""
-        self.seed = self.seed or SAMPLER.randbytes(16)
+        self.seed = self.seed or SAMPLING_RNG.randbytes(16)
         ranks = draw(random.Random(self.seed))
         found: dict[int, Pair] = {}
         missing: list[bytes] = []

@@ -107,10 +107,10 @@ class LargeRecords:
 
     def check_complete(self, engine: Engine) -> None:
         """Raises StorageCorrupt if a value file that is still needed is missing or truncated. Raises StorageError."""
-        if defect := self._incomplete_file(engine):
+        if defect := self._find_incomplete_file(engine):
             raise StorageCorrupt(defect)
 
-    def _incomplete_file(self, engine: Engine) -> str:
+    def _find_incomplete_file(self, engine: Engine) -> str:
         if engine.values is None:
             return ""
         try:

@@ -29,7 +29,7 @@ class _ManifestIdentity(NamedTuple):
     head: bytes
 
 
-class _Log(NamedTuple):
+class _WalFile(NamedTuple):
     number: int
     path: str
     inode: int
@@ -138,14 +138,14 @@ class OwnFiles:
             if is_unchanged or self._directory.stat().st_mtime_ns == changed_at:
                 return is_unchanged
 
-    def _newest_log(self) -> _Log:
+    def _newest_log(self) -> _WalFile:
         changed_at = self._directory.stat().st_mtime_ns
         names = os.listdir(self._directory)  # noqa: PTH208  # `glob` would mistake an error for an empty directory.
         if not (logs := [(int(name[:-4]), name) for name in names if name.endswith(".log") and name[:-4].isdecimal()]):
             raise FileNotFoundError(f"{self._directory} has no write-ahead log")
         number, name = max(logs)
         found = (self._directory / name).stat()
-        return _Log(number, str(self._directory / name), found.st_ino, found.st_size, changed_at)
+        return _WalFile(number, str(self._directory / name), found.st_ino, found.st_size, changed_at)
 
     def _is_retired(self, manifest: Path) -> bool:
         try:
