@@ -185,24 +185,18 @@ def apply_step(
     if op.kind != WRITE_INTENT:
         return _commit(step, state, applied, fence, value, expires_ms, now_ms)
 
-    # A lock that becomes a write intent keeps its heartbeat. The key's version stays, because its value has not
-    # changed.
+    # A lock that becomes a write intent keeps its heartbeat. The key's version stays, because its value is unchanged.
     beat = 0 if intent is None else intent.beat
     intent = Intent(step.name, step.anchor, step.version, step.since, value, expires_ms, step.keeps, beat)
-    fence_after_rollback = _unclaimed(_roll_back_intent(state).fence, fence)
-    state = replace(
-        state,
-        intent=intent,
-        fence=fence,
-        fence_after_rollback=fence_after_rollback,
-        done=append_to_history(state, applied),
-    )
+    rollback_fence = _fence_after_rollback(_roll_back_intent(state).fence, fence)
+    history = append_to_history(state, applied)
+    state = replace(state, intent=intent, fence=fence, fence_after_rollback=rollback_fence, done=history)
     if step.waits:  # The transaction has not read the key yet.
         return state, OpResult(current_version, SHOWN, plain_of(op.key, state))
     return state, OpResult(current_version, 1)
 
 
-def _unclaimed(before: KeyFence | None, after: KeyFence | None) -> ReadFence | None:
+def _fence_after_rollback(before: KeyFence | None, after: KeyFence | None) -> ReadFence | None:
     """Returns the fence to restore on rollback if an intent has tied the key to one lock, otherwise None. It has the
     intent's token as a mere reader's. `before` and `after` are the key's fences without and with the intent."""
     if after is None or isinstance(after, ReadFence):
