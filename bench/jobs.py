@@ -98,10 +98,10 @@ def cpu_s() -> float:
 
 def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, float]:
     latencies: list[float] = []
-    is_final = threading.Event()
+    is_over = threading.Event()
 
     def repeat(call: Call) -> None:
-        while not is_final.is_set():
+        while not is_over.is_set():
             began = time.monotonic()
             if (result := call()) != JOB:
                 raise RuntimeError(f"a job must return its body; got {result!r:.40}")
@@ -114,13 +114,13 @@ def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, 
         call = stack.enter_context(caller_of(kind, address))
         call()
         pool = stack.enter_context(ThreadPoolExecutor(callers))
-        stack.callback(is_final.set)
+        stack.callback(is_over.set)
         running = [pool.submit(repeat, call) for _ in range(callers)]
-        is_final.wait(2 * WARM_S)
+        is_over.wait(2 * WARM_S)
         first, before = len(latencies), cpu_s()
-        is_final.wait(seconds)
+        is_over.wait(seconds)
         measured, spent_s = latencies[first:], cpu_s() - before
-        is_final.set()
+        is_over.set()
         for each in running:
             each.result()
         assert worker.poll() is None

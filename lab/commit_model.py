@@ -171,13 +171,13 @@ class Model:
 
     # --- the guarantee
 
-    def _shown(self, world: World, key: int, state: State, *, is_final: bool) -> World:
-        """Checks a key's current state. If it `is_final`, callers have seen it."""
+    def _shown(self, world: World, key: int, state: State, *, is_over: bool) -> World:
+        """Checks a key's current state. If it `is_over`, callers have seen it."""
         writers = {bytes([name]) for name in state.value or b""}
         for name in world.visible:
             if key in self.written[name] and name not in writers:
                 raise Violation(f"key {key} lacks the visible write of {name!r}: {world}")
-        return world._replace(visible=world.visible | writers) if is_final else world
+        return world._replace(visible=world.visible | writers) if is_over else world
 
     def _direct_reads(self, world: World) -> Iterator[World]:
         for key, quorum in product(self.keys, quorums(world)):
@@ -185,7 +185,7 @@ class Model:
             if all(copy.promise == copy.ballot == copies[0].ballot for copy in copies):
                 state = _decode(copies[0].record)
                 if state.link is None or is_vouched(copies):
-                    yield self._shown(world, key, state, is_final=True)
+                    yield self._shown(world, key, state, is_over=True)
 
     # --- what a proposer knows
 
@@ -239,7 +239,7 @@ class Model:
                 if is_coordinator and unlinks:
                     world = world._replace(known=self._learned(world.known, b"", unlinks, key))
                 state = _decode(record)
-                yield from self._results(self._shown(world, key, state, is_final=state.link is None), key, state)
+                yield from self._results(self._shown(world, key, state, is_over=state.link is None), key, state)
 
     def _operations(self, world: World, key: int, base: bytes) -> Iterator[tuple[World, bytes]]:
         """Yields each record that a round may propose."""

@@ -62,7 +62,7 @@ async def test_edited_entry_behaves_as_the_updated_pair() -> None:
 
 async def test_a_mismatch_with_the_cluster_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
     async with Cluster(3) as cluster:
-        with caplog.with_consistency(logging.WARNING, "agi.core.dht.client"):
+        with caplog.at_level(logging.WARNING, "agi.core.dht.client"):
             await cluster.client(config=DHTConfig(virtual_nodes=8))
             assert caplog.messages == []
             await cluster.client(config=DHTConfig(replication_factor=5, virtual_nodes=10))

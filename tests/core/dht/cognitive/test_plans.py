@@ -198,7 +198,7 @@ async def test_a_plan_that_cannot_be_stored_is_still_returned(
         raise Unavailable("no quorum")
 
     monkeypatch.setattr(client, "transact", down)
-    with caplog.with_consistency(logging.WARNING, "agi.core.dht.cognitive"):
+    with caplog.at_level(logging.WARNING, "agi.core.dht.cognitive"):
         found = await asyncio.gather(*(plans.get_or_make("r", make) for _ in range(3)))
     assert make.calls == 1 and {plan.goal_text for plan in found} == {"plan 1"}
     assert "was made but not stored: no quorum" in caplog.text

@@ -277,7 +277,7 @@ async def test_a_job_is_done_if_and_only_if_its_transaction_commits(cluster: Clu
     queue = client.queue("jobs")
     await queue.add(b"job", key="key")
 
-    async def roll_back_link(_: Transaction) -> None:
+    async def rolled_back(_: Transaction) -> None:
         await client.queue("jobs").current_job().done()
         raise LookupError
 
@@ -285,7 +285,7 @@ async def test_a_job_is_done_if_and_only_if_its_transaction_commits(cluster: Clu
         seen.append(((job := queue.current_job()).id, job.attempt))
         with pytest.raises(InvalidRequest, match="current_job"):
             client.queue("other").current_job()
-        await (client.transact(roll_back_link) if job.attempt == 1 else order(queue, client))
+        await (client.transact(rolled_back) if job.attempt == 1 else order(queue, client))
         raise LookupError  # This no longer fails the job.
 
     assert await queue.work(function, idle=0) == 1
