@@ -7,41 +7,39 @@ import os
 import sys
 from pathlib import Path
 
-_original_directory: Path | None = None
+_start_cwd: Path | None = None
 
 
 def enter(directory: Path) -> None:
     """Makes this the working directory until `leave`. Raises OSError."""
-    global _original_directory
+    global _start_cwd
     try:
-        original = _original_directory or Path.cwd()
+        original = _start_cwd or Path.cwd()
     except FileNotFoundError:  # It was deleted, so no relative path can be in use.
         original = Path(os.sep)
     sys.path[:] = [entry or str(original) for entry in sys.path]  # `python -c` imports from the working directory.
     os.chdir(directory)
-    _original_directory = original
+    _start_cwd = original
 
 
 def leave() -> None:
     """Returns to the original working directory, if that is still possible."""
-    global _original_directory
-    if _original_directory is not None:
+    global _start_cwd
+    if _start_cwd is not None:
         os.chdir(child_cwd() or os.sep)
         with contextlib.suppress(OSError):
-            if Path.cwd() == _original_directory:
-                _original_directory = None
+            if Path.cwd() == _start_cwd:
+                _start_cwd = None
 
 
 def absolute(path: str | Path) -> Path:
     """Makes a user's path absolute, relative to the original working directory, and expands `~`."""
-    return Path(_original_directory or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for an unknown user
+    return Path(_start_cwd or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for unknown users
 
 
 def child_cwd() -> Path | None:
     """Returns the `cwd` for child processes: the original working directory, so that they find the same modules."""
-    return (
-        _original_directory if _original_directory is None or os.access(_original_directory, os.X_OK) else Path(os.sep)
-    )
+    return _start_cwd if _start_cwd is None or os.access(_start_cwd, os.X_OK) else Path(os.sep)
 
 
 def module_command(module: str) -> list[str]:

@@ -174,7 +174,7 @@ class WorkLoop:
         while not self.stopping:
             if self._halted():
                 async with self._polling:  # The suspect may belong to another thread. One task polls for all.
-                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # ISOLATION_MAX_S limits each suspect.
+                    while self._halted() and not self.stopping:  # noqa: ASYNC110  # ISOLATION_MAX_S bounds this.
                         await asyncio.sleep(ISOLATION_POLL_S)
                 continue
             self._work_call.active_tasks += 1
