@@ -57,7 +57,7 @@ class Copy(NamedTuple):
     promise: int
     ballot: int
     record: bytes
-    is_vouched: bool = False
+    is_confirmed_by_quorum: bool = False
 
 
 class Sent(NamedTuple):
@@ -66,7 +66,7 @@ class Sent(NamedTuple):
     name: bytes
     ballots: tuple[int, ...]
     records: tuple[bytes, ...]
-    unlinks: tuple[bytes, ...]
+    unlinked_transaction: tuple[bytes, ...]
 
 
 class Host(NamedTuple):
@@ -131,9 +131,9 @@ def quorums(world: World) -> Iterator[tuple[int, ...]]:
     return combinations(range(len(world.hosts)), len(world.hosts) // 2 + 1)
 
 
-def is_vouched(copies: list[Copy]) -> bool:
+def is_confirmed_by_quorum(copies: list[Copy]) -> bool:
     """Whether a quorum's copies of a linked record prove that its transaction has committed (X23)."""
-    return all(copy.is_vouched and copy.ballot == copies[0].ballot for copy in copies)
+    return all(copy.is_confirmed_by_quorum and copy.ballot == copies[0].ballot for copy in copies)
 
 
 def moved(copy: Copy, newest: Copy) -> Copy:
@@ -184,24 +184,26 @@ class Model:
             copies = [world.hosts[index].copies[key] for index in quorum]
             if all(copy.promise == copy.ballot == copies[0].ballot for copy in copies):
                 state = _decode(copies[0].record)
-                if state.link is None or is_vouched(copies):
+                if state.link is None or is_confirmed_by_quorum(copies):
                     yield self._shown(world, key, state, is_over=True)
 
     # --- what a proposer knows
 
     def _simplify(self, knowledge: Knowledge, record: bytes, is_proven: bool) -> tuple[Knowledge, bytes, bytes]:
-        """As `LinkResolver.simplify`. Also returns what the proposer knows afterwards."""
+        """As `LinkResolver.drop_unneeded_links`. Also returns what the proposer knows afterwards."""
         known, state = _thaw(knowledge), _decode(record)
         if state.link is not None and is_proven:
             known.add(state.link.name, [*map(_key, self.keys)])
         after = known.prune_state(state)
         return _freeze(known), _encode(after), state.link.name if state.link and after.link is None else b""
 
-    def _learn(self, knowledge: Knowledge, committed: bytes, unlinks: bytes = b"", key: int = 0) -> Knowledge:
+    def _learn(
+        self, knowledge: Knowledge, committed: bytes, unlinked_transaction: bytes = b"", key: int = 0
+    ) -> Knowledge:
         known = _thaw(knowledge)
         if committed:
             known.add(committed, [*map(_key, self.keys)])
-        known.note_unlinked(unlinks, _key(key))
+        known.note_unlinked(unlinked_transaction, _key(key))
         return _freeze(known)
 
     def _prepare(
@@ -211,12 +213,12 @@ class Model:
         copies = [world.hosts[index].copies[key] for index in quorum]
         found = max(copies, key=lambda copy: copy.ballot).record
         knowledge = world.known if is_coordinator else ((), ())
-        knowledge, record, unlinks = self._simplified(knowledge, found, is_vouched(copies))
+        knowledge, record, unlinked_transaction = self._simplified(knowledge, found, is_confirmed_by_quorum(copies))
         promises = [host.copies[key].promise for host in world.hosts]
         new = 1 + max(promises + [sent.ballots[key] for sent in world.sent])
         for index, copy in zip(quorum, copies, strict=True):
             world = _with_copy(world, index, key, copy._replace(promise=new))
-        return world._replace(known=knowledge) if is_coordinator else world, new, record, unlinks
+        return world._replace(known=knowledge) if is_coordinator else world, new, record, unlinked_transaction
 
     # --- ordinary rounds
 
@@ -225,7 +227,7 @@ class Model:
             (key, quorum, *self._prepare(before, key, quorum, is_coordinator=is_coordinator)): is_coordinator
             for key, quorum, is_coordinator in product(self.keys, quorums(before), (False, True))
         }  # Where both proposers do the same, the coordinator stands for both.
-        for (key, quorum, prepared, new, base, unlinks), is_coordinator in prepares.items():
+        for (key, quorum, prepared, new, base, unlinked_transaction), is_coordinator in prepares.items():
             if before.faults:
                 yield prepared._replace(faults=before.faults - 1)
             for proposed, record in self._operations(prepared, key, base):
@@ -236,8 +238,8 @@ class Model:
                             faults=before.faults - 1
                         )
                     world = _with_copy(world, index, key, Copy(new, new, record))
-                if is_coordinator and unlinks:
-                    world = world._replace(known=self._learned(world.known, b"", unlinks, key))
+                if is_coordinator and unlinked_transaction:
+                    world = world._replace(known=self._learned(world.known, b"", unlinked_transaction, key))
                 state = _decode(record)
                 yield from self._results(self._shown(world, key, state, is_over=state.link is None), key, state)
 
@@ -279,9 +281,9 @@ class Model:
                 for key, quorum in enumerate(chosen):
                     world, *base = self._prepare(world, key, quorum, is_coordinator=True)
                     bases.append(base)
-                ballots, records, unlinks = zip(*bases, strict=True)
+                ballots, records, unlinked_transaction = zip(*bases, strict=True)
                 if proposed := _proposal(self.transfers[name], records):
-                    sent = tuple(sorted((*world.sent, Sent(name, ballots, proposed, unlinks))))
+                    sent = tuple(sorted((*world.sent, Sent(name, ballots, proposed, unlinked_transaction))))
                     yield _started(world, name)._replace(sent=sent)
 
     def _deliveries(self, before: World) -> Iterator[World]:
@@ -291,8 +293,8 @@ class Model:
         for sent in before.sent:
             if _is_chosen(before.hosts, sent):
                 known = self._learned(before.known, sent.name)
-                for key, unlinks in enumerate(sent.unlinks):
-                    known = self._learned(known, b"", unlinks, key)
+                for key, unlinked_transaction in enumerate(sent.unlinked_transaction):
+                    known = self._learned(known, b"", unlinked_transaction, key)
                 yield before._replace(known=known, visible=before.visible | {sent.name})
 
     # --- faults
@@ -371,7 +373,7 @@ def _accept(host: Host, sent: Sent) -> Host:
     refusals = {key: b"higher" for key, copy in enumerate(host.copies) if sent.ballots[key] < copy.promise}
     refusals = refuse_whole_transactions(refusals, [len(host.copies)])
     copies = tuple(
-        copy if key in refusals or copy.ballot == new else Copy(new, new, record, is_vouched=True)
+        copy if key in refusals or copy.ballot == new else Copy(new, new, record, is_confirmed_by_quorum=True)
         for key, (copy, new, record) in enumerate(zip(host.copies, sent.ballots, sent.records, strict=True))
     )
     return Host(copies, host.accepted if 0 in refusals else tuple(sorted({*host.accepted, sent.name})))

@@ -295,7 +295,7 @@ The reserve is the largest of these, and may be most of a small disk or quota:
 | replay the log | a margin, plus the size of the tables up to 24 MiB |
 | remove every record | a margin, plus {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times the key for each record, up to {size(reserve.REMOVAL_SPACE_BYTES_MAX)} or a third of the tables, whichever is more |
 
-The margin grows with the data from {size(reserve.FIRST_BYTES)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
+The margin grows with the data from {size(reserve.FIRST_BYTES)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_SPACE_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
 the node keeps its log short instead of reserving room for it.
 
 Values of up to 8 KiB are stored in tables, whose space returns only when a compaction has room to copy the remaining records. A store of

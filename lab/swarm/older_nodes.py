@@ -54,7 +54,7 @@ def applied(older: Collection[str]) -> Iterator[None]:
     with (
         patch.object(Updates, "start", refusing),
         patch.object(RegisterProposer, "run", impatient),
-        patch.object(Peer, "reads_links", property(lambda peer: not older)),
+        patch.object(Peer, "reads_linked_records", property(lambda peer: not older)),
         patch.object(migration, "can_stream", can_stream),
         patch.object(antientropy, "can_stream", can_stream),
     ):

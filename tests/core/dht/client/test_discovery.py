@@ -196,4 +196,4 @@ async def test_a_cluster_that_is_recreated_with_one_node_less_is_no_impostor() -
     async with Cluster(4) as cluster:
         view = (await cluster.client())._core.live().cluster
         recreated = [{"epoch": 1, "members": [{"disk_id": f"new{i}"} for i in range(count)]} for count in (1, 2, 3)]
-        assert [view.is_impostor(topology) for topology in recreated] == [True, True, False]
+        assert [view.is_foreign_cluster(topology) for topology in recreated] == [True, True, False]

@@ -85,9 +85,9 @@ async def test_register_keeps_a_bounded_number_of_age_observations_per_version()
     clock = NodeClock()
     nodes, state = [LockAges(clock, name) for name in range(OBSERVATIONS_MAX + 1)], HELD
     for node in nodes:
-        state = state_of(register_of(b"lock:l", ballot(1, 1), node.sighted(node.sighted(state))))
+        state = state_of(register_of(b"lock:l", ballot(1, 1), node.with_observation(node.with_observation(state))))
         clock.slept_s += 10
     ages = [node.age_ms(state) for node in nodes]
     assert ages[0] is None and [round(each / 1000) for each in ages[1:]] == [40, 30, 20, 10]
     assert nodes[1].age_ms(replace(state, version=8)) is None
-    assert not nodes[1].sighted(State(8, pack_lock(LockRecord("", 0, 7)))).lock_observations
+    assert not nodes[1].with_observation(State(8, pack_lock(LockRecord("", 0, 7)))).lock_observations

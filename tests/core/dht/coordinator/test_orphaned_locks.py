@@ -86,14 +86,14 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     )
     for number in range(CONCURRENT_CLEANUPS):
         resolver.clean_up(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
-    assert not resolver.room_to_clean_up()
+    assert not resolver.free_cleanup_slots()
     while ops:
         ops.pop()[1](OpResult())
     for outcome in (OpResult(BULK_HEARTBEAT_BASE + 9, ALIVE), OpResult(0, COMMITTED)):
-        assert resolver.room_to_clean_up() == CONCURRENT_CLEANUPS
+        assert resolver.free_cleanup_slots() == CONCURRENT_CLEANUPS
         resolver._abort_or_apply(b"key", _IntentWaiters(intent, now))
         ops.pop()[1](outcome)
-        assert not resolver.room_to_clean_up()
+        assert not resolver.free_cleanup_slots()
         now += BULK_HEARTBEAT_TIMEOUT_S
     resolver._abort_or_apply(b"other", _IntentWaiters(intent, now))
     assert [(op.kind, op.tx.committed) for op, _ in ops] == [(RESOLVE, True)] * 2

@@ -16,7 +16,7 @@ from agi.core.dht.protocol.wire.messages import LockWait
 
 async def overtake(client: DHTClient) -> Lock | None:
     """Acquires the lock past its waiters, as through another coordinator."""
-    with mock.patch.object(LockWaitQueues, "out_of_turn", return_value=None):
+    with mock.patch.object(LockWaitQueues, "refusal_if_out_of_turn", return_value=None):
         return await client.try_lock("l", ttl=30)
 
 

@@ -22,7 +22,7 @@ def test_rounds_and_one_phase_commits_at_any_rate_stay_near_the_clock(keys: int)
         now += 0.00002
         key, wall_ms = b"%d" % rng.randrange(keys), START_MS + int(now * 1000)
         if rng.random() < 0.5:
-            new = ballots.overwrite(key, held.get(key), b"", wall_ms, now)
+            new = ballots.ballot_for_overwrite(key, held.get(key), b"", wall_ms, now)
             assert accept_refusal(new, b"", held.get(key)) is None
         elif ballots.pause_s(key, wall_ms, now):
             continue
@@ -42,7 +42,7 @@ def test_a_ballot_never_recurs_whatever_clocks_and_competitors_do(monkeypatch: p
     for step in range(5000):
         key, wall_ms = b"%d" % rng.randrange(6), START_MS + step // 3 + rng.randrange(-20, 3)
         if rng.random() < 0.1:
-            ballots.exceed(competing := ballot(wall_ms + rng.randrange(30), OTHER))
+            ballots.advance_past(competing := ballot(wall_ms + rng.randrange(30), OTHER))
             last[key] = max(last.get(key, b""), competing)
         new = ballots.begin(key, wall_ms, 0.0)
         assert new[:6] > last.get(key, b"")[:6]
@@ -59,4 +59,4 @@ def test_a_ballot_never_recurs_whatever_clocks_and_competitors_do(monkeypatch: p
     ],
 )
 def test_a_one_phase_commit_preempts_a_round_that_it_cannot_continue(held: bytes | None, promise: bytes) -> None:
-    assert round_of(Ballots(ME).overwrite(b"k", held, promise, START_MS, 0.0)) == ballot(START_MS + 51, ME)
+    assert round_of(Ballots(ME).ballot_for_overwrite(b"k", held, promise, START_MS, 0.0)) == ballot(START_MS + 51, ME)

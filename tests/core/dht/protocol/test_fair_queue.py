@@ -17,13 +17,13 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
     validate,
 )
-from agi.core.dht.protocol.registers.fair_queue import BACK_S, HELD_S, ReturnTimes, WaitQueue
+from agi.core.dht.protocol.registers.fair_queue import BACK_S, HELD_S, ClientRetryTimes, WaitQueue
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op
 
 
 def test_writes_are_taken_in_arrival_order() -> None:
-    queue: WaitQueue[str] = WaitQueue(ReturnTimes())
+    queue: WaitQueue[str] = WaitQueue(ClientRetryTimes())
     assert not queue and queue.take(0.0) is None
     for client in (b"a", b"b", b"c"):
         assert queue.join(client, f"write of {client!r}", 0.0) is None
@@ -33,7 +33,7 @@ def test_writes_are_taken_in_arrival_order() -> None:
 
 
 def test_refused_client_gets_a_temporary_reservation() -> None:
-    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue: WaitQueue[int] = WaitQueue(ClientRetryTimes())
     queue.join(b"a", 1, 0.0)
     queue.join(b"b", 2, 0.0)
     assert queue.take(0.0) == 1
@@ -48,7 +48,7 @@ def test_refused_client_gets_a_temporary_reservation() -> None:
 
 
 def test_distant_client_gets_a_longer_reservation() -> None:
-    times = ReturnTimes()
+    times = ClientRetryTimes()
     for turn, (until, took_s) in enumerate([(BACK_S, 0.2), (0.4, 0.01), (BACK_S, 9.0), (BACK_S, 0.4), (0.5, 0.4)]):
         queue: WaitQueue[int] = WaitQueue(times)
         queue.reserve_turn(b"a", 10.0 * turn)
@@ -57,7 +57,7 @@ def test_distant_client_gets_a_longer_reservation() -> None:
 
 
 def test_queued_write_times_out_and_its_client_keeps_its_place() -> None:
-    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue: WaitQueue[int] = WaitQueue(ClientRetryTimes())
     for at, client in enumerate((b"a", b"b", b"c")):
         queue.join(client, at, 0.1 * at)
     assert queue.due() == HELD_S and queue.take_overdue(HELD_S - 0.01) == []
@@ -68,7 +68,7 @@ def test_queued_write_times_out_and_its_client_keeps_its_place() -> None:
 
 
 def test_only_the_first_reservation_sets_the_deadline() -> None:
-    queue: WaitQueue[int] = WaitQueue(ReturnTimes())
+    queue: WaitQueue[int] = WaitQueue(ClientRetryTimes())
     queue.join(b"a", 1, 0.0)
     queue.join(b"b", 2, 0.0)
     assert queue.take_overdue(HELD_S) == [1, 2]

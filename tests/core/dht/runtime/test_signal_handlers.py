@@ -36,7 +36,7 @@ def test_a_signal_that_another_thread_receives_is_handled_during_a_wait() -> Non
 @pytest.fixture(autouse=True)
 def before_the_first_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(signal_handlers, "_this_thread", threading.local())
-    monkeypatch.setattr(signal_handlers, "_hidden", [VARIABLE])
+    monkeypatch.setattr(signal_handlers, "_hidden_variables", [VARIABLE])
     monkeypatch.setattr(_signal, "signal", signal_handlers._set_raw_handler)
     monkeypatch.setattr(_signal, "getsignal", signal_handlers._get_raw_handler)
 

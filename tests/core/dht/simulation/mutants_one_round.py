@@ -47,7 +47,8 @@ def reads_unlinked() -> AbstractContextManager[Any]:
 def never_in_doubt() -> AbstractContextManager[Any]:
     """X20: a link is not final until its outcome is known. Here a proposer adopts it like any other value."""
     return together(
-        mock.patch.object(Round, "is_vouched", True), mock.patch.object(commit_model, "is_vouched", lambda copies: True)
+        mock.patch.object(Round, "is_confirmed_by_quorum", True),
+        mock.patch.object(commit_model, "is_confirmed_by_quorum", lambda copies: True),
     )
 
 
@@ -81,7 +82,9 @@ def copies_vouched_for() -> AbstractContextManager[Any]:
     """X23: a replica vouches only for what it has accepted whole. Here a copy counts too."""
     return together(
         mock.patch.object(Replica, "flag_unless_accepted_together", lambda self, key, record: record),
-        mock.patch.object(commit_model, "is_vouched", lambda copies: len({copy.ballot for copy in copies}) == 1),
+        mock.patch.object(
+            commit_model, "is_confirmed_by_quorum", lambda copies: len({copy.ballot for copy in copies}) == 1
+        ),
     )
 
 
@@ -111,7 +114,7 @@ def failure_means_undone() -> AbstractContextManager[Any]:
 
 def older_nodes_ignored() -> AbstractContextManager[Any]:
     """X25: no linked record is written while a member cannot read it. Here every member is taken to be new."""
-    return mock.patch.object(Peer, "reads_links", True)
+    return mock.patch.object(Peer, "reads_linked_records", True)
 
 
 def links_restored_as_they_are() -> AbstractContextManager[Any]:

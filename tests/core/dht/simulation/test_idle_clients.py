@@ -9,7 +9,7 @@ import pytest
 from simulated import simulate
 
 from agi.core.dht import DHTClient
-from agi.core.dht.ring.topology import decider_order
+from agi.core.dht.ring.topology import coordinator_order
 from agi.core.dht.testing import Profile, Scenario, SimCluster, Simulation, quiet_logs
 
 NODES = ("n1", "n2", "n3")
@@ -46,7 +46,7 @@ def test_a_counter_that_was_collected_starts_again(coordinator_freezes: bool) ->
                 first = await client.incr("calls", initial_ttl=1)
                 await asyncio.sleep(30)
                 if coordinator_freezes:
-                    sim.hosts[decider_order(b"calls", cluster.running["n1"].ring, NODES)[0]].pause()
+                    sim.hosts[coordinator_order(b"calls", cluster.running["n1"].ring, NODES)[0]].pause()
                 return [first, await client.incr("calls", initial_ttl=1, timeout=10)]
 
         host.boot(asyncio.Event().wait)

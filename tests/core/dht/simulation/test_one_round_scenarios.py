@@ -204,7 +204,7 @@ async def the_replies_to_a_chosen_commit_are_lost() -> None:
 async def a_member_is_of_an_older_version() -> None:
     async with Cluster(3) as cluster:
         client, flags = await started(cluster), []
-        cluster.node(0).peers.all["n2"].hello.reads_links = False
+        cluster.node(0).peers.all["n2"].hello.reads_linked_records = False
         cluster.rule(
             lambda _, __, sent: flags.extend(r[FLAGS] for r in sent.records) if type(sent) is RegisterAccept else None
         )

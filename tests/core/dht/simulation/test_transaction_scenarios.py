@@ -277,7 +277,7 @@ async def a_client_stops_after_it_announced_a_long_silence() -> None:
         frozen, other = await cluster.client(), await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
-        await attempt.announce_silence(8)
+        await attempt.extend_heartbeat_timeout(8)
         attempt._stop_heartbeats()
         began = frozen._steps.monotonic()
         while not await other.get("b"):

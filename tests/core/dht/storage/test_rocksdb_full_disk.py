@@ -27,7 +27,7 @@ from agi.core.dht.storage.rocksdb.store import RocksStore
 @pytest.fixture
 def sudden_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     """A disk that fills up without warning."""
-    monkeypatch.setattr(reserve, "LOW_BYTES", 0)
+    monkeypatch.setattr(reserve, "LOW_SPACE_BYTES", 0)
     disk = tmp_path / "disk"
     disk.mkdir()
     mounted = run("mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", disk)
@@ -509,7 +509,7 @@ def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records(
 )
 def test_the_reserve_follows_the_data_however_much_space_is_free(data_mb: int, records: int, reserve_mb: int) -> None:
     removal_bytes = reserve.removal_bytes_of(records, 16, data_mb << 20)
-    assert reserve.wanted_bytes(data_mb << 20, removal_bytes) == reserve_mb << 20
+    assert reserve.target_reserve_bytes(data_mb << 20, removal_bytes) == reserve_mb << 20
 
 
 @pytest.mark.heavy
@@ -626,7 +626,7 @@ async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
 @pytest.mark.parametrize("size", [4000, 100_000])
 async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "reserve"
-    for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_BYTES", 100_000)):
+    for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     async with opened(tmp_path) as store:
         await until(lambda: store._keeper._fitted >= 0, "the first check")
@@ -643,7 +643,7 @@ async def test_the_reserve_of_a_store_that_overwrites_its_keys_shrinks_only_once
         pass
 
     monkeypatch.setattr(reserve_keeper.ReserveKeeper, "run", idle)
-    monkeypatch.setattr(reserve, "LOW_BYTES", 0)
+    monkeypatch.setattr(reserve, "LOW_SPACE_BYTES", 0)
     async with opened(tmp_path) as store:
         for number in range(1200):
             store.write(RecordBatch({b"k": rec(b"k", bytes(4000), hlc=number + 1)}, [] if number else [b"k"]))
@@ -664,7 +664,7 @@ async def test_writes_wait_for_an_overdue_flush_only_on_a_low_disk(
             store.write(inserts({key: rec(key, bytes(4000))}))
         assert store.is_making_room == is_low
         await until(lambda: not store.is_making_room, "the flush")
-        assert (wal_check.wal_bytes(tmp_path) < reserve_keeper.LOG_BYTES) == is_low
+        assert (wal_check.wal_bytes(tmp_path) < reserve_keeper.LOW_SPACE_WAL_BYTES_MAX) == is_low
 
 
 async def test_a_store_that_is_only_opened_briefly_frees_what_was_deleted(

@@ -151,8 +151,8 @@ async def test_what_does_not_fit_commits_in_two_phases() -> None:
         assert commits(cluster) == 1
 
 
-@pytest.mark.parametrize("reads_links", [True, False])
-async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) -> None:
+@pytest.mark.parametrize("reads_linked_records", [True, False])
+async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_records: bool) -> None:
     async with Cluster(3) as cluster:
         client, watcher, flags = await cluster.client(), await cluster.client(host="watcher"), set()
 
@@ -164,11 +164,13 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_links: bool) 
         async with watcher.copy("") as live:
             for node in cluster.living():
                 for session in node.sessions:
-                    session.reads_links = reads_links
+                    session.reads_linked_records = reads_linked_records
             await client.transact(add)
             await live.catch_up()
             assert (live.get("a"), live.get("b")) == (b"1", b"1")
-        assert {each for each in flags if each & LINKED_FLAG} == {LINKED_FLAG if reads_links else LINKED_FLAG | CUT}
+        assert {each for each in flags if each & LINKED_FLAG} == {
+            LINKED_FLAG if reads_linked_records else LINKED_FLAG | CUT
+        }
 
 
 async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys(tmp_path, monkeypatch) -> None:

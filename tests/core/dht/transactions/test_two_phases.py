@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster, until
 
 from agi.core.dht.client import DHTClient, Transaction
-from agi.core.dht.coordinator.early_prepare import HOLD_S, ROOM_BYTES
+from agi.core.dht.coordinator.early_prepare import HOLD_S, REQUIRED_FREE_BYTES
 from agi.core.dht.protocol.registers.consensus import COMMIT, LOOK, LOOK_NAME, PREPARE_ONLY, PUT
 from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterPrepare, ReplicaRead, Update
 from agi.core.dht.transactions import known_versions
@@ -146,7 +146,7 @@ async def test_an_early_prepare_delays_no_other_operation() -> None:
 async def test_a_nearly_full_store_prepares_nothing_early() -> None:
     async with Cluster(5) as cluster:
         for store in cluster.stores:
-            store._bytes_max = ROOM_BYTES // 2
+            store._bytes_max = REQUIRED_FREE_BYTES // 2
         await announce(cluster, "key")
         await asyncio.sleep(HOLD_S)
         assert promises(cluster) == 0 and cluster.held("key") == [None] * 5

@@ -13,13 +13,13 @@ from agi.core.dht.protocol.registers.consensus import Round
 
 HOLD_S = 0.5
 """How long the promises wait for an operation. They must be used before the replicas take them for abandoned."""
-ROOM_BYTES = 8 << 20
+REQUIRED_FREE_BYTES = 8 << 20
 """The free space that an early prepare requires. Its round stores a record even if the write never comes, so the store
 must be far from refusing the transaction (S3)."""
 
 
 class EarlyPrepare:
-    """Reserves a key (as its `Borrower`) while its prepare phase runs ahead of an expected write.
+    """Reserves a key (as its `KeyBorrower`) while its prepare phase runs ahead of an expected write.
 
     Args:
         give_back: returns the key to the proposer, which completes the round with whatever is queued by then.
@@ -34,8 +34,8 @@ class EarlyPrepare:
     def promised(self, key: bytes, round_: Round) -> None:
         """Does nothing, because the `Round` itself stores the promises for the expected write."""
 
-    def interrupted(self) -> None:
+    def on_interrupt(self) -> None:
         self._timer.cancel()
         self._give_back()
 
-    wanted = interrupted
+    wanted = on_interrupt

@@ -64,7 +64,7 @@ class TokenChecks:
         self._now_ms = 0
         """The highest time seen so far, because a clock that is set back does not bring tombstones back."""
 
-    def objection(self, fence: tuple[bytes, int], state: State, floor: int) -> OpResult | None:
+    def check_fence(self, fence: tuple[bytes, int], state: State, floor: int) -> OpResult | None:
         """Returns None if a fenced operation may be applied to this state, and otherwise its refusal or UNVERIFIED.
         `floor` is the version up to which the key may have been reclaimed."""
         self._metrics.fence_checks += 1

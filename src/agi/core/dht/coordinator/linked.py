@@ -65,17 +65,17 @@ class LinkResolver:
         self._cleaning: set[bytes] = set()
         self.doubts = 0
 
-    def simplify(self, key: bytes, state: State, *, is_vouched: bool) -> tuple[State, bytes]:
+    def drop_unneeded_links(self, key: bytes, state: State, *, is_confirmed_by_quorum: bool) -> tuple[State, bytes]:
         """Drops the link and commit records that a key no longer needs. Returns the state for a round to build on, and
         the id of the transaction whose link was dropped, or b"".
 
-        `is_vouched` means that a quorum accepted the key's record together with the rest of its transaction, which has
-        therefore committed (X23).
+        `is_confirmed_by_quorum` means that a quorum accepted the key's record together with the rest of its
+        transaction, which has therefore committed (X23).
         """
         link = state.link
         if link is None:
             return self.known.prune_state(state), b""
-        if is_vouched:
+        if is_confirmed_by_quorum:
             self.note_committed(link.name, [key, *link.keys])
         state = self.known.prune_state(state)
         return state, link.name if state.link is None else b""
@@ -123,7 +123,7 @@ class LinkResolver:
 
     # --- committed transactions
 
-    def relieve(self, commit_records: Sequence[CommitRecord]) -> None:
+    def clean_up_if_crowded(self, commit_records: Sequence[CommitRecord]) -> None:
         """Starts cleaning up the transactions of a key that has CLEANUP_AT_COMMIT_RECORDS or more commit records. They
         would otherwise pile up at a hot key while the transactions' other keys are idle."""
         if len(commit_records) >= CLEANUP_AT_COMMIT_RECORDS:

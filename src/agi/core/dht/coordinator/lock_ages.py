@@ -46,7 +46,7 @@ class LockAges:
                 return max(0, age_ms - 1) if age_ms >= 0 else None
         return None
 
-    def sighted(self, state: State) -> State:
+    def with_observation(self, state: State) -> State:
         """Returns a held lock's state with the time at which this node first saw its version. A free one is
         unchanged."""
         if self.age_ms(state) is not None or not holder_of(state.value):

@@ -18,7 +18,7 @@ from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, VersionConflict
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, LOOK, LOOK_NAME, PUT, State, state_of
-from agi.core.dht.protocol.registers.locks import HOLDER_BYTES_MAX, LEAVE, holder_of, lock_record_or_none
+from agi.core.dht.protocol.registers.locks import HOLDER_BYTES_MAX, LEAVE_QUEUE, holder_of, lock_record_or_none
 from agi.core.dht.protocol.timers import TimerWheel
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Op, OpResult
 from agi.core.dht.runtime.clock import Clock
@@ -120,14 +120,14 @@ class LockWaitQueues:
         if error is not None:
             reply(LockWaitReply(request.id, error=error.to_wire()))
             return
-        if request.timeout_ms == LEAVE:
+        if request.timeout_ms == LEAVE_QUEUE:
             self._leave(request.key, request.waiter, dismissed=True)
         elif only_asks:
             self._report_age(request, reply)
         else:
             self._join(request, reply)
 
-    def out_of_turn(self, op: Op) -> OpResult | None:
+    def refusal_if_out_of_turn(self, op: Op) -> OpResult | None:
         """Returns a refusal if this attempt to acquire a lock would overtake a waiter, otherwise None. The refusal is a
         VersionConflict that reports the expected version. A retry passes, because its first attempt may have succeeded.
         """

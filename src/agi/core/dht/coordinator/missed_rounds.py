@@ -44,7 +44,7 @@ class MissedRounds:
         else:
             gap.last, gap.overdue_request = now, None if gap.overdue_request is None else overdue
 
-    def answered_late(self, replica: str, request: int) -> None:
+    def note_late_reply(self, replica: str, request: int) -> None:
         """Records an acknowledgement that came after its deadline. A replica handles its requests in order."""
         if (gap := self._gaps.get(replica)) is not None and gap.overdue_request == request:
             del self._gaps[replica]

@@ -33,7 +33,7 @@ from agi.core.dht.protocol.registers.commit_all import (
     DECLINED,
     LINKED_BYTES_MAX,
     LINKED_KEYS_MAX,
-    WholeTransaction,
+    OneRoundTransaction,
     decide,
     parse,
 )
@@ -60,22 +60,22 @@ COMMIT_RECORDS_MAX = 16
 """A key with this many commit records takes part in no linked commit until they are cleaned up."""
 
 
-class _Base(NamedTuple):
+class _BaseState(NamedTuple):
     """The starting point of a key's new record: the ballot to use, the key's current state, and the id of the
     transaction whose link was dropped from that state, or empty."""
 
     ballot: bytes
     state: State
-    unlinks: bytes
+    unlinked_transaction: bytes
 
 
 class _Commit:
-    """A one-round commit in progress. It is the `Borrower` of its keys.
+    """A one-round commit in progress. It is the `KeyBorrower` of its keys.
 
     Attributes:
         name: the transaction id in its links. It differs from the client's id, which a two-phase commit may reuse if
             this commit fails.
-        bases: the `_Base` of each key, once it is known.
+        bases: the `_BaseState` of each key, once it is known.
         states, records: the new states, and their records. These count as sent as soon as they exist.
     """
 
@@ -84,14 +84,14 @@ class _Commit:
         "states", "transaction",
     )  # fmt: skip
 
-    def __init__(self, owner: OneRoundCommits, pending: PendingOp, transaction: WholeTransaction) -> None:
+    def __init__(self, owner: OneRoundCommits, pending: PendingOp, transaction: OneRoundTransaction) -> None:
         self.owner = owner
         self.pending = pending
         self.transaction = transaction
         self.name = b""
         self.replicas: tuple[str, ...] = ()
         self.registers: list[KeyRounds] = []
-        self.bases: dict[bytes, _Base] = {}
+        self.bases: dict[bytes, _BaseState] = {}
         self.states: dict[bytes, State] = {}
         self.records: dict[bytes, bytes] = {}
         self.acceptances = self.failures = 0
@@ -104,7 +104,7 @@ class _Commit:
     def promised(self, key: bytes, round_: Round) -> None:
         self.owner.promised(self, key, round_)
 
-    def interrupted(self) -> None:
+    def on_interrupt(self) -> None:
         self.owner.give_up(self)
 
     def wanted(self) -> None:
@@ -225,14 +225,15 @@ class OneRoundCommits:
                 by_replicas.setdefault(commit.replicas, []).append(commit)
         for commits in by_replicas.values():
             while commits:
-                count = _count_for_frame(commits)
+                count = _count_fitting_in_frame(commits)
                 self._ask(commits[:count])
                 commits = commits[count:]
 
     # --- promises
 
     def _start(self, commit: _Commit) -> OpResult | None:
-        """Reserves the keys, and finds or requests each one's `_Base`. Returns a result if the commit ends here."""
+        """Reserves the keys, and finds or requests each one's `_BaseState`. Returns a result if the commit ends
+        here."""
         proposer, (versions, writes) = self._proposer, commit.transaction
         commit.replicas = self._shared_replicas([*versions])
         is_sole = len(commit.replicas) == 1
@@ -246,14 +247,14 @@ class OneRoundCommits:
                 return CONFLICT
             if key in to_borrow:  # The steps of a two-phase commit can queue behind the key's other operations.
                 return DECLINED
-        commit.registers = [proposer.lend(key, commit) for key in to_borrow]
+        commit.registers = [proposer.lend_key(key, commit) for key in to_borrow]
         if is_sole:
             self._read_own_store(commit)
             return None
         for register, header in zip(commit.registers, self._node.replica.headers([*versions]), strict=True):
             if (base := self._cached_base(register.key, header, versions[register.key])) is not None:
                 commit.bases[register.key] = base
-            elif not proposer.prepare_lent(register, commit.replicas):
+            elif not proposer.prepare_lent_key(register, commit.replicas):
                 return DECLINED
         return None
 
@@ -267,7 +268,9 @@ class OneRoundCommits:
     def _may_link(self, commit: _Commit) -> bool:
         """Whether a transaction on keys with several replicas may write linked records now."""
         op, keys, peers = commit.pending.op, commit.transaction.versions, self._requests.peers
-        if not all(peer.reads_links for peer in peers.all.values()):  # Any member may coordinate the keys (X25).
+        if not all(
+            peer.reads_linked_records for peer in peers.all.values()
+        ):  # Any member may coordinate the keys (X25).
             return False
         if len(keys) > LINKED_KEYS_MAX or len(op.value) > LINKED_BYTES_MAX:
             return False
@@ -277,7 +280,7 @@ class OneRoundCommits:
         reachable = 1 + sum(name in peers.usable for name in commit.replicas)
         # A store that is nearly full needs the checks of a two-phase commit (S3).
         size = 2 * len(op.value) + KEY_OVERHEAD * len(keys)
-        return 2 * reachable > len(commit.replicas) and self._proposer.space.is_ample(commit.replicas, size)
+        return 2 * reachable > len(commit.replicas) and self._proposer.space.has_ample_space(commit.replicas, size)
 
     def _read_own_store(self, commit: _Commit) -> None:
         """Reads the bases from this node's store, when it is the sole replica. The new ballots exceed its promises, so
@@ -288,38 +291,44 @@ class OneRoundCommits:
             record, ballot = replica.newest(key), b""
             if key in writes:
                 promise = max(replica.watermarks.promise, replica.promises.get(key, b""))
-                ballot = self._proposer.ballots.overwrite(key, record, promise, wall_ms, now)
-            commit.bases[key] = self._base(key, ballot, record)
+                ballot = self._proposer.ballots.ballot_for_overwrite(key, record, promise, wall_ms, now)
+            commit.bases[key] = self._base_state(key, ballot, record)
 
-    def _cached_base(self, key: bytes, header: bytes | None, version: int) -> _Base | None:
-        """Returns a key's `_Base` from the cache, or None if it needs a Prepare, as when another coordinator seems to
-        have written it. `header` is that of this node's own record, and `version` is what the transaction read."""
+    def _cached_base(self, key: bytes, header: bytes | None, version: int) -> _BaseState | None:
+        """Returns a key's `_BaseState` from the cache, or None if it needs a Prepare, as when another coordinator seems
+        to have written it. `header` is that of this node's own record, and `version` is what the transaction read."""
         chosen = self._proposer.promised_record(key)
         if chosen is None or header is None or header[:BALLOT_BYTES] != chosen[:BALLOT_BYTES]:
             return None
         if self._node.replica.promises.get(key, b"") > round_of(chosen):
             return None
-        base = self._base(key, _ballot_after(chosen), chosen)
+        base = self._base_state(key, _ballot_after(chosen), chosen)
         state = base.state
         # A stale cache is safe for a commit, because the replicas refuse the Accept. A conflict is reported without
         # asking them, so it needs a cached version that is newer than the one read (R11).
-        is_as_read = state.intent is None and version == (0 if state.value is None else state.version)
-        return base if is_as_read or 0 < version < state.version else None
+        is_unchanged_since_read = state.intent is None and version == (0 if state.value is None else state.version)
+        return base if is_unchanged_since_read or 0 < version < state.version else None
 
     def promised(self, commit: _Commit, key: bytes, round_: Round) -> None:
         """Records a quorum's promise for one of a commit's keys, and queues the commit once all keys are ready."""
         if key in commit.bases:  # A further replica has answered.
             return
         try:
-            commit.bases[key] = self._base(key, _ballot_after(round_.ballot), round_.found, round_.is_vouched)
+            commit.bases[key] = self._base_state(
+                key, _ballot_after(round_.ballot), round_.found, round_.is_confirmed_by_quorum
+            )
         except DHTError:
             self.end(commit, DECLINED)
         if commit.is_ready:
             self._enqueue(commit)
 
-    def _base(self, key: bytes, ballot: bytes, record: bytes | None, is_vouched: bool = False) -> _Base:
+    def _base_state(
+        self, key: bytes, ballot: bytes, record: bytes | None, is_confirmed_by_quorum: bool = False
+    ) -> _BaseState:
         state = self._proposer.chosen.decode(key, record)
-        return _Base(ballot, *self._proposer.links.simplify(key, state, is_vouched=is_vouched))
+        return _BaseState(
+            ballot, *self._proposer.links.drop_unneeded_links(key, state, is_confirmed_by_quorum=is_confirmed_by_quorum)
+        )
 
     # --- acceptance
 
@@ -412,9 +421,9 @@ class OneRoundCommits:
         if commit.name:
             proposer.links.note_committed(commit.name, [*commit.records])
         for key, record in commit.records.items():
-            proposer.note_chosen(key, record, commit.states[key], commit.bases[key].unlinks)
+            proposer.note_chosen(key, record, commit.states[key], commit.bases[key].unlinked_transaction)
         for state in commit.states.values():
-            proposer.links.relieve(state.commit_records)
+            proposer.links.clean_up_if_crowded(state.commit_records)
         self.end(commit, COMMITTED)
 
     def give_up(self, commit: _Commit) -> None:
@@ -434,7 +443,7 @@ class OneRoundCommits:
             return
         commit.has_ended = True
         for register in commit.registers:
-            self._proposer.take_back(register)
+            self._proposer.return_key(register)
         if result is not None:
             self._proposer.pending_ops.answer(commit.pending, result)
 
@@ -445,7 +454,7 @@ def _ballot_after(record: bytes) -> bytes:
     return ballot
 
 
-def _count_for_frame(commits: list[_Commit]) -> int:
+def _count_fitting_in_frame(commits: list[_Commit]) -> int:
     """Returns how many of the first commits go into one frame. The last may take it past FRAME_RECORDS_BYTES."""
     size = 0
     for count, commit in enumerate(commits, 1):

@@ -83,13 +83,13 @@ class PendingOps:
         return [self._by_number[number] for number in self.deadlines.advance(now) if number in self._by_number]
 
 
-class Borrower(Protocol):
+class KeyBorrower(Protocol):
     """Temporarily takes over a key's Paxos round from the proposer, for example to commit several keys together."""
 
     def promised(self, key: bytes, round_: Round) -> None:
         """Called when the key's prepare phase has a quorum, and for each later promise."""
 
-    def interrupted(self) -> None:
+    def on_interrupt(self) -> None:
         """Called when the key's promises have failed or become void. The borrower must give the key back."""
 
     def wanted(self) -> None:
@@ -104,7 +104,7 @@ class KeyRounds:
         round_ops: the operations of the current round. They stay here while it is restarted.
         results: for each of `round_ops`, the result to report once the proposal is chosen.
         state: the proposal in decoded form.
-        unlinks: the transaction whose link the proposal drops, or empty.
+        unlinked_transaction: the transaction whose link the proposal drops, or empty.
         borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
         backoff_timer: starts the next round. No other round begins while it is set.
@@ -122,7 +122,7 @@ class KeyRounds:
         "round",
         "round_ops",
         "state",
-        "unlinks",
+        "unlinked_transaction",
         "wait_queue",
         "wait_queue_timer",
     )
@@ -133,8 +133,8 @@ class KeyRounds:
         self.round_ops: list[PendingOp] = []
         self.results: list[OpResult | Blocked | InDoubt] = []
         self.state = _ABSENT
-        self.unlinks = b""
-        self.borrower: Borrower | None = None
+        self.unlinked_transaction = b""
+        self.borrower: KeyBorrower | None = None
         self.round: Round | None = None
         self.attempts = 0
         self.backoff_timer: asyncio.TimerHandle | None = None

@@ -15,7 +15,7 @@ from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.coordinator.requests import Requests
 from agi.core.dht.errors import DHTError, StorageFull
-from agi.core.dht.protocol.space import Demand, demand_of_op, growth_bound
+from agi.core.dht.protocol.space import SpaceDemand, demand_of_op, growth_bound
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.protocol.wire.node_messages import SpaceCheck, SpaceCheckReply
 from agi.core.dht.replica.node_state import NodeBase
@@ -31,7 +31,7 @@ SpaceCallback: TypeAlias = Callable[[StorageFull | None], None]
 class _Check(NamedTuple):
     """An operation that waits for its replicas' answers. `refusals` has the reason of each replica without space."""
 
-    demand: Demand
+    demand: SpaceDemand
     replicas: tuple[str, ...]
     refusals: dict[str, str]
     decided: SpaceCallback
@@ -53,11 +53,11 @@ class SpaceChecks:
         else:
             self._full_peers.discard(peer)
 
-    def is_ample(self, replicas: tuple[str, ...], size: int) -> bool:
+    def has_ample_space(self, replicas: tuple[str, ...], size: int) -> bool:
         """Whether this node has room for this many bytes, and none of these replicas has reported that it is full."""
         return self._full_peers.isdisjoint(replicas) and self._node.replica.has_room(size)
 
-    def doubtful_demand(self, op: Op) -> Demand | None:
+    def space_to_check(self, op: Op) -> SpaceDemand | None:
         """Returns the space that an operation needs if its replicas may lack it, or None if it needs no space check."""
         # Another coordinator may have applied a retried operation, which only a round can find out (R4).
         if op.retry or not (growth := growth_bound(op)):
@@ -71,9 +71,9 @@ class SpaceChecks:
             demand = demand_of_op(op, replica.newest(op.key), self._node.clock.wall_ms())
         except DHTError:
             return None  # The round reads the other replicas, or reports the damage.
-        return None if demand.frees else demand
+        return None if demand.frees_space else demand
 
-    def check(self, key: bytes, demand: Demand, decided: SpaceCallback) -> None:
+    def check(self, key: bytes, demand: SpaceDemand, decided: SpaceCallback) -> None:
         """Calls `decided` with the error that refuses a write of this key, or with None."""
         me, replicas = self._requests.me, self._requests.replicas(key)
         check = _Check(demand, replicas, {}, decided)

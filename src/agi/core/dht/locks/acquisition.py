@@ -51,7 +51,7 @@ class ObservedLock(NamedTuple):
         return self.record.token or self.version
 
 
-def observed(before: ObservedLock | None, version: int, value: bytes | None, now: float) -> ObservedLock:
+def observe_lock(before: ObservedLock | None, version: int, value: bytes | None, now: float) -> ObservedLock:
     """Returns the `ObservedLock` for a record that was just read, which is `before` if the version is unchanged.
 
     An absent record has version 0. Raises InvalidRequest.
@@ -86,7 +86,7 @@ class LockStore(Protocol):
         """Sends a request to the key's coordinator."""
 
 
-async def write_free(store: LockStore, key: str, token: int, version: int, timeout: float) -> int:
+async def write_released_record(store: LockStore, key: str, token: int, version: int, timeout: float) -> int:
     """Releases a lock by writing a record without a holder. Only such a record may expire (L1). Fencing tokens still
     increase after it has expired, as all versions do (R8)."""
     return await store.write_record(key, pack_lock(LockRecord("", 0, token)), TOKEN_RETENTION_MS, version, timeout)
@@ -246,7 +246,7 @@ class Acquisition:
             try:
                 seen = await self._store.read_record(self._key, within_s)
                 if seen.version <= bound_to or seen.record.holder == self._holder:
-                    await write_free(self._store, self._key, seen.token, seen.version, within_s)
+                    await write_released_record(self._store, self._key, seen.token, seen.version, within_s)
                 return
             except DHTError as error:
                 if not (is_transient(error) or isinstance(error, VersionConflict)):

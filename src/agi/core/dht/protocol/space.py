@@ -1,6 +1,6 @@
 """Decides which writes a full store admits (S1).
 
-Every write is reduced to a `Demand`, whatever path it takes, and `admit` alone judges it:
+Every write is reduced to a `SpaceDemand`, whatever path it takes, and `admit` alone judges it:
 
     the write                                     needs
     frees space, and stores little or nothing     nothing
@@ -63,7 +63,7 @@ _REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
 """The keys of a large Redis collection's parts, and the start of its manifest (parts/redis_trees.py)."""
 
 
-class Demand(NamedTuple):
+class SpaceDemand(NamedTuple):
     """What a write asks of a store.
 
     Attributes:
@@ -75,21 +75,21 @@ class Demand(NamedTuple):
     size: int
 
     @property
-    def frees(self) -> bool:
+    def frees_space(self) -> bool:
         return self.growth < 0 and self.size <= SMALL_BYTES
 
     @property
     def adds(self) -> bool:
         return self.growth > IGNORED_GROWTH_BYTES
 
-    def without(self, stored: Demand) -> Demand:
+    def without(self, stored: SpaceDemand) -> SpaceDemand:
         """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole
         transaction adds data, the remainder also counts as adding data, so that both are admitted by the same rule."""
         growth = max(self.growth - max(stored.growth, 0), IGNORED_GROWTH_BYTES + 1) if self.adds else self.growth
-        return Demand(growth, self.size - stored.size)
+        return SpaceDemand(growth, self.size - stored.size)
 
 
-FREES_SPACE = Demand(-1, 0)
+FREES_SPACE = SpaceDemand(-1, 0)
 """The demand of a write that counts as freeing space, whatever its size."""
 
 
@@ -101,7 +101,7 @@ class SpaceLimits(Protocol):
     def check_reserve(self, growth: int, size: int) -> None: ...
 
 
-def admit(store: SpaceLimits, demands: Iterable[Demand], *, are_copies: bool = False, queued: int = 0) -> None:
+def admit(store: SpaceLimits, demands: Iterable[SpaceDemand], *, are_copies: bool = False, queued: int = 0) -> None:
     """Raises StorageFull unless the store admits all of these writes.
 
     Args:
@@ -109,7 +109,7 @@ def admit(store: SpaceLimits, demands: Iterable[Demand], *, are_copies: bool = F
             others. They may use the reserve even if they add data.
         queued: the bytes that were admitted earlier, and have not reached the store yet.
     """
-    limited = [demand for demand in demands if not demand.frees]
+    limited = [demand for demand in demands if not demand.frees_space]
     if not limited:
         return
     growth, size = _sum(limited)
@@ -119,14 +119,14 @@ def admit(store: SpaceLimits, demands: Iterable[Demand], *, are_copies: bool = F
         store.check_reserve(growth, size + queued)
 
 
-def _sum(demands: list[Demand]) -> Demand:
-    return Demand(sum(demand.growth for demand in demands), sum(demand.size for demand in demands))
+def _sum(demands: list[SpaceDemand]) -> SpaceDemand:
+    return SpaceDemand(sum(demand.growth for demand in demands), sum(demand.size for demand in demands))
 
 
-def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand:
+def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceDemand:
     """Returns the demand of changing a key's value. None stands for an absent key."""
     if new is None:
-        return FREES_SPACE if old is None else Demand(-_stored_bytes(key, old), 0)
+        return FREES_SPACE if old is None else SpaceDemand(-_stored_bytes(key, old), 0)
     size = _stored_bytes(key, new)
     if (queue_key := _QUEUE_KEY.match(key)) is not None:
         kind = queue_key[1]
@@ -138,18 +138,20 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> Demand
         ):  # A submitted job starts, ends or is cancelled.
             return FREES_SPACE
         if _moves_jobs(kind, new):
-            return Demand(-1, size)
+            return SpaceDemand(-1, size)
     elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_RECEIPT_MARK in new):
         return FREES_SPACE  # It belongs to a delete, or records the result of a write that was admitted.
     elif key.startswith(DEFINITIONS) and old is not None and _drops_collection(new):
         return FREES_SPACE
     elif key.startswith(LOCK_PREFIX):
-        return Demand(0, size)  # A lock is temporary, and its holder may be about to delete.
+        return SpaceDemand(0, size)  # A lock is temporary, and its holder may be about to delete.
     elif key.startswith(_REDIS_PART_PREFIXES) and is_moved(new):
-        return Demand(-1, max(size, SMALL_BYTES + 1))  # One removal may rewrite many parts, so none counts as small.
+        return SpaceDemand(
+            -1, max(size, SMALL_BYTES + 1)
+        )  # One removal may rewrite many parts, so none counts as small.
     elif old is not None and (manifest := _REDIS_MANIFEST.match(new)) and is_moved(new[manifest.end() :]):
-        return Demand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
-    return Demand(size if old is None else len(new) - len(old), size)
+        return SpaceDemand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
+    return SpaceDemand(size if old is None else len(new) - len(old), size)
 
 
 def _stored_bytes(key: bytes, value: bytes) -> int:
@@ -174,17 +176,17 @@ def _moves_jobs(kind: bytes, value: bytes) -> bool:
     return kind == b"job-dead" or (kind == b"piece" and is_moved(value))
 
 
-def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> Demand:
+def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> SpaceDemand:
     """Returns the demand of changes that are committed together, each given as (key, old value, new value)."""
     demands = {key: demand_of_change(key, old, new) for key, old, new in changes}
     growth, size = _sum(list(demands.values()))
     if any(demand.adds for demand in demands.values()):
-        return Demand(growth, size)
+        return SpaceDemand(growth, size)
     # Several counters may each gain a digit. Completing a job frees more than that.
-    return Demand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else IGNORED_GROWTH_BYTES), size)
+    return SpaceDemand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else IGNORED_GROWTH_BYTES), size)
 
 
-def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> Demand:
+def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> SpaceDemand:
     """Returns the demand of replacing a stored record with another. Raises StorageCorrupt."""
     if is_deletion(record):
         return FREES_SPACE
@@ -215,15 +217,15 @@ def growth_bound(op: Op) -> int:
     return _stored_bytes(op.key, op.value)
 
 
-def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> Demand:
+def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> SpaceDemand:
     """Returns the demand of a consensus operation, were it applied to this record. Raises StorageCorrupt."""
     if op.kind == QUEUE:
         size = _stored_bytes(op.key, op.value)
-        return Demand(size, size) if adds_inline_jobs(op.value) else FREES_SPACE
+        return SpaceDemand(size, size) if adds_inline_jobs(op.value) else FREES_SPACE
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
         return demand_of_change(op.key, before.value, after.value)
     if op.tx.demand is not None:
-        return Demand(*op.tx.demand)
+        return SpaceDemand(*op.tx.demand)
     return FREES_SPACE if op.tx.keeps or op.tx.deletes else demand_of_change(op.key, before.value, op.value)

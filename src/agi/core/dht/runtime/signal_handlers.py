@@ -25,7 +25,7 @@ _set_raw_handler, _get_raw_handler = _signal.signal, _signal.getsignal
 _SIGNALS = sorted(signal.valid_signals())
 _this_thread = threading.local()
 system.at_fork(after_in_child=lambda: vars(_this_thread).clear())  # The thread that forks becomes the main one.
-_hidden: list[ContextVar[Any]] = []
+_hidden_variables: list[ContextVar[Any]] = []
 
 
 def result_of(future: Future[T]) -> T:
@@ -43,7 +43,7 @@ def result_of(future: Future[T]) -> T:
 
 def hide_from_handlers(variable: ContextVar[T | None]) -> None:
     """Makes a context variable read as None in signal handlers. Call `wrap_handlers` before giving it a value."""
-    _hidden.append(variable)
+    _hidden_variables.append(variable)
 
 
 def wrap_handlers() -> None:
@@ -70,7 +70,7 @@ class _WrappedHandler:
         self.handler = handler
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        tokens = [variable.set(None) for variable in _hidden]
+        tokens = [variable.set(None) for variable in _hidden_variables]
         try:
             self.handler(number, frame)
         finally:

@@ -34,7 +34,7 @@ def leave() -> None:
 
 def absolute(path: str | Path) -> Path:
     """Makes a user's path absolute, relative to the original working directory, and expands `~`."""
-    return Path(_start_cwd or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's raises for unknown users
+    return Path(_start_cwd or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's fails for unknown users
 
 
 def child_cwd() -> Path | None:

@@ -126,8 +126,8 @@ class Filter:
         }
 
     def filter_for_list_fields(self, *, basic: bool) -> bytes:
-        """Returns an encoded filter that selects the items that an older node, one without `Hello.list_filters`, may
-        match wrongly: at least those with a list in a compared field (M11). `basic` selects the syntax of version
+        """Returns an encoded filter that selects the items that an older node, one without `Hello.filters_match_lists`,
+        may match wrongly: at least those with a list in a compared field (M11). `basic` selects the syntax of version
         0.7."""
         if basic:
             return encode({NESTED: {"$gte": ""}})

@@ -28,7 +28,7 @@ store takes, for the WAL of the deletions and for the writes since the last resi
 FIRST_BYTES, MARGIN_SHARE = 2 * MIB, 4
 """A store with less data than FIRST_BYTES reserves nothing. The margin of a larger one is FIRST_BYTES plus the data
 size divided by MARGIN_SHARE, up to STEP_BYTES."""
-LOW_BYTES = 128 * MIB
+LOW_SPACE_BYTES = 128 * MIB
 """A disk with less free space than this may soon be full, so even an empty store reserves the whole margin on it."""
 REMOVAL_SPACE_BYTES_MAX = 384 * MIB
 """The room for removing records is limited to this, or to the size of the tables divided by SHARE if that is more. It
@@ -76,7 +76,7 @@ class Reserve:
 
     def is_low(self) -> bool:
         """Whether the disk may soon be full. Raises OSError."""
-        return self.free_bytes() < LOW_BYTES
+        return self.free_bytes() < LOW_SPACE_BYTES
 
     def release(self) -> bool:
         """Empties the placeholder file, so that deletions can use its disk space. Returns whether that freed any.
@@ -95,8 +95,9 @@ class Reserve:
         return bool(logs)
 
     def fit(self, data_bytes: int, emptying_bytes: int = 0, *, may_shrink: bool = True) -> bool:
-        """Resizes the placeholder file that reserves disk space to `wanted_bytes`, but using at most half of the free
-        space, and no more than a quota allows. A file that has been emptied for a full disk is left to `restore`.
+        """Resizes the placeholder file that reserves disk space to `target_reserve_bytes`, but using at most half of
+        the free space, and no more than a quota allows. A file that has been emptied for a full disk is left to
+        `restore`.
 
         Returns whether it reached the target size. May run in any thread. Raises OSError.
         """
@@ -112,8 +113,8 @@ class Reserve:
     def _resize(self, data_bytes: int, emptying_bytes: int, may_shrink: bool) -> bool:
         size = self._path.stat().st_size if self._path.exists() else 0
         free = self.free_bytes()
-        is_low, available = size + free < LOW_BYTES, size + free // 2
-        target = wanted_bytes(data_bytes, emptying_bytes, is_low=is_low)
+        is_low, available = size + free < LOW_SPACE_BYTES, size + free // 2
+        target = target_reserve_bytes(data_bytes, emptying_bytes, is_low=is_low)
         wanted = target if target <= available else available // MIB * MIB
         if wanted < min(target, STEP_BYTES):  # The disk is too small to spare a useful reserve.
             wanted = size
@@ -185,12 +186,12 @@ def removal_bytes_of(records: int, key_bytes: float, table_bytes: int) -> int:
     )
 
 
-def wanted_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bool = False) -> int:
+def target_reserve_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bool = False) -> int:
     """Returns the size of the reserve for this much data.
 
     Args:
         emptying_bytes: the free space that it takes to reopen the store and remove all of its records.
-        is_low: whether the disk has less than LOW_BYTES.
+        is_low: whether the disk has less than LOW_SPACE_BYTES.
     """
     if data_bytes < FIRST_BYTES and not is_low:
         return 0

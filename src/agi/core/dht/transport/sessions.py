@@ -44,7 +44,7 @@ class PeerSession:
         "name",
         "permissions",
         "principal",
-        "reads_links",
+        "reads_linked_records",
         "refused",
         "run_id",
     )
@@ -68,7 +68,7 @@ class PeerSession:
         self.author = author_of(principal, name)
         """The name that identifies this client's writes when retries are deduplicated. It includes the authenticated
         user, so that one user cannot pass requests off as another's retries by using the same client name."""
-        self.reads_links = False
+        self.reads_linked_records = False
         """Whether the process can decode the linked records of a one-round commit (X25)."""
         self.links: list[Link] = []
         self.refused: dict[int, None] = {}
@@ -79,7 +79,7 @@ class PeerSession:
     def sees_transaction_state(self) -> bool:
         """Whether the other process may receive the body of a record that a transaction has touched. The body may be
         that of a linked record, which older versions cannot decode and which reveals other keys (X25)."""
-        return self.reads_links and (self.permissions is None or b"" in self.permissions.readable)
+        return self.reads_linked_records and (self.permissions is None or b"" in self.permissions.readable)
 
     @property
     def key(self) -> tuple[str, str, str]:
@@ -167,7 +167,7 @@ class PeerSessions:
         if hello.kind == "client" and not run_id:  # Older clients do not identify which links belong together.
             run_id = f"link {next(self._nameless)}"
         fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, permissions)
-        fresh.reads_links = hello.reads_links
+        fresh.reads_linked_records = hello.reads_linked_records
         session = self._by_key.get(fresh.pool)
         if session is not None and session.run_id != run_id:
             for earlier in session.links.copy():  # These links belong to an earlier process.

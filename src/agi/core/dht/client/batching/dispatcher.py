@@ -497,13 +497,13 @@ class Dispatcher:
         for batch in self.batches():
             batch.prolong(now, stall_s)
 
-    def extend(self, node: Remote, since: float, now: float) -> None:
+    def extend_deadlines(self, node: Remote, since: float, now: float) -> None:
         """Gives the batches that are waiting for a node more time, because its links were busy with a slow message from
         `since` until `now`."""
         coordinated = [batch for batch in self.coordinated.values() if batch.asked.node_id == node.node_id]
         direct = *self.reads.postpone(node, now), *self.puts.waiting_for(node)
         for batch in (*coordinated, *direct, *self.pacing.batches()):
-            batch.extend(since, now)
+            batch.extend_deadline(since, now)
 
     def fail_late(self, now: float) -> None:
         """Fails the batches whose deadline has passed."""

@@ -146,7 +146,7 @@ class Connections:
         identity = self._wire.identity
         principal = identity.principal.uri_with_expiry if identity is not None else ""
         hello = Hello(PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id)
-        hello.principal, hello.reads_links = principal, True
+        hello.principal, hello.reads_linked_records = principal, True
         return hello
 
     async def ask_at(self, address: str, timeout_s: float) -> Link:
@@ -306,7 +306,7 @@ class Connections:
         links, hello = await self._open_links(connection)
         node.run_id, node.host_table = hello.run_id, hello.host_table
         node.searches, node.filters = hello.searches, hello.filters
-        node.list_filters = hello.list_filters
+        node.filters_match_lists = hello.filters_match_lists
         node.links = links
         node.heard = self._ticks.now
         connection.lost.clear()

@@ -52,7 +52,7 @@ class NodeRequests:
         if future is not None and not future.done():
             future.set_result(answer)
 
-    def extend(self, name: str, seconds: float) -> None:
+    def extend_deadlines(self, name: str, seconds: float) -> None:
         """Postpones by `seconds` the deadlines of the pending requests to a node."""
         for node, _, timeout in self._pending.values():
             if node == name and not timeout.expired() and (when := timeout.when()) is not None:

@@ -86,7 +86,7 @@ class TopologyTracker:
         topology = await self._topology_at(address, greet_s)
         if len(topology["members"]) == 1 and len(self._cluster.given) > 1:
             topology = await self._find_former_cluster(topology["members"][0], address, greet_s) or topology
-        if self._cluster.is_impostor(topology):
+        if self._cluster.is_foreign_cluster(topology):
             raise ProtocolMismatch(f"the node at {address} belongs to another cluster than before")
         self.adopt(topology)
 

@@ -145,7 +145,7 @@ class Gateway:
         return call.trace or f"{self.name}:{call.number}"
 
     @contextlib.contextmanager
-    def long_call(self, what: str, most: int) -> Iterator[None]:
+    def admit_long_call(self, what: str, most: int) -> Iterator[None]:
         """Counts a long-running call towards the limit `most` instead of CALLS_MAX, so that it cannot crowd out short
         calls. Raises Overloaded."""
         if self._lasting[what] >= most:

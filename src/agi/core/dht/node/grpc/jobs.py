@@ -95,7 +95,7 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
     until = asyncio.get_running_loop().time() + wait_s
     try:
         if (record := await records.current(request.id)).is_pending and wait_s:
-            with gateway.long_call("waiting for results", RESULT_WAITERS_MAX):
+            with gateway.admit_long_call("waiting for results", RESULT_WAITERS_MAX):
                 record = await _follow(gateway, call, records, record, until)
         response = pb.GetJobResponse(
             found=True,

@@ -37,9 +37,9 @@ from agi.core.dht.locks.acquisition import (
     Acquisition,
     Grant,
     ObservedLock,
-    observed,
+    observe_lock,
     pause,
-    write_free,
+    write_released_record,
 )
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import ServiceCall, result_of
@@ -51,7 +51,7 @@ from agi.core.dht.protocol.registers.locks import (
     HOLDER_BYTES_MAX,
     LEASE_MS_MAX,
     LEASE_MS_MIN,
-    LEAVE,
+    LEAVE_QUEUE,
     MARGIN,
     LockRecord,
     holder_s,
@@ -63,7 +63,7 @@ from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency, lock_key
 
-LEASE_MS = 10_000
+DEFAULT_LEASE_MS = 10_000
 """The lease of a request that specifies none."""
 WAITERS_MAX = 4096
 """How many AcquireLock calls a node serves at a time. Further ones fail with Overloaded."""
@@ -74,7 +74,7 @@ FORWARD_TIMEOUT_S = 1.0
 """How long a node waits for the key's coordinator to write a record before it tries the next node."""
 AVOID_COORDINATOR_S = 5.0
 """How long a call avoids a coordinator that was not serving or did not answer."""
-LAST_ATTEMPT_S = 1.0
+LAST_ATTEMPT_MARGIN_S = 1.0
 """A wait ends this long before the call's deadline, so that a last attempt can finish."""
 
 LockRequest: TypeAlias = "pb.AcquireLockRequest | pb.RenewLockRequest | pb.ReleaseLockRequest"
@@ -89,7 +89,7 @@ def checked(request: LockRequest, call: ServiceCall) -> Update:
             f"got {request.holder!r:.40}"
         )
     if isinstance(request, pb.AcquireLockRequest):
-        if not LEASE_MS_MIN <= (request.lease_ms or LEASE_MS) <= LEASE_MS_MAX:
+        if not LEASE_MS_MIN <= (request.lease_ms or DEFAULT_LEASE_MS) <= LEASE_MS_MAX:
             raise InvalidTTL(f"lease_ms must be between {LEASE_MS_MIN} and {LEASE_MS_MAX}; got {request.lease_ms}")
         if request.wait_ms > WAIT_S_MAX * 1000:
             raise InvalidRequest(f"wait_ms must be at most {WAIT_S_MAX * 1000:.0f}; got {request.wait_ms}")
@@ -117,7 +117,7 @@ class _NodeLockStore:
         reply: GetReply = await replied(self._node.ready_coordinator().get, message, self._trace)
         (record,) = reply.records
         version, value = (0, None) if record is None else (hlc_of(record), record[HEADER:])
-        self._seen = observed(self._seen, version, value, self.clock.boottime())
+        self._seen = observe_lock(self._seen, version, value, self.clock.boottime())
         return self._seen
 
     def remember(self, key: str, seen: ObservedLock) -> None:
@@ -160,7 +160,7 @@ class _NodeLockStore:
     def leave_queue(self, key: str, holder: str, *, any_attempt: bool = False) -> None:
         """Removes the holder from the lock's wait queue if this call has waited there. With `any_attempt`, also if an
         earlier call has."""
-        request = LockWait(0, LEAVE, key.encode(), 0, holder)
+        request = LockWait(0, LEAVE_QUEUE, key.encode(), 0, holder)
         name = self._coordinator(request.key) if any_attempt else self._queued_at
         if name == self._node.node_id and self._node.coordinator is not None:
             self._node.coordinator.proposer.lock_queues.start(request, lambda reply: None)
@@ -206,7 +206,7 @@ class _RepeatableAcquisition(Acquisition):
 
 
 async def acquire(gateway: Gateway, message: Update, call: ServiceCall) -> pb.LockLease:
-    with gateway.long_call("acquiring locks", WAITERS_MAX):
+    with gateway.admit_long_call("acquiring locks", WAITERS_MAX):
         return await LockCall(gateway.node, call).acquire()
 
 
@@ -238,9 +238,9 @@ class LockCall:
         if (left_s := self._call.context.time_remaining()) is None:
             within_s += wait_s
         else:
-            within_s = max(within_s, left_s - LAST_ATTEMPT_S)  # `budget_s` is at most an hour.
-            wait_s = min(wait_s, max(within_s / 2, within_s - LAST_ATTEMPT_S))
-        lease_ms, until = request.lease_ms or LEASE_MS, self._clock.monotonic() + wait_s
+            within_s = max(within_s, left_s - LAST_ATTEMPT_MARGIN_S)  # `budget_s` is at most an hour.
+            wait_s = min(wait_s, max(within_s / 2, within_s - LAST_ATTEMPT_MARGIN_S))
+        lease_ms, until = request.lease_ms or DEFAULT_LEASE_MS, self._clock.monotonic() + wait_s
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
         try:
             async with self._within_timeout(within_s):
@@ -270,7 +270,7 @@ class LockCall:
             while seen.record.holder == self._holder or (not seen.record.holder and seen.version == first.version):
                 was_held |= bool(seen.record.holder)
                 async with _reread_on_conflict(seen):
-                    await write_free(self._store, self._key, seen.token, seen.version, self._step_s)
+                    await write_released_record(self._store, self._key, seen.token, seen.version, self._step_s)
                     break
                 seen = await self._store.read_record(self._key, self._step_s)
         return pb.ReleaseLockResponse(was_held=was_held)

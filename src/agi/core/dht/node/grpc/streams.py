@@ -64,7 +64,7 @@ removes the rest (node/chunk_gc.py)."""
 
 
 async def get_stream(gateway: Gateway, message: Get | Update, call: ServiceCall) -> None:
-    with gateway.long_call("streaming values", STREAMS_MAX):
+    with gateway.admit_long_call("streaming values", STREAMS_MAX):
         await _send_value(gateway.node, call, await gateway.stored(message, call))
 
 
@@ -82,7 +82,7 @@ async def put_stream(gateway: Gateway, message: Update, call: ServiceCall) -> pb
         return cast(pb.PutResponse, await gateway.once(call, content, partial(write, content))).version
 
     gateway.node.ready_coordinator()
-    with gateway.long_call("streaming values", STREAMS_MAX):
+    with gateway.admit_long_call("streaming values", STREAMS_MAX):
         return pb.PutResponse(version=await Upload(gateway.node, call, message.ops[0]).run(commit))
 
 

@@ -41,7 +41,7 @@ class Ballots:
         self._caught_up_at = -inf
         """When the clock will have made up for the milliseconds that were taken early."""
 
-    def exceed(self, other: bytes) -> None:
+    def advance_past(self, other: bytes) -> None:
         """Makes all later rounds begin above this ballot."""
         if ms_of(other) >= self.ms:
             self.ms = ms_of(other)
@@ -67,7 +67,7 @@ class Ballots:
         self._keys.add(key)
         return ballot(self.ms, self._proposer)
 
-    def overwrite(self, key: bytes, stored: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
+    def ballot_for_overwrite(self, key: bytes, stored: bytes | None, promise: bytes, wall_ms: int, now: float) -> bytes:
         """Returns the ballot for overwriting the record `stored` of a key that has only one acceptor (X12). `promise`
         is that acceptor's highest promise. If this proposer wrote the record and no higher round was promised since,
         the ballot continues the record's round. Raises StorageCorrupt."""
@@ -77,7 +77,7 @@ class Ballots:
             if is_mine and round_ >= promise and (following := next_ballot(stored[:BALLOT_BYTES])):
                 return following
             promise = max(promise, round_)
-        self.exceed(promise)
+        self.advance_past(promise)
         following = next_ballot(self.begin(key, wall_ms, now))
         if self.ms > MS_MAX:  # No clock gets this far, so a peer or the store has supplied a damaged ballot.
             raise StorageCorrupt(f"a ballot's time must be at most {MS_MAX} ms; got {self.ms}")

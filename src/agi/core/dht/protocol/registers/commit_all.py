@@ -36,7 +36,7 @@ _decode = msgspec.msgpack.Decoder(
 """Decodes the value of a COMMIT_ALL: for each key, the version read and any new value with its TTL and expiry time."""
 
 
-class WholeTransaction(NamedTuple):
+class OneRoundTransaction(NamedTuple):
     """A transaction's read set and writes. `versions` has the version that it read of each key, anchor first, and
     `writes` a COMMIT operation for each written key."""
 
@@ -44,7 +44,7 @@ class WholeTransaction(NamedTuple):
     writes: dict[bytes, Op]
 
 
-def parse(op: Op) -> WholeTransaction:
+def parse(op: Op) -> OneRoundTransaction:
     """Decodes a COMMIT_ALL. Raises InvalidRequest if it does not match the keys whose permissions were checked."""
     assert op.tx is not None
     keys = op.tx.keys
@@ -54,7 +54,7 @@ def parse(op: Op) -> WholeTransaction:
         raise InvalidRequest(f"a one-phase commit cannot be decoded: {error}") from None
     if not 0 < op.delta <= len(parts) == len(keys) == len(set(keys)) or keys[0] != op.key or not all(keys):
         raise InvalidRequest("a one-phase commit must list each key once, starting with its anchor")
-    transaction = WholeTransaction({}, {})
+    transaction = OneRoundTransaction({}, {})
     for index, (key, (version, new)) in enumerate(zip(keys, parts, strict=True)):
         if (new is not None) != (index < op.delta):
             raise InvalidRequest(f"a one-phase commit must write exactly its first {op.delta} keys")
@@ -71,7 +71,7 @@ def parse(op: Op) -> WholeTransaction:
 
 
 def decide(
-    transaction: WholeTransaction,
+    transaction: OneRoundTransaction,
     states: Mapping[bytes, State],
     now_ms: int,
     uncertainty_ms: int,

@@ -688,7 +688,7 @@ class Round:
         return not self.accepting and self._enough()
 
     @property
-    def is_vouched(self) -> bool:
+    def is_confirmed_by_quorum(self) -> bool:
         """Whether every replica that has promised returned the same record, and none has flagged it (X23)."""
         return not self._is_split and self.found is not None and not self.found[FLAGS] & UNVOTED
 

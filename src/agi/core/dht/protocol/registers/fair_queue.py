@@ -24,7 +24,7 @@ refused, but the client keeps its position."""
 CLIENTS_MAX = 4096
 
 
-class ReturnTimes:
+class ClientRetryTimes:
     """Tracks how long each client takes to retry, so that distant clients get longer reservations."""
 
     def __init__(self) -> None:
@@ -62,7 +62,7 @@ class WaitQueue(Generic[T]):
 
     __slots__ = ("_retry_times", "_slots")
 
-    def __init__(self, times: ReturnTimes) -> None:
+    def __init__(self, times: ClientRetryTimes) -> None:
         self._slots: OrderedDict[bytes, _QueueSlot[T]] = OrderedDict()
         self._retry_times = times
 

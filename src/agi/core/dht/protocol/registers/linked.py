@@ -37,7 +37,7 @@ from agi.core.dht.protocol.registers.consensus import (
 
 NO_TRACE, HAS_LINK, HAS_COMMIT_RECORD = 0, 1, 2
 """The results of a PROBE."""
-PASSING_KINDS = frozenset((PROBE, RESOLVE, FORGET))
+KINDS_ALLOWED_IN_DOUBT = frozenset((PROBE, RESOLVE, FORGET))
 """The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""
 FINISHED_COMMITS_MAX = 16_384
 """How many committed transactions a coordinator remembers after their last link is gone, so that later writes can drop

@@ -26,7 +26,7 @@ MARGIN = 1 / 8
 RENEW_AFTER = 1 / 3
 """The fraction of the lease after which it is renewed, which leaves time for two failed renewals."""
 HOLDER_BYTES_MAX = 256
-LEAVE = -1
+LEAVE_QUEUE = -1
 """The `timeout_ms` of a LockWait with which a waiter leaves the queue. An older node only reports the lock's age."""
 
 

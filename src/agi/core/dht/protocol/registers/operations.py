@@ -37,7 +37,7 @@ from agi.core.dht.protocol.registers.consensus import (
     with_refusal,
 )
 from agi.core.dht.protocol.registers.fences import KeyFence
-from agi.core.dht.protocol.registers.linked import PASSING_KINDS
+from agi.core.dht.protocol.registers.linked import KINDS_ALLOWED_IN_DOUBT
 from agi.core.dht.protocol.registers.queues import apply_encoded
 from agi.core.dht.protocol.registers.transactions import apply_step
 from agi.core.dht.protocol.wire.messages import Op, OpResult
@@ -60,7 +60,7 @@ def apply(
     finds no value to change. A fenced operation raises the key's fence, and with it the version, even if the value is
     unchanged.
     """
-    if state.link is not None and op.kind not in PASSING_KINDS:
+    if state.link is not None and op.kind not in KINDS_ALLOWED_IN_DOUBT:
         violated("X20", f"an operation must wait while its key is in doubt; got one of kind {op.kind}")
     if 0 < state.expires_ms <= now_ms:
         state = _delete_expired(state, now_ms, tick)

@@ -121,7 +121,7 @@ def waits_for_expiry(op: Op, intent: Intent) -> bool:
     return op.kind == LOOK and intent.admits_reads and op.fence is None and op.name != CLEANUP_NAME
 
 
-def is_as_read(version: int, since: int, state: State, floor: int) -> bool:
+def is_unchanged_since_read(version: int, since: int, state: State, floor: int) -> bool:
     """Whether the key is still as the transaction read it: at this version, or absent if `version` is 0 (X3). An abort
     marker above `since` counts as a change."""
     if version:
@@ -223,7 +223,7 @@ def _check(op: Op, step: TransactionStep, state: State, floor: int) -> None:
     if not has_own_intent and not step.waits:  # A request for a lock has waited its turn, and has no read to check.
         if state.intent is not None:
             raise VersionConflict("another transaction has a write intent on the key", version=state.version)
-        if not is_as_read(op.version, step.since, state, floor):
+        if not is_unchanged_since_read(op.version, step.since, state, floor):
             version = state.version if state.value is not None else 0
             raise VersionConflict("the key has changed since the transaction read it", version=version)
     if op.kind == COMMIT and step.keys and len(state.commit_records) >= COMMIT_RECORDS_MAX:
@@ -320,7 +320,7 @@ def _try_abort(
     if own_intent is not None:
         can_commit = True
     elif step.version:
-        can_commit = is_as_read(step.version, step.since, state, 0)
+        can_commit = is_unchanged_since_read(step.version, step.since, state, 0)
     else:  # A key that exists now may be absent again when COMMIT arrives, unless its version is above `since`.
         can_commit = max(state.version, state.abort_marker) <= step.since
     if not can_commit:

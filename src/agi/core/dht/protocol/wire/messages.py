@@ -121,13 +121,13 @@ class Hello(Message):
     """How many nodes start together on the sender's host. 0 from an older node, which assigns no host labels."""
     restoring: str = ""
     """The snapshot whose restore into the sender's cluster has not finished. A joining node inherits it (B7)."""
-    list_filters: bool = False
+    filters_match_lists: bool = False
     """The sender's equality and membership filters look at the elements of a list (M11)."""
-    checks_tokens: bool = False
+    checks_fencing_tokens: bool = False
     """As a coordinator, the sender checks an old fencing token against its lock (L5)."""
     checks_space: bool = False
     """The sender answers SpaceCheck (S2)."""
-    reads_links: bool = False
+    reads_linked_records: bool = False
     """The sender can decode the linked records of a one-round commit (X25). Clients set it too."""
     reclaims_when_full: bool = False
     """The sender can collect garbage although it is too full to close (G6)."""
@@ -620,15 +620,15 @@ class RegisterPromises(Message):
 
 
 class RegisterAccept(Request):
-    """A batch of Paxos Accept requests for these register records. `freeing` lists the indexes of those that belong to
-    a transaction that frees space, which a replica cannot tell from one record. If there are `groups`, they are the
-    sizes of consecutive runs of records, each with all records of one transaction (X12)."""
+    """A batch of Paxos Accept requests for these register records. `space_freeing_indexes` lists the indexes of those
+    that belong to a transaction that frees space, which a replica cannot tell from one record. If there are `groups`,
+    they are the sizes of consecutive runs of records, each with all records of one transaction (X12)."""
 
     epoch: int
     trace: str
     keys: list[bytes]
     records: list[Record]
-    freeing: list[int] = []
+    space_freeing_indexes: list[int] = []
     groups: list[Annotated[int, msgspec.Meta(gt=0)]] = []
 
 

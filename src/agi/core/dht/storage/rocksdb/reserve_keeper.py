@@ -26,9 +26,9 @@ _log = structlog.get_logger("agi.core.dht.storage.rocksdb.reserve_keeper")
 
 CHECK_S, IDLE_S, FAILED_S = 0.5, 2.0, 15.0
 """How often a store resizes its reserve: normally, while it is idle, and while a quota prevents restoring it."""
-CHECK_BYTES = 1 << 20
+CHECK_INTERVAL_BYTES = 1 << 20
 """The reserve is also checked after this many bytes were written, because an upload can fill the disk in less time."""
-LOG_BYTES = 2 << 20
+LOW_SPACE_WAL_BYTES_MAX = 2 << 20
 """While the disk is low on space, a longer WAL is flushed. The smallest reserve could otherwise not hold its replay,
 and the WAL of the deletions themselves would fill it."""
 STALE_SHARE = 16
@@ -94,7 +94,7 @@ class ReserveKeeper:
         """
         try:
             data_bytes = self._data_bytes(engine)
-            used, half = self._file_bytes(engine), sizes.wanted_bytes(data_bytes, is_low=True) // 2
+            used, half = self._file_bytes(engine), sizes.target_reserve_bytes(data_bytes, is_low=True) // 2
             free = self.free_bytes(engine)
         except OSError:
             return 0
@@ -106,20 +106,22 @@ class ReserveKeeper:
         """Counts a write, and wakes the background task if the reserve needs resizing. A small store that has outgrown
         its reserve resizes it immediately instead, because it might not even reopen if it filled its disk now."""
         self._written += size
-        if self._written - self._checked < CHECK_BYTES:
+        if self._written - self._checked < CHECK_INTERVAL_BYTES:
             return
         self._checked = self._written
         if self._is_low or self._store.short is not None:
             self._grown.set()
             with contextlib.suppress(OSError):
-                self._is_flush_overdue = wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES + CHECK_BYTES
+                self._is_flush_overdue = (
+                    wal_check.wal_bytes(self._reserve.directory) > LOW_SPACE_WAL_BYTES_MAX + CHECK_INTERVAL_BYTES
+                )
         if self._store.short is not None:
             return
         try:
             data_bytes, fitted = self._data_bytes(engine), max(self._fitted, 0)
             if data_bytes < sizes.FIRST_BYTES or data_bytes - fitted < fitted // STALE_SHARE:
                 return
-            covered = 0 if fitted < sizes.FIRST_BYTES else fitted + fitted // sizes.MARGIN_SHARE + CHECK_BYTES
+            covered = 0 if fitted < sizes.FIRST_BYTES else fitted + fitted // sizes.MARGIN_SHARE + CHECK_INTERVAL_BYTES
             if covered < data_bytes < 2 * WRITE_BUFFERS_BYTES and not self._is_low:
                 self._fitted = data_bytes if self._reserve.fit(data_bytes, self._bytes_needed_to_empty(engine)) else -1
             else:
@@ -168,7 +170,9 @@ class ReserveKeeper:
         self._is_low = await in_thread(self._reserve.is_low)
         if self._writable() is engine:
             engine.adjust_write_stalls(may_lack_room=self._is_low or short is not None)
-        if (self._is_low or short is not None) and wal_check.wal_bytes(self._reserve.directory) > LOG_BYTES:
+        if (self._is_low or short is not None) and wal_check.wal_bytes(
+            self._reserve.directory
+        ) > LOW_SPACE_WAL_BYTES_MAX:
             await self._compactor.flush()
             if short is not None:
                 with contextlib.suppress(StorageError):  # A failed compaction must not prevent restoring the reserve.
@@ -200,7 +204,7 @@ class ReserveKeeper:
         """Restores the released reserve if there is room, and returns whether it did. If the allocation fails although
         the file system shows enough free space, the limit that it hit is remembered as a quota."""
         data_bytes = max(self._data_bytes(engine), sizes.FIRST_BYTES)  # An empty file would mean that it is in use.
-        wanted = sizes.wanted_bytes(data_bytes, self._bytes_needed_to_empty(engine), is_low=self._is_low)
+        wanted = sizes.target_reserve_bytes(data_bytes, self._bytes_needed_to_empty(engine), is_low=self._is_low)
         needed = wanted + min(wanted, sizes.SPARE_BYTES)
         if not self._compactor.settled(engine) or engine.compacting:
             needed += min(wanted, sizes.BYTES_MAX)
