@@ -17,6 +17,8 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 from unittest import mock
 
+import pytest
+
 from agi.core.dht.runtime.clock import SystemClock
 
 START_S = 1000.0
@@ -85,6 +87,12 @@ class StillLoop(asyncio.SelectorEventLoop):
         if not work.done():
             self._waits.until_ready(BLOCKED_S)
         return result
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        """Lets a test's timeout end the loop. It mostly interrupts a callback, because this loop never waits."""
+        if isinstance(error := context.get("exception"), pytest.fail.Exception):
+            raise error
+        super().call_exception_handler(context)
 
     def _wall_ms(self) -> int:
         return self._start_ms + int(self._waits.passed_s * 1000)
