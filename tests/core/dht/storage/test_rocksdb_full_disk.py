@@ -636,6 +636,36 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
         assert path.stat().st_size > replay_bytes, "it has grown before any background task has run"
 
 
+async def test_a_burst_wakes_the_task_that_grows_the_reserve_of_a_low_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    step, path = 1 << 20, tmp_path / "reserve"
+    for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
+        monkeypatch.setattr(reserve_keeper, name, value)
+    monkeypatch.setattr(reserve, "STEP_BYTES", step)
+    monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
+    async with opened(tmp_path) as store:
+        await until(lambda: store._keeper._fitted >= 0, "the first check")
+        for key in (b"%d" % number for number in range(7 * step // 4000)):
+            store.write(inserts({key: rec(key, os.urandom(4000))}))
+        assert not path.exists()
+        await until(lambda: path.exists() and path.stat().st_size >= 2 * step, "the reserve grows")
+
+
+@pytest.mark.parametrize(("free_mb", "is_restored"), [(4, False), (15, False), (24, True), (999, True)])
+async def test_a_low_disk_restores_the_reserve_only_if_it_has_room_to_spare(
+    free_mb: int, is_restored: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(tmp_path):
+        pass
+    (tmp_path / "reserve").touch()
+    monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: free_mb << 20)
+    monkeypatch.setattr(reserve, "target_reserve_bytes", lambda *_, is_low=False: 8 << 20)
+    async with opened(tmp_path) as store:
+        await store._keeper.check()
+        assert store._reserve.in_use != is_restored
+
+
 async def test_the_reserve_of_a_store_that_overwrites_its_keys_shrinks_only_once_it_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
