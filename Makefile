@@ -10,14 +10,19 @@ STAMP  := $(VENV)/.installed
 # Runtime dependencies only. An environment with the development tools includes them.
 RUNS   := $(if $(wildcard $(STAMP)),$(STAMP),$(VENV)/.runs)
 UV     := dist/uv/bin/uv
-# More workers than CPUs, because tests with real processes and timers mostly wait.
+# More workers than CPUs, because tests with real processes and timers mostly wait. Few of the fast tests do.
 WORKERS ?= 4
-# Tests go to idle workers one at a time, longest first (tests/conftest.py). Many containers disable Python's
-# bytecode cache, which would cost every test process 15 s or more of compilation.
+FAST_WORKERS ?= 2
+# Many containers disable Python's bytecode cache, which would cost every test process 15 s or more of compilation.
+# If pytest found this package's plugin by itself, it would also rewrite the assertions of the whole package.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/bytecode \
-  $(BIN)/python -m pytest -n $(WORKERS) --dist load --maxschedchunk 1
+  $(BIN)/python -m pytest --disable-plugin-autoload -p xdist -p asyncio -p timeout -p pytest_cov -p agi_dht
+# Tests go to idle workers one at a time, longest first (tests/conftest.py).
+BY_TEST = -n $(WORKERS) --dist load --maxschedchunk 1
+# Setting up a file's fixtures in every worker would take longer than its fast tests.
+BY_FILE = -n $(FAST_WORKERS) --dist loadfile
 ONE_PART = -p tests.selection $(addprefix --part ,$(PART))
-SELECTION = $(ONE_PART) $(if $(ALL),$(if $(filter few 0,$(MUTANTS)),--few-mutants) $(if $(RECORD),--record-durations),--fast)
+SELECTION = $(ONE_PART) $(if $(ALL),$(BY_TEST) $(if $(filter few 0,$(MUTANTS)),--few-mutants),$(BY_FILE) --fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
 NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
@@ -66,11 +71,12 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests; RECORD=1: note which are slow); COVERAGE=1 needs Python 3.14 to be fast
-	@$(PYTEST) $(SELECTION) $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
+test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
+	@$(PYTEST) $(if $(RECORD),$(BY_FILE) -p tests.fast_selection,$(SELECTION)) \
+	  $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
-	@$(PYTEST) -m "not heavy" $(QUICK_TESTS)
+	@$(PYTEST) $(BY_TEST) -m "not heavy" $(QUICK_TESTS)
 
 check: $(STAMP)  ## formatting, lint, types, import layers, generated code, project conventions
 	@$(BIN)/ruff format --check src lab tests bench examples

@@ -1,7 +1,7 @@
-"""A pytest plugin that selects the tests of `make test`, and records the durations that it selects them by.
+"""A pytest plugin that selects the tests of `make test`.
 
 `make test` runs every test that is not slow, and those marked `smoke`. A test is slow if it is marked `heavy` or listed
-in `durations.json`, so a new test runs until it is recorded. In a file with uncommitted changes, only tests marked
+in `slow.json`, so a new test runs until it is recorded. In a file with uncommitted changes, only tests marked
 `long` are left out.
 
 `--part K/N` keeps every Nth test, starting with the Kth, and those marked `smoke`.
@@ -11,19 +11,13 @@ from __future__ import annotations
 
 import argparse
 import json
-import os
 import subprocess
-import time
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
 
-DURATIONS = Path(__file__).with_name("durations.json")
-"""The CPU time and the elapsed time of each slow test, in seconds."""
-FAST_CPU_S_MAX = 0.1
-FAST_ELAPSED_S_MAX = 0.4
-"""A test that mostly waits costs less, because the other workers use the CPU meanwhile."""
+SLOW_TESTS = Path(__file__).with_name("slow.json")
+"""The names of the slow tests, by file. `fast_selection.py` writes it."""
 LEFT_OUT = pytest.StashKey[int]()
 
 
@@ -38,20 +32,17 @@ def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="leave out the slow tests")
     parser.addoption("--few-mutants", action="store_true", help="leave out the long mutation tests")
     parser.addoption("--part", type=part_of, default=(1, 1), metavar="K/N", help="run the Kth of N parts of the tests")
-    parser.addoption("--record-durations", action="store_true", help=f"rewrite {DURATIONS.name}")
 
 
 def pytest_configure(config):
     config.stash[LEFT_OUT] = 0
-    if config.getoption("--record-durations"):
-        config.pluginmanager.register(Recorder())
 
 
 @pytest.hookimpl(trylast=True)  # After conftest.py has added its marks.
 def pytest_collection_modifyitems(config, items):
     left_out = set()
     if config.getoption("--fast"):
-        left_out.update(slow_tests(items, json.loads(DURATIONS.read_text("utf-8")), changed_files(config.rootpath)))
+        left_out.update(slow_tests(items, json.loads(SLOW_TESTS.read_text("utf-8")), changed_files(config.rootpath)))
     if config.getoption("--few-mutants"):
         left_out.update(item for item in items if all(map(item.get_closest_marker, ("long", "mutation"))))
     part, parts = config.getoption("--part")
@@ -61,11 +52,11 @@ def pytest_collection_modifyitems(config, items):
     config.stash[LEFT_OUT] = getattr(config, "workeroutput", {})["left out"] = len(left_out)
 
 
-def slow_tests(items, durations, changed):
+def slow_tests(items, listed, changed):
     for item in items:
         file, _, name = item.nodeid.partition("::")
         marks = {mark.name for mark in item.iter_markers()}
-        slow = "long" in marks if file in changed else "heavy" in marks or name in durations.get(file, ())
+        slow = "long" in marks if file in changed else "heavy" in marks or name in listed.get(file, ())
         if slow and "smoke" not in marks:
             yield item
 
@@ -95,39 +86,3 @@ def pytest_testnodedown(node):
 def pytest_unconfigure(config):
     if config.stash[LEFT_OUT] and not hasattr(config, "workerinput"):
         print(f"{config.stash[LEFT_OUT]} tests were left out, because they are slow or in another part")
-
-
-def clocks():
-    """Returns the CPU time of this process and its finished children, and a clock that stops while this thread waits
-    for a core, so that the other workers do not make a test look slow."""
-    times = os.times()
-    waited_s = int(Path("/proc/thread-self/schedstat").read_text().split()[1]) / 1e9
-    return time.process_time() + times.children_user + times.children_system, time.monotonic() - waited_s
-
-
-class Recorder:
-    """Measures each test with its fixtures in the worker, and writes the results in the main process. Linux only."""
-
-    def __init__(self):
-        self._began = clocks()
-        self._slow = defaultdict(dict)
-
-    def pytest_runtest_logstart(self):
-        self._began = clocks()
-
-    @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(self, item):
-        report = yield
-        if report.when == "teardown" and not item.get_closest_marker("heavy"):
-            report.spent_s = [round(now - began, 2) for now, began in zip(clocks(), self._began, strict=True)]
-        return report
-
-    def pytest_runtest_logreport(self, report):
-        cpu_s, elapsed_s = getattr(report, "spent_s", (0, 0))
-        if cpu_s > FAST_CPU_S_MAX or elapsed_s > FAST_ELAPSED_S_MAX:
-            file, _, name = report.nodeid.partition("::")
-            self._slow[file][name] = f"{cpu_s} CPU, {elapsed_s} elapsed"
-
-    def pytest_sessionfinish(self, session):
-        if not hasattr(session.config, "workerinput"):
-            DURATIONS.write_text(json.dumps(self._slow, indent=1, sort_keys=True) + "\n", "utf-8")
