@@ -35,6 +35,11 @@ SOON_S = 3.0
 """This is far below the deadline, and far above the usual time, because test machines may be slow."""
 
 
+def key_of(i: int, cluster: Cluster) -> str:
+    """Returns a key whose consensus operations clients send to that node."""
+    return next(key for key in map("k{}".format, range(1000)) if cluster.topology.deciders(key.encode())[0] == f"n{i}")
+
+
 def silence(cluster: Cluster, i: int) -> Callable[[], None]:
     """Drops all messages from and to that node. No link breaks."""
     return cluster.rule(lambda src, dst, message: LOST if f"n{i}" in (src, dst) else None)
@@ -47,9 +52,9 @@ async def connected(cluster: Cluster) -> DHTClient:
 async def test_conditional_writes_and_reads_fail_over() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(1, cluster)
         version = await client.put(key, b"1", if_absent=True)
-        heard = silence(cluster, 0)
+        heard = silence(cluster, 1)
         began = CLOCK.monotonic()
         version = await client.put(key, b"2", if_version=version)
         assert await client.get(key, consistency=Consistency.LINEARIZABLE) == b"2"
@@ -129,9 +134,9 @@ async def test_avoided_node_is_still_avoided_when_all_seem_unresponsive() -> Non
 async def test_other_operations_fail_over_after_a_short_delay() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(2, cluster)
         assert await client.incr(key) == 1
-        heard = silence(cluster, 0)
+        heard = silence(cluster, 2)
         began = CLOCK.monotonic()
         first = asyncio.ensure_future(client.incr(key))
         await asyncio.sleep(2 * SILENT_S)
@@ -148,7 +153,7 @@ async def test_other_operations_fail_over_after_a_short_delay() -> None:
 async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late: str) -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = "k"
+        key = key_of(0, cluster)
         assert await client.incr(key) == 1
         stopped, done = [late == "its first round"], asyncio.Event()
         cluster.node(0).coordinator.proposer.chosen.forget(key.encode())  # type: ignore[union-attr]  # so that it prepares
@@ -176,7 +181,7 @@ async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late
 async def test_node_that_resumes_late_does_not_execute_what_another_refused() -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = "k"
+        key = key_of(0, cluster)
         await client.put(key, b"a", if_absent=True)
         done = asyncio.Event()
 
@@ -199,12 +204,12 @@ async def test_node_that_resumes_late_does_not_execute_what_another_refused() ->
 async def test_outcome_at_a_dead_node_is_recovered_from_another() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(1, cluster)
         assert await client.incr(key) == 1
         taken = asyncio.Event()
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
-            if isinstance(message, Update) and dst == "n0":
+            if isinstance(message, Update) and dst == "n1":
                 taken.set()
                 return LOST
             return None
@@ -212,14 +217,14 @@ async def test_outcome_at_a_dead_node_is_recovered_from_another() -> None:
         cluster.rule(rule)
         waiting = asyncio.ensure_future(client.incr(key))
         await taken.wait()
-        await cluster.down(0, noticed=False)
+        await cluster.down(1, noticed=False)
         assert await waiting == 2
 
 
 async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(0, cluster)
         version = await client.put(key, b"1", if_absent=True)
         tries: list[str] = []
 
@@ -241,7 +246,7 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
 async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = "k"
+        key = key_of(0, cluster)
         version = await client.put(key, b"1", if_absent=True)
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
@@ -263,12 +268,12 @@ async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
 async def test_linearizable_read_is_unaffected_by_later_operations(way: str) -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(1, cluster)
         lock = await client.try_lock("l", ttl=60)
         assert lock is not None
         for _ in range(WINDOW + 1):
             await client.incr(key)
-        silence(cluster, 0)
+        silence(cluster, 1)
         if way == "update":
             assert await client.update(key, lambda value: (value or b"") + b"!") == b"%d!" % (WINDOW + 1)
         else:
@@ -280,9 +285,9 @@ async def test_linearizable_read_is_unaffected_by_later_operations(way: str) -> 
 async def test_unanswered_linearizable_read_reports_that_nothing_was_written(how: str, gone: str) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=1.5)
-        key = "k"
+        key = key_of(1, cluster)
         await client.put(key, b"1", if_absent=True)
-        for i in (0, 2):
+        for i in (1, 2):
             if gone == "silent":
                 silence(cluster, i)
             else:
@@ -311,7 +316,7 @@ async def test_retried_linearizable_read_writes_nothing_unless_fenced(fence: tup
 async def test_unknown_outcome_is_resolved_at_another_node() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(0, cluster)
         version = await client.put(key, b"1", if_absent=True)
         unknown = OutcomeUnknown("some replica may have accepted it").to_wire()
 
@@ -332,7 +337,7 @@ async def test_unknown_outcome_is_resolved_at_another_node() -> None:
 async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = "k"
+        key = key_of(1, cluster)
         version = await client.put(key, b"1", if_absent=True)
         tries: list[str] = []
 
@@ -348,7 +353,7 @@ async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
             cast(StillLoop, asyncio.get_running_loop()).take(2 * SILENT_S)
             version = await call
         stop()
-        assert tries == ["n0"] * 3
+        assert tries == ["n1"] * 3
 
 
 def test_clock_estimate_is_reset_when_the_node_process_changes() -> None:

@@ -140,6 +140,11 @@ def ms_of(ballot: bytes) -> int:
     return int.from_bytes(ballot[:6], "big") & MS_MAX
 
 
+def proposer_node_of(ballot: bytes) -> int:
+    """Returns the `node_hash` of the node that proposed a ballot, or the register record that starts with it."""
+    return int.from_bytes(ballot[8:12], "big")
+
+
 def is_register(record: bytes | None) -> TypeGuard[bytes]:
     return record is not None and record[0] >= 0x80
 
