@@ -53,7 +53,7 @@ class _SharedCluster:
         """
         return self._threads._wait(self._inspect(delete))
 
-    def keep_clients(self) -> None:
+    def keep_current_clients_open(self) -> None:
         """Exempts the clients that are open now from being closed at the end of a test."""
         self._kept = len(self._threads._clients)
 
@@ -225,7 +225,7 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
         if (shared := _SHARED_CLUSTERS.get(request.config)) is None:
             return
         before = shared.initial, []
-    shared.keep_clients()
+    shared.keep_current_clients_open()
     if shared.inspect() != before:
         shared.owners.add(fixturedef)
     request.addfinalizer(lambda: shared.end_fixture(fixturedef))

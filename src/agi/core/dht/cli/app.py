@@ -17,7 +17,7 @@ from agi.core.dht import system
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import check_early_options, early_options, identity_option
 from agi.core.dht.errors import DHTError
-from agi.core.dht.runtime.entry_point import check_repeats, run
+from agi.core.dht.runtime.entry_point import check_repeated_options, run
 from agi.core.dht.runtime.version import program_version
 
 NAME = "agi-dht"
@@ -155,7 +155,7 @@ class _LazyGroup(click.Group):
         if found[1] is not None and not ctx.resilient_parsing:
             check_early_options(ctx, found[1])
             if isinstance(stub, _Stub):  # `run` has checked the commands that were loaded before.
-                check_repeats(found[1], found[2], f"{ctx.command_path} {found[0]}")
+                check_repeated_options(found[1], found[2], f"{ctx.command_path} {found[0]}")
         return found
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:

@@ -50,7 +50,8 @@ class _LockWaiter:
         self.serial = 0
 
     def end_request(self, *, dismissed: bool) -> None:
-        """Answers the current wait request, if there is one, without any news of the lock."""
+        """Answers the current wait request, if any, with no lock version, as on a timeout. `dismissed` tells the client
+        that the waiter itself ended the request, by leaving the queue or by sending a newer one."""
         reply, self.reply = self.reply, None
         if reply is not None:
             deliver(reply, LockWaitReply(self.id, dismissed=dismissed))
@@ -152,7 +153,8 @@ class LockWaitQueues:
             self._update(key, line, _decoded(record))
 
     def advance(self, now: float) -> None:
-        """Replies to waiters that have timed out."""
+        """Fires the timers that are due: answers requests that have timed out, drops waiters that have not returned,
+        and admits further waiters."""
         for key, waiter, serial in self._wheel.advance(now):
             line = self._lines.get(key)
             if line is None:
@@ -223,8 +225,8 @@ class LockWaitQueues:
             self._answer(key, waiter, place, line.version, free=False)
 
     def _update(self, key: bytes, line: _LockQueue, state: State) -> None:
-        """Applies a lock's new version to its wait queue: all waiters lose their permission to acquire it, and if it is
-        free, the first one gets that permission."""
+        """Applies a lock's new version to its wait queue. Earlier admissions are revoked, and if the lock is free, the
+        first waiter is admitted."""
         if state.version == line.version:
             return
         holder = holder_of(state.value)

@@ -70,13 +70,15 @@ class _BaseState(NamedTuple):
 
 
 class _Commit:
-    """A one-round commit in progress. It is the `KeyBorrower` of its keys.
+    """The state of one transaction during its one-round commit. It borrows the transaction's keys from the proposer
+    (`KeyBorrower`), so other operations on them wait until it ends.
 
     Attributes:
-        name: the transaction id in its links. It differs from the client's id, which a two-phase commit may reuse if
-            this commit fails.
+        name: a random id that links its records to each other, or empty at a sole replica. The client's transaction id
+            is not used, because a two-phase commit may reuse that if this commit fails.
         bases: the `_BaseState` of each key, once it is known.
-        states, records: the new states, and their records. These count as sent as soon as they exist.
+        states, records: each key's new state, decoded and encoded. Once they are set, the commit may take effect, so it
+            can no longer be declined.
     """
 
     __slots__ = (

@@ -45,6 +45,7 @@ RENEWED_AFTER, SUBAGENT_TTLS, MARKER_TTLS = 0.25, 1.5, 3.0
 """Multiples of the session's TTL: the marker's age at which the subagents are renewed, the subagents' TTL, and the
 marker's TTL."""
 CONCURRENT_RENEWALS = 128
+"""How many of a session's subagent transcripts have their TTL renewed concurrently."""
 
 
 class DHTSessionStore(KeepsValues, SessionStore):

@@ -173,8 +173,8 @@ class _Describer:
         """The visited values and their sequence numbers. Holding a reference prevents reuse of their ids."""
 
     def describe(self, value: Any, item: Callable[[object], object] | None = None) -> object:
-        """Returns a stable description of a value. `item`, if given, replaces `_inner` for the elements of a list or
-        dict."""
+        """Returns a description of a value that is the same in every run. If the value is a list, tuple or dict, the
+        function `item` describes each element or dict value. It defaults to `_inner`."""
         if type(value) in PLAIN:
             return value
         if id(value) in self._seen:
@@ -221,8 +221,8 @@ class _Describer:
         return _hash(describer.describe((value,)))
 
     def _inner(self, value: object) -> object:
-        """Describes a nested value. An application's module is described whole, because it is unknown which of its
-        attributes will be used."""
+        """Describes an element of a container. Unlike `describe`, it includes the contents of an application's module,
+        because it is unknown which of its attributes will be used."""
         if isinstance(value, types.ModuleType) and is_application_module(value.__name__):
             return value.__name__, self._describe_modules([value.__name__])
         return self.describe(value)
@@ -266,7 +266,7 @@ class _Describer:
         """Returns what to hash for a variable: its value, or only its type if the value must not affect the
         fingerprint.
 
-        `uses` are the ways in which the function uses the variable (see `_References`).
+        `uses` are the ways in which the function uses the variable (see `_CodeReferences`).
         """
         if type(value) in (list, set, deque) and uses <= _APPEND_METHODS:  # A log, which the function never reads.
             return type(value)
@@ -313,7 +313,7 @@ class _Describer:
         return *parts, *more
 
     def _used_variables(
-        self, variables: dict[str, object], references: _References, imported: list[str]
+        self, variables: dict[str, object], references: _CodeReferences, imported: list[str]
     ) -> Iterator[tuple[str, object]]:
         """Yields a function's variables and, for those that are application modules, the attributes that it uses. Adds
         a module to `imported` if the function may use any of its attributes."""
@@ -414,7 +414,7 @@ class _CodeFinder(pickle.Pickler):
         return NotImplemented
 
 
-class _References(NamedTuple):
+class _CodeReferences(NamedTuple):
     """What a function's code, including that of its nested functions, refers to.
 
     Attributes:
@@ -430,7 +430,7 @@ class _References(NamedTuple):
 
 
 @functools.lru_cache(maxsize=4096)
-def _references(code: types.CodeType) -> _References:
+def _references(code: types.CodeType) -> _CodeReferences:
     names: list[str] = []
     imports, assigned = [], set()
     uses: defaultdict[str, set[str]] = defaultdict(set)
@@ -447,7 +447,7 @@ def _references(code: types.CodeType) -> _References:
                     following.argval if following.opname in ("LOAD_ATTR", "LOAD_METHOD") else _USED_AS_VALUE
                 )
     frozen = {name: frozenset(each) for name, each in uses.items()}
-    return _References(tuple(dict.fromkeys(names)), frozen, frozenset(assigned), tuple(imports))
+    return _CodeReferences(tuple(dict.fromkeys(names)), frozen, frozenset(assigned), tuple(imports))
 
 
 def _decorator_chain(value: object) -> list[object]:
@@ -483,7 +483,7 @@ def _runs_application_code(value: object) -> bool:
         if id(each := left.pop()) in seen:
             continue
         seen[id(each)] = each
-        if _is_own_callable(each):
+        if _is_application_callable(each):
             return True
         left += *_decorator_chain(each)[1:], *_stored_callables(each)
         if isinstance(each, functools.partial):
@@ -493,7 +493,8 @@ def _runs_application_code(value: object) -> bool:
     return False
 
 
-def _is_own_callable(value: object) -> bool:
+def _is_application_callable(value: object) -> bool:
+    """Whether a value is a function or class of the application, or a callable instance of such a class."""
     if isinstance(value, types.FunctionType):
         return _is_application_function(value)
     return callable(value) and is_application_module((value if isinstance(value, type) else type(value)).__module__)

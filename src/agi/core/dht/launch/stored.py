@@ -65,9 +65,9 @@ class StoredCluster:
         return f"{found}, so the cluster runs without {', '.join(sorted(missing))}" if missing else ""
 
     def check_hosts(self, places: Sequence[MemberPlace]) -> str:
-        """Returns a warning if this placement of the nodes may put two replicas of a key on one host, and otherwise "".
-        A launch on a single host gets no warning. Replicas are placed by rack, and a node's rack is the host on which
-        it first joined."""
+        """Checks how this launch spreads the stored cluster's nodes over hosts. Returns a warning if two replicas of a
+        key may share a host, and otherwise "". A launch on a single host gets no warning. Replicas are placed by rack,
+        and a node's rack is the host on which it first joined."""
         if self._topology is None:
             return ""
         racks = {each.node_id: each.rack for each in self._topology.members}

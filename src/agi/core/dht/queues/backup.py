@@ -105,8 +105,8 @@ def result_key_of(record: Entry) -> str | None:
     """Returns the key of a job's result, if that is too large for the job's record."""
     with contextlib.suppress(InvalidRequest):  # Foreign data.
         keys, result = QueueKeys.of(record.key)[0], record_of(record.value).result
-        if keys is not None and result is not None and result.suffix:
-            return keys.results + result.suffix
+        if keys is not None and result is not None and result.key_suffix:
+            return keys.results + result.key_suffix
     return None
 
 

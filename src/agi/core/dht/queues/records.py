@@ -43,12 +43,12 @@ class Result(msgspec.Struct, array_like=True, frozen=True):
 
     Attributes:
         is_bytes: whether the value is the returned bytes themselves, rather than MessagePack.
-        suffix: the suffix of the separate key that stores a value too large for the record. Otherwise empty.
+        key_suffix: if the value is too large for the record, the end of the key that stores it. Otherwise empty.
     """
 
     is_bytes: bool
     value: bytes = b""
-    suffix: str = ""
+    key_suffix: str = ""
 
 
 class JobRecord(msgspec.Struct, array_like=True, frozen=True):

@@ -127,14 +127,14 @@ class JobRecords:
         if len(result.value) <= INLINE_RESULT_BYTES:
             return result, {}
         suffix = f"{job_id_of(record.entry)}:{self._store.new_id().hex()}"
-        return Result(result.is_bytes, suffix=suffix), {self._keys.results + suffix: result.value}
+        return Result(result.is_bytes, key_suffix=suffix), {self._keys.results + suffix: result.value}
 
     async def value_of(self, record: JobRecord) -> bytes:
         """Returns the encoded result of a job that is done. Raises NotFound if it has just expired."""
         assert record.result is not None
-        if not record.result.suffix:
+        if not record.result.key_suffix:
             return record.result.value
-        key = self._keys.results + record.result.suffix
+        key = self._keys.results + record.result.key_suffix
         if (value := (await self._store.get([key]))[key]) is None:
             raise self.not_found(job_id_of(record.entry))
         return value
@@ -201,6 +201,7 @@ class LaneSteps(QueueSteps):
         return (record := await self.records.record_of_entry(job.id)) is not None and record.state == "done"
 
     async def acknowledge_committed(self, job: LoadedJob) -> bool:
+        """Acknowledges a job whose record says that it is done. Returns whether it was still assigned to the worker."""
         return not (await self.change(NextJobs(job.worker, ends=[job.claim]))).lost
 
     async def fail(self, job: LoadedJob, error: str, delay_s: float, *, taken_ms: int = 0) -> bool:

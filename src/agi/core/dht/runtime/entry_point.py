@@ -56,7 +56,7 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     open_streams()
     environment = dict(os.environ)
     try:
-        check_repeats(command, sys.argv[1:] if arguments is None else arguments, name)
+        check_repeated_options(command, sys.argv[1:] if arguments is None else arguments, name)
         # On Windows, click would expand `*`, `~` and `%NAME%` even in quoted keys and values.
         ended = command.main(arguments, prog_name=name, standalone_mode=False, windows_expand_args=False, **_HELP)
     except SystemExit as end:
@@ -81,7 +81,7 @@ def run(command: click.Command, arguments: Sequence[str] | None = None, *, name:
     return ended if isinstance(ended, int) else 0
 
 
-def check_repeats(command: click.Command, arguments: Sequence[str], name: str) -> None:
+def check_repeated_options(command: click.Command, arguments: Sequence[str], name: str) -> None:
     """Warns if a repeated option overrides its earlier value. Raises UsageError for options that exclude each other, or
     if the command would do only a part of its job, as with `delete --prefix a --prefix b`."""
     context = click.Context(command, info_name=name, resilient_parsing=True, **_HELP, **command.context_settings)
@@ -100,7 +100,7 @@ def check_repeats(command: click.Command, arguments: Sequence[str], name: str) -
         if not (option.is_flag or is_number or first in _OVERRIDABLE_OPTIONS):
             click.echo(f"warning: {first} has no effect if it is given again later", err=True)
     if isinstance(command, click.Group) and rest and rest[0] in command.commands:
-        check_repeats(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
+        check_repeated_options(command.commands[rest[0]], rest[1:], f"{name} {rest[0]}")
 
 
 def open_streams() -> None:

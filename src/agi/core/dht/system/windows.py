@@ -67,14 +67,15 @@ def _new_proactor_loop() -> asyncio.AbstractEventLoop:
 
 
 def _log_unless_reset(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """The loop reports a peer's reset as an unhandled error if that comes while it accepts or closes the connection."""
+    """Logs the loop's unhandled errors, except a peer's reset while a connection is being accepted or closed."""
     own = "_call_connection_lost" in context["message"] or "accept_coro" in repr(context.get("future"))
     if not (own and isinstance(context.get("exception"), OSError)):
         loop.default_exception_handler(context)
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    """A new proactor loop claims the process's signal wakeups. This one is for another thread, and returns them."""
+    """Returns a loop for another thread to run. Creating it in the main thread replaces the process's signal wakeup
+    descriptor, so that is restored."""
     if threading.current_thread() is not threading.main_thread():
         return _new_proactor_loop()
     wakeups = signal.set_wakeup_fd(-1)
@@ -96,12 +97,14 @@ def close_inherited() -> None:
 
 
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:
-    """No process can send SIGTERM here. Ctrl-Break takes its place."""
+    """Calls `handler` in the loop when the signal arrives. Ctrl-Break stands in for SIGTERM, which Windows cannot
+    send."""
     signal.signal(signal.SIGBREAK if number == signal.SIGTERM else number, lambda *_: _call_in(loop, handler))
 
 
 def keep_signal_action(number: int) -> contextlib.AbstractContextManager[None]:
-    """Does nothing, because a signal has no flags here."""
+    """Returns a context manager that does nothing. On POSIX it restores the sigaction(2) settings that `signal.signal`
+    overwrites, but Windows has none."""
     return contextlib.nullcontext()
 
 
@@ -113,7 +116,7 @@ def _call_in(loop: asyncio.AbstractEventLoop, handler: Callable[[], object]) -> 
 async def on_end_of_stdin(
     loop: asyncio.AbstractEventLoop, handler: Callable[[], object], on_input: Callable[[], object] = lambda: None
 ) -> None:
-    """Input is never read here, so `on_input` is not called."""
+    """Calls `handler` when stdin closes. Any input is discarded without calling `on_input`."""
 
     def watch() -> None:
         """It polls, because a blocked read would also block every DLL that inspects stdin as it loads."""
@@ -143,8 +146,8 @@ _UTF8_CODE_PAGE, _ESCAPE_SEQUENCES = 65001, 4
 
 
 def prepare_terminal() -> None:
-    """A console starts with a legacy code page, and may print escape sequences as text. The shell shares its settings,
-    so they are restored."""
+    """Enables UTF-8 and escape sequences in the console. The shell shares these settings, so they are restored at
+    exit."""
     for stream in (1, 2):
         if (mode := windows_api.console_mode(stream)) is None:
             continue
@@ -183,7 +186,7 @@ def process_context() -> list[object]:
 
 
 def ask_to_stop(process: asyncio.subprocess.Process) -> None:
-    """Closing its stdin is the only way."""
+    """Does nothing. On Windows a node is stopped only by closing its stdin, which the caller does."""
 
 
 def suspend(process: asyncio.subprocess.Process) -> None:
@@ -223,7 +226,7 @@ def spawn_daemon(
 
 
 def daemonize() -> None:
-    """`spawn_daemon` has done everything."""
+    """Does nothing, because `spawn_daemon` has already detached the process."""
 
 
 def leave_parent(report: int) -> int:
@@ -271,7 +274,7 @@ HelperProcess = _WindowsHelper
 
 
 def shared_as(shared: int) -> int:
-    """A child inherits handles, not descriptors."""
+    """Returns the handle of the descriptor `shared`, because a child process inherits handles, not descriptors."""
     return msvcrt.get_osfhandle(shared)
 
 

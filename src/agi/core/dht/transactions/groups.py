@@ -41,16 +41,17 @@ class RunAloneWithoutLocks(RunAlone):
 
 
 class GroupMember:
-    """One run of a transaction that waits for a group or belongs to one.
+    """A transaction's place in a group commit, from joining the queue until the group's outcome. The transaction and
+    the group communicate through it.
 
     Attributes:
-        losses: how many conflicts it has lost. After one, its group locks the keys.
-        min_since: the lowest `since` for the attempt.
+        losses: how many conflicts the transaction has lost. If any member has lost one, the group locks its keys.
+        min_since: the lowest starting version (`Attempt`'s `since`) that the group's attempt may use (X3).
         called: set when its function may run, or when the group has failed before that.
         attempt, earlier: once its function may run, the group's attempt and the writes of the earlier members.
         writes: receives its function's writes.
-        ended, failure: the group's outcome. `failure` is None if it succeeded.
-        detached: whether it was first and too slow, and now owns the attempt.
+        ended, failure: `ended` is set once the outcome is known. `failure` is then the error, or None on success.
+        detached: whether its function ran first and was too slow for a group, so it continues the attempt alone.
         reads, read_s: how many of its reads are in flight, and how long the finished ones took.
         script_s: the part of `read_s` that the Redis port spent on running commands and scripts.
     """
@@ -90,7 +91,7 @@ class GroupQueue:
     """Tracks the keys that one client's transactions are writing, and forms groups of those that wait for them.
 
     Args:
-        new_attempt: returns an attempt with this lowest `since` and this deadline.
+        new_attempt: creates an attempt, given its lowest starting version and its deadline.
 
     Attributes:
         combined: the number of transactions that needed no attempt of their own.
@@ -201,7 +202,8 @@ class GroupQueue:
                 member.end(failure)
 
     async def _run_functions(self, attempt: Attempt, members: list[GroupMember], *, may_detach: bool) -> Writes:
-        """Lets each function run, and returns their combined writes. Removes those from `members` that had no time."""
+        """Runs the members' functions in turn, and returns their combined writes. Members that were too slow or got no
+        turn are removed from `members`."""
         written: Writes = {}
         index = 0
         last_start = math.inf  # The first function always runs.

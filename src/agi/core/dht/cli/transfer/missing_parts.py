@@ -39,10 +39,10 @@ class MissingParts:
         return item.key in self._held
 
     def held(self, get_many: Callable[[Iterable[str]], Mapping[str, bytes | None]]) -> Iterator[LoadItem]:
-        """Yields the items that were held back. An item gets an error if some of its parts were not imported, and
-        `get_many` does not find them in the cluster either.
+        """Yields the items that were held back, at the end of the import. Their missing parts are looked up in the
+        cluster with `get_many`, and an item has its `error` set if some are not there either.
 
-        If those parts may simply have expired, the item gets the error only if it would replace a different value.
+        If the parts may simply have expired, `error` is set only if the item would overwrite a different value.
         """
         for item, unseen in self._held.values():
             lacking = 0

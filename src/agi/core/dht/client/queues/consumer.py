@@ -83,11 +83,12 @@ class _Request:
 
 
 class Consumer:
-    """The worker side of one `Queue` object.
+    """Takes, acknowledges and fails jobs for one `Queue` object. It holds them under the lease of a `QueueWorker`,
+    which it starts on first use and replaces once that has ended.
 
     Args:
-        steps: the operations on the jobs from `add`, on a store that retries forever.
-        tick: called with the name of a schedule that is due, to submit its job.
+        steps: the storage operations for jobs that were enqueued with `add`. They retry forever.
+        tick: submits the job of a schedule that is due, given the schedule's name.
     """
 
     def __init__(
@@ -179,9 +180,9 @@ class Consumer:
         worker.must_register &= not waits
         try:
             if self.view.has_lanes:
-                delivery, answer = await self._ask_lanes(worker, number, request, waits=waits)
+                delivery, answer = await self._ask_lanes_for_job(worker, number, request, waits=waits)
             else:
-                delivery, answer = await self._ask_lane(self.steps, worker, number, request, waits=waits)
+                delivery, answer = await self._ask_lane_for_job(self.steps, worker, number, request, waits=waits)
             if delivery is not None and request.ticket is not None:
                 admission, ticket = request.ticket
                 await admission.start(ticket)
@@ -197,7 +198,7 @@ class Consumer:
             return None, answer
         return delivery, answer
 
-    async def _ask_lanes(
+    async def _ask_lanes_for_job(
         self, worker: QueueWorker, number: int, request: _Request, *, waits: bool
     ) -> tuple[Delivery | None, QueueAnswer]:
         """Requests a job from each lane that has any, highest priority first. If none yields a job and `waits` is set,
@@ -214,14 +215,14 @@ class Consumer:
             *(head.next_sweep_ms(merged.now_ms) for each, head in heads.items() if each not in lanes)
         )
         for steps in lanes if changes == view.changes else ():
-            delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
+            delivery, answer = await self._ask_lane_for_job(steps, worker, number, request, waits=waits)
             if (
                 delivery is None
                 and steps in ready[:-1]
                 and not heads[steps].ready
                 and await self._wait_for_due_jobs(steps)
             ):
-                delivery, answer = await self._ask_lane(steps, worker, number, request, waits=waits)
+                delivery, answer = await self._ask_lane_for_job(steps, worker, number, request, waits=waits)
             if delivery is not None:
                 view.move_to_back(steps)
                 return delivery, answer
@@ -239,7 +240,7 @@ class Consumer:
                 return head.ready > 0
             await asyncio.sleep(backoff.next_s())
 
-    async def _ask_lane(
+    async def _ask_lane_for_job(
         self, steps: QueueSteps, worker: QueueWorker, number: int, request: _Request, *, waits: bool
     ) -> tuple[Delivery | None, QueueAnswer]:
         isolation, ended = self.manager.isolation, request.ended
@@ -358,6 +359,7 @@ class Consumer:
             await self.acknowledge_committed(delivery)
 
     async def acknowledge_committed(self, delivery: Delivery) -> None:
+        """Acknowledges a job that a transaction has already completed (Q19)."""
         delivery.done = True
         await delivery.steps.acknowledge_committed(delivery.job)
         delivery.worker.release(delivery.number)

@@ -23,7 +23,13 @@ import msgspec
 
 from agi.core.dht.errors import InvalidRequest, StorageCorrupt
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.integrations.langgraph.leases import LEASE_KEY_SUFFIXES, Lease, Leases, has_lapsed, read_markers
+from agi.core.dht.integrations.langgraph.leases import (
+    LEASE_KEY_SUFFIXES,
+    Lease,
+    Leases,
+    has_lapsed,
+    read_lease_and_entry,
+)
 from agi.core.dht.integrations.langgraph.writes import PAGE_LINK_CHANNEL, Typed, Write, WriteLists, opened, typed
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK
@@ -212,7 +218,7 @@ class Steps:
         checkpoint's parent are certainly stored. Raises InvalidRequest if the checkpoint needs a parent that has
         expired."""
         thread = self._thread(place.thread)
-        markers, entry = await read_markers(self._keys, thread, self._step(place._replace(id=parent or "")))
+        markers, entry = await read_lease_and_entry(self._keys, thread, self._step(place._replace(id=parent or "")))
         written_under = None if entry is None or parent is None else _step(entry.value).lease
         lease = markers.lease or markers.intact
         has_parent = lease is not None and written_under is not None and lease.covers(parent or "", written_under)
@@ -242,7 +248,7 @@ class Steps:
         """Returns a predicate that takes the ids of a checkpoint and its lease, and returns False if the checkpoint has
         expired. Call this after reading the checkpoint: if the lease still exists now, all of the thread's keys existed
         then."""
-        markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, ""))
+        markers, head = await read_lease_and_entry(self._keys, self._thread(thread), self._head(thread, ""))
         if markers.lease is not None:
             return markers.lease.covers
         lapsed = has_lapsed(head, min(self._keys.now_ms()))
@@ -291,7 +297,7 @@ class Steps:
             if steps and not await self._unexpired_steps({name: step for name, (step, _) in steps.items()}):
                 return None
         if not steps:
-            markers, head = await read_markers(self._keys, self._thread(thread), self._head(thread, namespace))
+            markers, head = await read_lease_and_entry(self._keys, self._thread(thread), self._head(thread, namespace))
             if head is None or (head.expires_at and markers.lease is None):  # The head has outlived its step.
                 return None
         if await self._was_deleted(place, steps):

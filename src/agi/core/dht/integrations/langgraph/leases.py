@@ -106,10 +106,11 @@ class Leases:
         return (self._keys.ttl_seconds or 0) / STORED
 
     async def start(self, thread: str, floor: str = "", *, adopts: bool = False) -> Lease:
-        """Returns a new lease, or the one that another writer has just started.
+        """Gives a thread a lease and returns it. If another writer has just given it one, returns that one instead.
 
         Args:
-            adopts: the thread has checkpoints from before it had a lease, so it needs a renewal.
+            floor: the greatest checkpoint id left by an expired thread with the same id (see `Lease`).
+            adopts: whether the lease takes over existing checkpoints. Their TTLs are then renewed in the background.
         """
         new = _encode(Lease(secrets.token_hex(8), floor))
         lease = _lease(await self._keys.update(f"{thread}e", lambda old: old or new, VISIBLE * self._ttl_s) or new)
@@ -138,7 +139,7 @@ class Leases:
     async def persist(self, thread: str) -> None:
         """Makes a thread permanent, for a saver without a TTL: removes the TTL from its keys, and finally from its
         lease."""
-        markers, _ = await read_markers(self._keys, thread, f"{thread}r")
+        markers, _ = await read_lease_and_entry(self._keys, thread, f"{thread}r")
         lease = markers.lease or markers.intact
         if lease is None or markers.ends_ms is None:
             return
@@ -177,7 +178,7 @@ class Leases:
         def left_s(part: float) -> float:
             return max(0.001, part * ttl_s - (keys.elapsed_s() - began))
 
-        now, _ = await read_markers(keys, thread, f"{thread}r")
+        now, _ = await read_lease_and_entry(keys, thread, f"{thread}r")
         if now.lease == lease != now.intact:  # The lease's first writer crashed, or its TTL was removed.
             rest_s = VISIBLE * ttl_s
             if now.ends_ms is None:
@@ -186,7 +187,7 @@ class Leases:
                 rest_s = min(rest_s, max(1, now.ends_ms - min(keys.now_ms())) / 1000)
             await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), rest_s)
         await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
-        _, counted = await read_markers(keys, thread, f"{thread}r")
+        _, counted = await read_lease_and_entry(keys, thread, f"{thread}r")
         if counted is None:
             raise _ThreadGone
         fresh_ms = (
@@ -208,8 +209,9 @@ class Leases:
         await keys.put_many({f"{thread}l": b""}, left_s(DUE))
 
 
-async def read_markers(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
-    """Reads the state of a thread's lease and the entry named `other` in one request, and returns both."""
+async def read_lease_and_entry(keys: OwnKeys, thread: str, other: str) -> tuple[Markers, Entry | None]:
+    """Reads the three keys of a thread's lease and the key `other` in one request. Returns the lease's state and the
+    entry of `other`."""
     names = [thread + marker for marker in LEASE_KEY_SUFFIXES]
     stored = await keys.get_entries([*names, other])
     return Markers(*(stored[name] for name in names)), stored[other]

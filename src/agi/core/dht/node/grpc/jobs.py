@@ -111,7 +111,7 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
             if not request.omit_result:
                 value = await records.value_of(record)
                 response.result = (
-                    await _whole(gateway, call, keys.results + result.suffix, value) if result.suffix else value
+                    await _whole(gateway, call, keys.results + result.key_suffix, value) if result.key_suffix else value
                 )
     except NotFound:
         return pb.GetJobResponse()

@@ -110,7 +110,7 @@ async def config_of(config: Config, index: int) -> Config:
     )
 
 
-async def check_directories(config: Config) -> None:
+async def check_data_directories(config: Config) -> None:
     """Checks the data directories of all nodes on this host before any is created. Raises the error with which a node
     would refuse to start."""
     if config.storage.backend != "rocksdb":

@@ -470,10 +470,10 @@ class Bootstrap:
                 # The others will form a cluster without this node, which can then join it.
                 return NotYet(f"{hello.name} does not list this node: waiting to be added")
         if self.vote is None:
-            return self._vote_if_unanimous(seen)
+            return self._vote_if_all_see_same_nodes(seen)
         return self._count_votes(self.vote, seen)
 
-    def _vote_if_unanimous(self, seen: list[tuple[str, str]]) -> StoreVote | NotYet:
+    def _vote_if_all_see_same_nodes(self, seen: list[tuple[str, str]]) -> StoreVote | NotYet:
         """Votes for the first topology once every node has finished discovery with the same result, and otherwise
         returns why to wait. It waits because a vote cannot be taken back."""
         if (doubt := self._doubt()) is not None:

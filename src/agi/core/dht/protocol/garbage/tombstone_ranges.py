@@ -3,7 +3,7 @@ r"""A cache of key ranges without live records, which lets scans skip over tombs
 A queue keeps deleting its first key, and each tombstone stays for minutes, so every scan would otherwise read all of
 them again. The cache is kept in memory, and a clean stop saves it (repair/saved_trees.py).
 
-A gap asserts that every record with low <= key < high is dead: deleted, expired, or the register of such a key. A
+A gap asserts that every record with low <= key < high is dead: deleted or expired, whether or not under consensus. A
 write that may make a key live splits the gap around it (`touch`).
 
 >>> gaps = Gaps()
@@ -69,7 +69,8 @@ class Gaps:
         return iter(self._gaps)
 
     def reset(self, gaps: Iterable[Gap] = ()) -> None:
-        """Replaces the cache with these sorted ranges. What the scans in progress find is not cached."""
+        """Replaces the cached ranges with `gaps`, which must be sorted. Scans that are already running will add nothing
+        to the cache when they end, because their findings may be stale."""
         self._gaps, self._walks = list(gaps), []
         self._lows = [gap.low for gap in self._gaps]
         self.awake = bool(self._gaps)

@@ -141,7 +141,8 @@ def ms_of(ballot: bytes) -> int:
 
 
 def proposer_node_of(ballot: bytes) -> int:
-    """Returns the `node_hash` of the node that proposed a ballot, or the register record that starts with it."""
+    """Returns the `node_hash` of the node that proposed a ballot. `ballot` may also be a whole register record, which
+    starts with its ballot."""
     return int.from_bytes(ballot[8:12], "big")
 
 
@@ -461,8 +462,8 @@ def with_past_expiry(key: bytes, record: bytes) -> bytes:
 
 
 def fenced_until_ms(record: bytes) -> int | None:
-    """Returns until when a consensus tombstone must be kept because of its fencing token (L5), or None for forever.
-    Returns 0 if it has no token, or is kept for a transaction anyway. Raises StorageCorrupt."""
+    """Returns the time until which a consensus tombstone must be kept for its fencing token (L5), or None if it must be
+    kept forever. Returns 0 if it has no token, or is kept for a transaction anyway. Raises StorageCorrupt."""
     has_body = len(record) > HEADER
     if not has_body or record[FLAGS] & (REGISTER | TOMBSTONE | HELD) != REGISTER | TOMBSTONE:
         return 0

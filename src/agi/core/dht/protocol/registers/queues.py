@@ -473,7 +473,7 @@ def _next(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) 
         head.waiting.append(command.worker)
     elif head.ready and head.waiting and not answer.open:
         _wake(head, 1, answer)  # The worker that was woken for them may be dead (Q9).
-    elif was_idle and _is_due_soon(head, now_ms):
+    elif was_idle and _has_job_due_soon(head, now_ms):
         _wake(head, 1, answer)
     if command.take and 0 < head.next_sweep_ms(now_ms) <= now_ms:
         _start_sweep(head, now_ms, answer)
@@ -522,13 +522,13 @@ def _left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswe
     head.requeue([taken for taken in head.taken if taken.worker in gone], crashed=command.died)
     head.taken = [taken for taken in head.taken if taken.worker not in gone]
     head.waiting = [worker for worker in head.waiting if worker not in gone]
-    _wake(head, head.ready or int(_is_due_soon(head, now_ms)), answer)
+    _wake(head, head.ready or int(_has_job_due_soon(head, now_ms)), answer)
 
 
 # --- delayed jobs
 
 
-def _is_due_soon(head: QueueHead, now_ms: int) -> bool:
+def _has_job_due_soon(head: QueueHead, now_ms: int) -> bool:
     """Returns whether a delayed job is due within DUE_SOON_MS. A worker that stops waiting must then wake another,
     because it may be the only one with a timer for that job."""
     return 0 < head.due_ms <= now_ms + DUE_SOON_MS

@@ -23,7 +23,8 @@ RELAYED_QUERIES = frozenset(
     (SNAPSHOT, SNAPSHOT_READ, RESTORE, RESTORE_RECORDS, *MONITORING_QUERIES, *_MAINTENANCE_QUERIES)
 )
 RELAY_SEPARATOR = "@"
-"""A node forwards the query "WHAT@NODE" for a client that cannot reach NODE, if WHAT is in RELAYED_QUERIES."""
+"""Separates a query's name from its target node in "WHAT@NODE". A client that cannot reach NODE sends this to another
+node, which forwards it if WHAT is in RELAYED_QUERIES."""
 PAUSE_MS_MAX = 5000
 NAME_PATTERN = r"\A\d{8}T\d{6}Z-[0-9a-f]{8}\Z"
 """A snapshot's name is its time in UTC and a random suffix. It is also a file name, as is the name of each file."""

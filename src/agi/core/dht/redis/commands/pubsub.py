@@ -113,10 +113,10 @@ def adopt_roles(port: Port, table: Table) -> None:
     """Applies a new role table to the subscribers."""
     port.roles = table
     for session in list(port.sessions.values()):
-        recheck_subscriber(session)
+        disconnect_unauthorized_subscriber(session)
 
 
-def recheck_subscriber(session: Session) -> None:
+def disconnect_unauthorized_subscriber(session: Session) -> None:
     """Disconnects a subscriber whose user has been revoked, or lacks permission for a subscription."""
     who, table = session.who, session.port.roles
     if who is None or who.kind != USER or not any(session.subscribed.values()):

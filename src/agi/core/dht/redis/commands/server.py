@@ -6,7 +6,7 @@ import os
 import time as clock
 from typing import Any
 
-from agi.core.dht.redis.commands.pubsub import recheck_subscriber
+from agi.core.dht.redis.commands.pubsub import disconnect_unauthorized_subscriber
 from agi.core.dht.redis.engine.command_table import CALLS, call
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.model.glob import glob
@@ -92,7 +92,7 @@ async def auth(session: Session, *words: bytes) -> Any:
         _refusal_log.add("redis_login_refused", "the password is invalid or has expired", peer=session.peer)
         raise _WRONG_PASSWORD
     session.log_in(who)
-    recheck_subscriber(session)
+    disconnect_unauthorized_subscriber(session)
     return OK
 
 

@@ -10,8 +10,8 @@ from agi.core.dht.redis.model.item import (
     INT_MAX,
     INT_MIN,
     Item,
-    MemberPool,
     Run,
+    SamplingPool,
     command,
     floating,
     integer,
@@ -130,6 +130,6 @@ def picked(item: Item, kind: type, count: int) -> list[bytes]:
     if isinstance(value, LargeCollection):
         return value.sample(draw)
     if item.pool is None and len(value) > POOL_MEMBERS_MIN:
-        item.pool = MemberPool(value)
+        item.pool = SamplingPool(value)
     members = list(value) if item.pool is None else item.pool.members
     return [members[rank] for rank in draw(SAMPLING_RNG)]

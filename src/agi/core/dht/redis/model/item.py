@@ -24,8 +24,8 @@ class Until(int):
     plain `int` expiry came from a TTL and is stored as the remaining duration."""
 
 
-class MemberPool:
-    """The members of a collection by position, so that drawing one takes constant time."""
+class SamplingPool:
+    """A collection's members in a list, so that commands such as SRANDMEMBER can draw a random one in constant time."""
 
     __slots__ = ("_places", "members")
 
@@ -84,7 +84,7 @@ class Item:
     def __init__(self, value: Value = None, expires: int = 0) -> None:
         self.value, self.expires, self.changed = value, expires, False
         self.ranked: list[tuple[float, bytes]] | None = None
-        self.pool: MemberPool | None = None
+        self.pool: SamplingPool | None = None
         self.chunked: ChunkedString | None = None
         self._read = None if value is None or type(value) is bytes else _CollectionSize.of(value)
 

@@ -15,8 +15,9 @@ from agi.core.dht.ring import Partition, Ring
 
 
 class StoredWatermarks:
-    """The watermarks that this node enforces. A higher one applies in memory first, and is stored before the node
-    acknowledges it (G1)."""
+    """This node's watermarks: for each token range, the versions at or below which it refuses writes, so that a late
+    write cannot bring back a key whose tombstone was removed (protocol/garbage/watermarks.py). A raised watermark is
+    stored before the node acknowledges it (G1)."""
 
     def __init__(self, node: NodeBase, antientropy: AntiEntropy) -> None:
         self._node = node
@@ -62,7 +63,8 @@ class StoredWatermarks:
         return Watermark(*map(min, by_step))
 
     async def raise_to(self, placement: str, spans: list[Span], to: Watermark, *, settle: bool = False) -> None:
-        """Raises the garbage collection watermarks of these token ranges to `to`, first in memory and then durably."""
+        """Raises the watermarks of these token ranges to `to`, and stores them. With `settle`, it also waits for the
+        writes in flight. Raises StaleEpoch if `placement` is no longer that of the node's topology."""
         node = self._node
         async with self._lock:
             if node.known_topology.placement != placement:
@@ -78,7 +80,8 @@ class StoredWatermarks:
             await self._store()
 
     def _advance_to(self, watermarks: Watermarks) -> None:
-        """Makes the replica enforce higher watermarks. Only `forget` may lower them, for ranges that have moved."""
+        """Raises the watermarks in memory, so that the replica refuses writes at or below them from now on. None may
+        decrease: only `forget` lowers them, for ranges that have moved."""
         watermarks.check_successor_of(self._node.replica.watermarks)
         self._node.replica.watermarks = watermarks
 
