@@ -272,7 +272,7 @@ class ConditionalWork:
         failure."""
         view = core_of(client).live().cluster
         for create in (False, True, False):
-            usual = view.decider(key.encode(), core_of(client).clock.monotonic())
+            usual = view.decider(key.encode())
             if usual is not None:  # Delete through another node, so that the usual coordinator has a stale value.
                 view.mark_silent(usual)
             deleted = await self._delete(client, key, timeout)

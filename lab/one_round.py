@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -87,14 +87,14 @@ class OneRoundRun(TransactionRun):
     def _stray(self, client: DHTClient, rng: random.Random) -> None:
         """Sends some consensus operations to a random node, as gRPC callers and older clients do."""
         view = client._core.live().cluster
-        shares = view.decided_shares
+        shares = view.shares
 
-        def strayed(keys: Sequence[bytes], nodes: Sequence[Remote], now: float) -> Mapping[Remote, Sequence[int]]:
-            if rng.random() < self.stray_share / self.callers:
+        def strayed(keys: Sequence[bytes], nodes: Sequence[Remote], *, decided: bool) -> dict[Remote, Sequence[int]]:
+            if decided and rng.random() < self.stray_share / self.callers:
                 return {rng.choice(nodes): range(len(keys))}
-            return shares(keys, nodes, now)
+            return shares(keys, nodes, decided=decided)
 
-        view.decided_shares = strayed  # type: ignore[method-assign]  # a client has no hook for it
+        view.shares = strayed  # type: ignore[method-assign]  # a client has no hook for it
 
     def _neighbours(self, client: DHTClient, draws: Sequence[list[str]]) -> list[str]:
         """Returns the first of these sets of keys that has the same replicas, or else the last."""

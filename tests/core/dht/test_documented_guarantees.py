@@ -168,7 +168,7 @@ async def test_no_read_returns_a_state_that_may_still_be_undone(level: str) -> N
             version = await client.put("k", b"1", if_absent=True)
             assert await under_consensus(cluster, "k")
             before = cluster.held("k")
-            heal = cluster.rule(partial(only_one_accepts, cluster.topology.deciders(b"k")[0]))
+            heal = cluster.rule(partial(only_one_accepts, "n0"))
             with pytest.raises(OutcomeUnknown):
                 await client.delete("k", if_version=version, timeout=0.5)
             [accepted] = [i for i, record in enumerate(cluster.held("k")) if record != before[i]]

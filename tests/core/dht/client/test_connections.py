@@ -7,8 +7,10 @@ from cluster import LOST, Cluster, until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.cluster import connections
-from agi.core.dht.client.cluster.view import KEPT
+from agi.core.dht.client.cluster.view import KEPT, by_key
+from agi.core.dht.ring import Ring
 from agi.core.dht.transport.sockets import own_hosts
+from agi.core.dht.types import Node
 
 NODES = 8
 
@@ -96,3 +98,20 @@ async def test_a_watch_of_a_prefix_links_to_all_nodes() -> None:
         async with client.watch(prefix="plan:") as watch:
             assert (await anext(watch)).complete
             await until(lambda: len(linked(client)) == NODES)
+
+
+def test_all_clients_choose_the_same_coordinator_for_a_register() -> None:
+    members = ["a", "b", "c", "d", "e"]
+    ring = Ring([Node(name, "127.0.0.1", 7000) for name in members], factor=3)
+    keys = [b"%d" % number for number in range(50)]
+    chosen = by_key(keys, members, ring)
+    assert chosen.keys() == set(members)
+    for name, places in chosen.items():
+        for place in places:
+            assert by_key([keys[place]], [name, *members[:2]], ring) == {name: [0]}
+
+
+@pytest.mark.parametrize(("connected", "coordinator"), [("cab", "a"), ("cb", "b")])
+def test_all_keys_share_a_coordinator_if_every_node_has_them(connected: str, coordinator: str) -> None:
+    keys = [b"%d" % number for number in range(50)]
+    assert by_key(keys, [*connected], None) == {coordinator: [*range(50)]}

@@ -35,11 +35,6 @@ SOON_S = 3.0
 """This is far below the deadline, and far above the usual time, because test machines may be slow."""
 
 
-def key_of(i: int, cluster: Cluster) -> str:
-    """Returns a key whose consensus operations clients send to that node."""
-    return next(key for key in map("k{}".format, range(1000)) if cluster.topology.deciders(key.encode())[0] == f"n{i}")
-
-
 def silence(cluster: Cluster, i: int) -> Callable[[], None]:
     """Drops all messages from and to that node. No link breaks."""
     return cluster.rule(lambda src, dst, message: LOST if f"n{i}" in (src, dst) else None)
@@ -52,9 +47,9 @@ async def connected(cluster: Cluster) -> DHTClient:
 async def test_conditional_writes_and_reads_fail_over() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(1, cluster)
+        key = "k"
         version = await client.put(key, b"1", if_absent=True)
-        heard = silence(cluster, 1)
+        heard = silence(cluster, 0)
         began = CLOCK.monotonic()
         version = await client.put(key, b"2", if_version=version)
         assert await client.get(key, consistency=Consistency.LINEARIZABLE) == b"2"
@@ -134,9 +129,9 @@ async def test_avoided_node_is_still_avoided_when_all_seem_unresponsive() -> Non
 async def test_other_operations_fail_over_after_a_short_delay() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(2, cluster)
+        key = "k"
         assert await client.incr(key) == 1
-        heard = silence(cluster, 2)
+        heard = silence(cluster, 0)
         began = CLOCK.monotonic()
         first = asyncio.ensure_future(client.incr(key))
         await asyncio.sleep(2 * SILENT_S)
@@ -153,7 +148,7 @@ async def test_other_operations_fail_over_after_a_short_delay() -> None:
 async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late: str) -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = key_of(0, cluster)
+        key = "k"
         assert await client.incr(key) == 1
         stopped, done = [late == "its first round"], asyncio.Event()
         cluster.node(0).coordinator.proposer.chosen.forget(key.encode())  # type: ignore[union-attr]  # so that it prepares
@@ -181,7 +176,7 @@ async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late
 async def test_node_that_resumes_late_does_not_execute_what_another_refused() -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = key_of(0, cluster)
+        key = "k"
         await client.put(key, b"a", if_absent=True)
         done = asyncio.Event()
 
@@ -204,12 +199,12 @@ async def test_node_that_resumes_late_does_not_execute_what_another_refused() ->
 async def test_outcome_at_a_dead_node_is_recovered_from_another() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(1, cluster)
+        key = "k"
         assert await client.incr(key) == 1
         taken = asyncio.Event()
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
-            if isinstance(message, Update) and dst == "n1":
+            if isinstance(message, Update) and dst == "n0":
                 taken.set()
                 return LOST
             return None
@@ -217,14 +212,14 @@ async def test_outcome_at_a_dead_node_is_recovered_from_another() -> None:
         cluster.rule(rule)
         waiting = asyncio.ensure_future(client.incr(key))
         await taken.wait()
-        await cluster.down(1, noticed=False)
+        await cluster.down(0, noticed=False)
         assert await waiting == 2
 
 
 async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(0, cluster)
+        key = "k"
         version = await client.put(key, b"1", if_absent=True)
         tries: list[str] = []
 
@@ -246,7 +241,7 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
 async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
-        key = key_of(0, cluster)
+        key = "k"
         version = await client.put(key, b"1", if_absent=True)
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
@@ -268,12 +263,12 @@ async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
 async def test_linearizable_read_is_unaffected_by_later_operations(way: str) -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(1, cluster)
+        key = "k"
         lock = await client.try_lock("l", ttl=60)
         assert lock is not None
         for _ in range(WINDOW + 1):
             await client.incr(key)
-        silence(cluster, 1)
+        silence(cluster, 0)
         if way == "update":
             assert await client.update(key, lambda value: (value or b"") + b"!") == b"%d!" % (WINDOW + 1)
         else:
@@ -285,9 +280,9 @@ async def test_linearizable_read_is_unaffected_by_later_operations(way: str) -> 
 async def test_unanswered_linearizable_read_reports_that_nothing_was_written(how: str, gone: str) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=1.5)
-        key = key_of(1, cluster)
+        key = "k"
         await client.put(key, b"1", if_absent=True)
-        for i in (1, 2):
+        for i in (0, 2):
             if gone == "silent":
                 silence(cluster, i)
             else:
@@ -316,7 +311,7 @@ async def test_retried_linearizable_read_writes_nothing_unless_fenced(fence: tup
 async def test_unknown_outcome_is_resolved_at_another_node() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(0, cluster)
+        key = "k"
         version = await client.put(key, b"1", if_absent=True)
         unknown = OutcomeUnknown("some replica may have accepted it").to_wire()
 
@@ -337,7 +332,7 @@ async def test_unknown_outcome_is_resolved_at_another_node() -> None:
 async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
     async with Cluster(3) as cluster:
         client = await connected(cluster)
-        key = key_of(1, cluster)
+        key = "k"
         version = await client.put(key, b"1", if_absent=True)
         tries: list[str] = []
 
@@ -353,7 +348,7 @@ async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
             cast(StillLoop, asyncio.get_running_loop()).take(2 * SILENT_S)
             version = await call
         stop()
-        assert tries == ["n1"] * 3
+        assert tries == ["n0"] * 3
 
 
 def test_clock_estimate_is_reset_when_the_node_process_changes() -> None:

@@ -230,8 +230,8 @@ async def test_timeout_after_proposing_reports_an_unknown_outcome(
 async def test_an_operation_that_timed_out_behind_another_round_never_takes_effect(turn):
     async with Cluster(3) as cluster:
         client = await cluster.client()
+        await client.put("k", b"old", if_absent=True)
         operate = cluster.living()[0].coordinator.proposer.operate
-        await operate(Op(b"0" * 16, b"k", PUT, value=b"old"), 5)
         undo = cluster.rule(lambda source, target, message: [0.6] if isinstance(message, RegisterAccepted) else None)
         _, _, late = await asyncio.gather(
             operate(Op(b"1" * 16, b"k", PUT, value=b"first"), 5),

@@ -39,9 +39,8 @@ NAME = b"t" * 16
 
 
 async def started(cluster: Cluster) -> DHTClient:
-    """Returns a client, after giving the registers a and b the value 0 at every replica. n0 has their ballots."""
+    """Returns a client, after giving the registers a and b the value 0 at every replica."""
     client = await cluster.client()
-    client._core.live().cluster.router.pin([b"a", b"b"], client._core.clock.monotonic())
     for key in "ab":
         await client.put(key, b"0", if_absent=True)
     await asyncio.sleep(0.05)

@@ -123,8 +123,6 @@ class Updates:
         requests.metrics.latencies["update"].observe(now - batch.started, len(results))
         requests.metrics.fail_keys("update", [(i, r.error) for i, r in enumerate(results) if r.error is not None])
         answer = remembered = self._stamped(UpdateReply(request.id, results))
-        contested = self._proposer.contested.among((op.key for op in request.ops), now)
-        answer.contested = [request.ops[index].key for index in contested]
         if batch.reply_bytes:  # Values are not cached for duplicates, because reads are safe to retry.
             without_values = [result if result.record is None else CUT for result in results]
             remembered = msgspec.structs.replace(answer, results=without_values)

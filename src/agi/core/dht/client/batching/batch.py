@@ -208,12 +208,6 @@ class Batch(BatchProgress):
         waits = self.decided or self.kind in (BatchKind.STEP, BatchKind.BOUND_STEP)
         return waits and now < self.asked.sent + WAIT_S
 
-    def transaction_keys(self) -> list[bytes]:
-        """Returns the keys of a batch of transaction operations. A one-round commit has more than its anchor."""
-        if self.kind is not BatchKind.COMMIT_ALL:
-            return self.keys
-        return [key for op in self.ops if op.tx is not None for key in (op.key, *op.tx.keys)]
-
     def __repr__(self) -> str:
         parts = [f"{self.kind.name} of {len(self.keys)} keys at {self.consistency.name}", self.state.name.lower()]
         parts += [f"tries {self.tries}"] + ["may have been carried out"] * self.unsure

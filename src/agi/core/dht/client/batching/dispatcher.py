@@ -40,7 +40,6 @@ from agi.core.dht.client.batching.state_machine import (
     MAYBE,
     NO_COORDINATOR,
     PUT,
-    TRANSACTION_KINDS,
     AskedNode,
     BatchAction,
     BatchEvent,
@@ -198,13 +197,7 @@ class Dispatcher:
                 batch, batch.after_pause(self._cluster.unreachable_error(), self._clock.monotonic(), self._rng)
             )
             return
-        if batch.decided or batch.kind >= BatchKind.UPDATE:
-            now = self._clock.monotonic()
-            if batch.kind in TRANSACTION_KINDS:
-                self._cluster.router.pin(batch.transaction_keys(), now)
-            shares = self._cluster.decided_shares(batch.keys, nodes, now)
-        else:
-            shares = self._cluster.shares(batch.keys, nodes)
+        shares = self._cluster.shares(batch.keys, nodes, decided=batch.decided or batch.kind >= BatchKind.UPDATE)
         for node, places in shares.items():
             self._ask(batch if len(shares) == 1 else batch.part(places), node)
 
@@ -373,8 +366,6 @@ class Dispatcher:
     def take_update(self, reply: UpdateReply) -> None:
         """Handles the results of consensus operations. Retryable errors are retried instead of being returned. So are
         unknown outcomes, because each operation has an id and is idempotent."""
-        if reply.contested:
-            self._cluster.router.pin(reply.contested, self._clock.monotonic())
         errors = [
             (place, result.error)
             for place, result in enumerate(reply.results)

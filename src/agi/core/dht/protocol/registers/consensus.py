@@ -140,12 +140,6 @@ def ms_of(ballot: bytes) -> int:
     return int.from_bytes(ballot[:6], "big") & MS_MAX
 
 
-def proposer_node_of(ballot: bytes) -> int:
-    """Returns the `node_hash` of the node that proposed a ballot. `ballot` may also be a whole register record, which
-    starts with its ballot."""
-    return int.from_bytes(ballot[8:12], "big")
-
-
 def is_register(record: bytes | None) -> TypeGuard[bytes]:
     return record is not None and record[0] >= 0x80
 

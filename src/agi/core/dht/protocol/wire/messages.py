@@ -360,15 +360,13 @@ class Update(Request):
 
 class UpdateReply(Reply):
     """The reply to Update, with one result per operation. `boottime_us` is the node's clock at the time of the reply.
-    All versions that it creates later are above `hlc`. `contested` has the request's keys for which the node competes
-    with another coordinator (X28). Clients up to 0.10.1 ignore it."""
+    All versions that it creates later are above `hlc`."""
 
     id: int
     results: list[OpResult]
     error: WireError | None = None
     boottime_us: int = 0
     hlc: int = 0
-    contested: list[bytes] = []
 
 
 class LockWait(Request):
