@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from cluster import LOST, Cluster, until
 
@@ -104,14 +106,39 @@ def test_all_clients_choose_the_same_coordinator_for_a_register() -> None:
     members = ["a", "b", "c", "d", "e"]
     ring = Ring([Node(name, "127.0.0.1", 7000) for name in members], factor=3)
     keys = [b"%d" % number for number in range(50)]
-    chosen = by_key(keys, members, ring)
+    chosen = by_key(keys, members, ring, members)
     assert chosen.keys() == set(members)
     for name, places in chosen.items():
         for place in places:
-            assert by_key([keys[place]], [name, *members[:2]], ring) == {name: [0]}
+            assert by_key([keys[place]], [name, *members[:2]], ring, members) == {name: [0]}
+
+
+def test_locks_are_spread_and_only_those_of_a_failed_node_move() -> None:
+    members, keys = [*"abc"], [b"lock:%d" % number for number in range(90)]
+    chosen, after_failure = by_key(keys, members, None, members), by_key(keys, ["a", "c"], None, members)
+    assert all(len(chosen[name]) > 20 for name in members)
+    assert after_failure == {"a": chosen["a"], "c": sorted(chosen["b"] + chosen["c"])}
+
+
+async def test_clients_send_a_lock_to_the_coordinator_that_nodes_forward_it_to() -> None:
+    async with Cluster(3) as cluster:
+        client, sent = await cluster.client(), set()
+        cluster.rule(lambda src, dst, message: sent.update((op.key, dst) for op in getattr(message, "ops", ())))
+        for name in "abcdefgh":
+            async with client.lock(name) as lock:
+                await client.transact(partial(write_two_keys, name), fence=lock)
+        locks = {(key, node) for key, node in sent if key.startswith(b"lock:")}
+        assert locks == {(key, cluster.topology.deciders(key)[0]) for key, _ in locks}
+        assert {node for _, node in locks} == set(cluster.names)
+        assert {node for _, node in sent - locks} == {"n0"}
+
+
+async def write_two_keys(name, tx) -> None:
+    tx.put(f"{name}:1", b"")
+    tx.put(f"{name}:2", b"")
 
 
 @pytest.mark.parametrize(("connected", "coordinator"), [("cab", "a"), ("cb", "b")])
-def test_all_keys_share_a_coordinator_if_every_node_has_them(connected: str, coordinator: str) -> None:
+def test_all_other_keys_share_a_coordinator_if_every_node_has_them(connected: str, coordinator: str) -> None:
     keys = [b"%d" % number for number in range(50)]
-    assert by_key(keys, [*connected], None) == {coordinator: [*range(50)]}
+    assert by_key(keys, [*connected], None, [*"abc"]) == {coordinator: [*range(50)]}
