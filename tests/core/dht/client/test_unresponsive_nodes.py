@@ -351,6 +351,19 @@ async def test_stalled_client_marks_no_node_as_unresponsive() -> None:
         assert tries == ["n0"] * 3
 
 
+async def test_a_burst_after_an_idle_time_stays_at_the_keys_coordinator() -> None:
+    """The client's estimate of the node's clock is too old, so the node refuses what looks late."""
+    async with Cluster(3) as cluster:
+        client = await connected(cluster)
+        await client.incr("k")
+        await asyncio.sleep(10)
+        tries: list[str] = []
+        cluster.rule(lambda src, dst, message: tries.append(dst) if isinstance(message, Update) else None)
+        counts = await asyncio.gather(*(client.incr("k") for _ in range(4 * WINDOW)))
+        assert sorted(counts) == list(range(2, 4 * WINDOW + 2))
+        assert len(tries) > 1 and set(tries) == {"n0"}
+
+
 def test_clock_estimate_is_reset_when_the_node_process_changes() -> None:
     remote = Remote("n0", "h:7000")
     remote.set_clocks(1_000_000, 5, 10.0)

@@ -478,6 +478,8 @@ OUTCOME_FORGOTTEN = OutcomeUnknown(
     f"the operation may have taken effect, but {WINDOW} other operations or a delete have hidden its result"
 ).to_wire()
 """The error of an operation that has left its key's history, so that no retry can determine its outcome (R4)."""
+STARTED_TOO_LATE = Unavailable("not executed, because another node may be running the same operation").to_wire()
+"""The error of an operation whose client may have failed over. Clients recognize it by its text, so never reword it."""
 
 
 def name_of(client: str, number: int, place: int = -1) -> bytes:
@@ -628,8 +630,7 @@ def outcome(
         may_be_displaced = True
     else:
         # This coordinator never proposed it, but is so late that the client may have failed over.
-        error = Unavailable("not executed, because another node may be running the same operation")
-        return OpResult(error=error.to_wire())
+        return OpResult(error=STARTED_TOO_LATE)
     if not may_be_displaced:
         return None
     return OpResult(error=OUTCOME_FORGOTTEN)
