@@ -133,6 +133,10 @@ CHECKED = {
     manifests_delivered: ("model", (keys.put_redis_list, keys.watch), IncidentPlan()),
 }
 """Mutants that show that a check works: each with that check, and the calls and incidents that it needs."""
+NEEDED_CONSTANTS = {
+    truncated_reads_end_sweeps: {"types.BATCH_BYTES_MAX": 512, "client.api.large_values.CHUNK_BYTES": 1000},
+}
+"""The constants without which a mutant of CHECKED has no effect. Few seeds would draw them together."""
 
 
 def hunt(mutant, seeds=range(1, SEEDS_MAX + 1), **chosen):

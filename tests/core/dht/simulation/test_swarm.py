@@ -10,7 +10,7 @@ import re
 from pathlib import Path
 
 import pytest
-from mutants_swarm import CHECKED, MUTANTS, hunt
+from mutants_swarm import CHECKED, MUTANTS, NEEDED_CONSTANTS, hunt
 
 import agi.core.dht
 from agi.core.dht import client
@@ -51,7 +51,8 @@ def test_a_mutant_is_caught(mutant):
 @pytest.mark.parametrize("mutant", CHECKED)
 def test_a_check_notices_its_mutant(mutant):
     check, kinds, incidents = CHECKED[mutant]
-    report = hunt(mutant, range(1, 41), profile=Calm.STEADY, kinds=kinds, incidents=incidents)
+    needed = NEEDED_CONSTANTS.get(mutant)
+    report = hunt(mutant, range(1, 41), profile=Calm.STEADY, kinds=kinds, incidents=incidents, constants=needed)
     assert report is not None and report.findings[0].check == check, str(report)
 
 
