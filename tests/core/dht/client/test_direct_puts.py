@@ -14,6 +14,7 @@ from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest,
 from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
 from agi.core.dht.protocol.wire.messages import Message, Put, ReplicaDelete, ReplicaPut, ReplicaPutReply, Update
+from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 SOON_S = LATE_S / 2
@@ -254,6 +255,20 @@ async def test_puts_that_cannot_use_the_fast_path() -> None:
         assert await directly()  # The client knows now how far the clocks are apart.
         await until(lambda: not client._core.live().dispatcher.puts.pending)
         assert not await directly(ttl_seconds=60)
+
+
+async def test_puts_with_a_ttl_use_the_fast_path_on_a_machine_that_was_suspended() -> None:
+    class Resumed(SystemClock):
+        def boottime(self) -> float:
+            return super().boottime() + 3600
+
+    async with Cluster(3) as cluster:
+        client = await cluster.client(clock=Resumed())
+        seen = sent(cluster)
+        await client.put("k", b"1", ttl_seconds=600)
+        assert {type(message) for _, message in seen} == {ReplicaPut}
+        entry = await client.get_entry("k")
+        assert entry.expires_at - cluster.clocks[0].wall_ms() == pytest.approx(550_000, abs=60_000)
 
 
 async def test_large_batches_go_directly_to_nodes_of_this_machine() -> None:

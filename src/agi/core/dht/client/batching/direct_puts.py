@@ -63,9 +63,9 @@ REPAIR_TIMEOUT_S = 5.0
 """The timeout for a coordinator to update a replica that missed a put."""
 
 
-def stamp(nodes: Sequence[Remote], now: float, last: int, ttl_ms: int) -> tuple[int, int]:
+def stamp(nodes: Sequence[Remote], now: float, boottime: float, last: int, ttl_ms: int) -> tuple[int, int]:
     """Chooses the version and expiry time of a direct put from the replicas' clocks. Returns the version of the first
-    key, which is higher than `last`, and the expiry time (0 for none).
+    key, which is higher than `last`, and the expiry time (0 for none). `now` is from `Clock.monotonic`.
 
     The version is 0 if the clocks are unknown, or too far apart to set a TTL. The put then needs a coordinator.
     """
@@ -76,7 +76,7 @@ def stamp(nodes: Sequence[Remote], now: float, last: int, ttl_ms: int) -> tuple[
     if not ttl_ms:
         return first, 0
     latest = max(first, shown[-1])  # The value may outlive its TTL, but never expires early.
-    wall = from_ms(max([node.wall_ms_at(now) for node in nodes]))  # Versions stay ahead after a clock was ahead.
+    wall = from_ms(max([node.wall_ms_at(boottime) for node in nodes]))  # Versions stay ahead after a clock was ahead.
     if latest - min(shown[0], wall) > APART:
         return 0, 0
     return first, physical_ms(latest) + ttl_ms
@@ -179,7 +179,7 @@ class DirectPuts:
         size = sum(map(len, batch.values))
         if size > BYTES_MAX and (size > BATCH_BYTES_MAX or not all(node.is_near for node in nodes)):
             return False
-        first, batch.expires_ms = stamp(nodes, now, self._last, batch.ttl_ms)
+        first, batch.expires_ms = stamp(nodes, now, self._clock.boottime(), self._last, batch.ttl_ms)
         if not first:
             return False
         self._last = first + len(keys) - 1

@@ -242,7 +242,7 @@ class Dispatcher:
         now = self._clock.monotonic()
         batch.asked = readers = AskedNode(self._number(), node.node_id, node.run_id, now)
         if batch.lease is not None:
-            leased_puts.assign_versions(batch, batch.lease, node, now, self._rng)
+            leased_puts.assign_versions(batch, batch.lease, node, self._clock, self._rng)
         if batch.kind >= BatchKind.UPDATE:
             readers.asked_us, readers.blurred = node.boottime_us(now), node.is_blurred(now)
             # The last reply's clock may be older than the tombstones collected since, which hides the outcome (R4).

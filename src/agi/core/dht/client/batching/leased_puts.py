@@ -22,7 +22,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.types import Consistency
 
 
-def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, rng: random.Random) -> None:
+def assign_versions(batch: Batch, lease: WriteLease, node: Remote, clock: Clock, rng: random.Random) -> None:
     """Assigns a plain put's versions at the client, if the put is unlikely to reach this coordinator before the lease
     ends. The versions are timestamps from before the end of the lease, so later writes win over the put."""
     if batch.kind is not PUT or batch.versions or batch.consistency is Consistency.LINEARIZABLE:
@@ -30,8 +30,9 @@ def assign_versions(batch: Batch, lease: WriteLease, node: Remote, now: float, r
     # A batch that has lost its versions may include a register, which only a coordinator can write.
     has_lost_versions, batch.writer = bool(batch.writer), 0
     may_be_slow = batch.tries or sum(map(len, batch.values)) > BYTES_MAX
+    now = clock.monotonic()
     if now >= lease.until or (may_be_slow and not has_lost_versions):
-        first, expires_ms = stamp([node], min(now, lease.until), 0, batch.ttl_ms)
+        first, expires_ms = stamp([node], min(now, lease.until), clock.boottime(), 0, batch.ttl_ms)
         if first:  # A writer id of its own keeps them apart from this client's other versions.
             batch.versions = list(range(first, first + len(batch.keys)))
             batch.writer, batch.expires_ms = rng.getrandbits(64), expires_ms

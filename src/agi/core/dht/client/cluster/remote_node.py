@@ -135,13 +135,13 @@ class Remote:
         known, read_at = self._version
         return known and known + int((now - read_at) * HLC_PER_S)
 
-    def set_wall_ms(self, wall_ms: int, now: float) -> None:
-        """Stores a recent reading of the node's wall clock, by which it expires records. `now` is this machine's boot
-        clock, which keeps running during a suspend."""
-        self._wall = (wall_ms, now)
+    def set_wall_ms(self, wall_ms: int, boottime: float) -> None:
+        """Stores a recent reading of the node's wall clock, by which it expires records. `boottime` is this machine's
+        boot clock, which keeps running during a suspend."""
+        self._wall = (wall_ms, boottime)
 
-    def wall_ms_at(self, now: float) -> int:
+    def wall_ms_at(self, boottime: float) -> int:
         """Estimates the node's wall clock, by which it expires records; 0 if unknown. The node's versions may be far
         ahead of this clock."""
         known, read_at = self._wall
-        return known and known + int((now - read_at) * 1000)
+        return known and known + int((boottime - read_at) * 1000)

@@ -267,7 +267,7 @@ class BlockingCalls:
         nodes = self._cluster.replicas([key], level, now)
         if not nodes:
             return None
-        first, expires_ms = stamp(nodes, now, self._last, ttl_ms)
+        first, expires_ms = stamp(nodes, now, SystemClock.boottime(), self._last, ttl_ms)
         if not first:
             return None
         wires = [self._wires.by_node[node] for node in nodes]
