@@ -98,7 +98,7 @@ class OneRoundRun(TransactionRun):
 
     def _neighbours(self, client: DHTClient, draws: Sequence[list[str]]) -> list[str]:
         """Returns the first of these sets of keys that has the same replicas, or else the last."""
-        shared = (names for names in draws if client._steps.shared_replicas([name.encode() for name in names]))
+        shared = (names for names in draws if client._steps.one_round_replica_count([name.encode() for name in names]))
         return next(shared, draws[-1])
 
     async def _append_once(self, host: Host, client: DHTClient, rng: random.Random) -> None:

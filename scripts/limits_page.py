@@ -295,13 +295,13 @@ The reserve is the largest of these, and may be most of a small disk or quota:
 | replay the log | a margin, plus the size of the tables up to 24 MiB |
 | remove every record | a margin, plus {reserve.TOMBSTONE_BYTES} bytes and {reserve.KEY_COPIES} times the key for each record, up to {size(reserve.REMOVAL_SPACE_BYTES_MAX)} or a third of the tables, whichever is more |
 
-The margin grows with the data from {size(reserve.FIRST_BYTES)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_SPACE_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
+The margin grows with the data from {size(reserve.DATA_BYTES_MIN)} to {size(reserve.STEP_BYTES)}. On a disk with less than {size(reserve.LOW_SPACE_BYTES)} free, it is always {size(reserve.STEP_BYTES)}, and
 the node keeps its log short instead of reserving room for it.
 
 Values of up to 8 KiB are stored in tables, whose space returns only when a compaction has room to copy the remaining records. A store of
 under 200 MiB may therefore have to lose most of its data first.
 
-A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.FIRST_BYTES)} of data and the disk filled up without
+A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.DATA_BYTES_MIN)} of data and the disk filled up without
 warning. Other programs may also take the released space. The node then refuses deletes, too, until there is room for its
 log and {size(reserve.RESUME_SPARE_BYTES)} more.
 

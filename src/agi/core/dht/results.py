@@ -309,7 +309,7 @@ class SecurityStatus(TypedDict):
 
 
 class SharedMemoryStatus(TypedDict):
-    """The table from which clients on the node's machine read, in `FastTransports`."""
+    """The status of the shared-memory table from which clients on the node's machine read. Part of `FastTransports`."""
 
     open: bool
     values: int

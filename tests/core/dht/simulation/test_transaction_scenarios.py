@@ -177,7 +177,7 @@ async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
 async def a_client_asks_for_one_phase_although_there_are_three_replicas() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        client._steps.shared_replicas = lambda keys: 1
+        client._steps.one_round_replica_count = lambda keys: 1
         await client.transact(add)
         assert sum(record is not None for record in cluster.held("a")) >= 2, "wrong result"
 

@@ -42,7 +42,7 @@ def sudden_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Pat
 @pytest.fixture
 def small_disk(sudden_disk: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A disk on which a store has no reserve."""
-    monkeypatch.setattr(reserve, "FIRST_BYTES", 1 << 30)
+    monkeypatch.setattr(reserve, "DATA_BYTES_MIN", 1 << 30)
     return sudden_disk
 
 
@@ -616,7 +616,7 @@ async def test_a_store_accepts_values_at_once_if_it_is_opened_with_space_again(t
 async def test_a_store_that_is_only_opened_briefly_gets_a_reserve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reserve, "FIRST_BYTES", 4096)
+    monkeypatch.setattr(reserve, "DATA_BYTES_MIN", 4096)
     async with opened(tmp_path) as store:
         store.write(inserts({b"k": rec(b"k", bytes(100_000))}))
         await store.tidy()

@@ -1,4 +1,4 @@
-"""Handles signals outside a node's event loop: while it imports its modules, and a batch system's warnings."""
+"""Handles signals that arrive before a node's event loop starts, and the warning signals of batch systems."""
 
 from __future__ import annotations
 

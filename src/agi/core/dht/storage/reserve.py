@@ -25,8 +25,8 @@ needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
 """That share is rounded down to a multiple of this. It is also the most that a reserve has on top of what emptying the
 store takes, for the WAL of the deletions and for the writes since the last resize."""
-FIRST_BYTES, MARGIN_SHARE = 2 * MIB, 4
-"""A store with less data than FIRST_BYTES reserves nothing. The margin of a larger one is FIRST_BYTES plus the data
+DATA_BYTES_MIN, MARGIN_SHARE = 2 * MIB, 4
+"""A store with less data than DATA_BYTES_MIN reserves nothing. The margin of a larger one is that amount plus the data
 size divided by MARGIN_SHARE, up to STEP_BYTES."""
 LOW_SPACE_BYTES = 128 * MIB
 """A disk with less free space than this may soon be full, so even an empty store reserves the whole margin on it."""
@@ -193,10 +193,10 @@ def target_reserve_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bo
         emptying_bytes: the free space that it takes to reopen the store and remove all of its records.
         is_low: whether the disk has less than LOW_SPACE_BYTES.
     """
-    if data_bytes < FIRST_BYTES and not is_low:
+    if data_bytes < DATA_BYTES_MIN and not is_low:
         return 0
     share = min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
-    margin = STEP_BYTES if is_low else min(FIRST_BYTES + data_bytes // MARGIN_SHARE // MIB * MIB, STEP_BYTES)
+    margin = STEP_BYTES if is_low else min(DATA_BYTES_MIN + data_bytes // MARGIN_SHARE // MIB * MIB, STEP_BYTES)
     return max(share, margin + emptying_bytes // MIB * MIB)
 
 

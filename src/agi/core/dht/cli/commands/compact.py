@@ -93,7 +93,7 @@ class _CompactionRun:
     def __init__(self, session: ClientSession) -> None:
         self._session = session
         self._rows = [_Row(name) for name in sorted(session.cluster.nodes)]
-        self._removed_before: dict[str, int] = {}
+        self._removed_count_at_start: dict[str, int] = {}
         self._show_at: dict[str, float] = {}
 
     async def run_all_steps(self) -> list[_Row]:
@@ -111,7 +111,7 @@ class _CompactionRun:
                 await self._step(row, step)
             else:
                 state = await self._session.query(row.node_id, "compact_state")
-                row.bytes_before, self._removed_before[row.node_id] = state["bytes"], state["removed"]
+                row.bytes_before, self._removed_count_at_start[row.node_id] = state["bytes"], state["removed"]
                 self._note(row, state)
         except DHTError as error:
             is_older = isinstance(error, InvalidRequest) and "unknown query" in error.message
@@ -134,4 +134,4 @@ class _CompactionRun:
 
     def _note(self, row: _Row, state: dict[str, Any]) -> None:
         row.keys, row.bytes_after = state["keys"], state["bytes"]
-        row.removed = max(row.removed, state["removed"] - self._removed_before[row.node_id])
+        row.removed = max(row.removed, state["removed"] - self._removed_count_at_start[row.node_id])

@@ -393,8 +393,8 @@ class ValueWriter(Unsendable):
     def _may_clean_up(self) -> bool:
         """Whether this writer should look for the chunks that abandoned writes have left.
 
-        Looking means listing work records, and the nodes log each denied attempt. A user without a built-in role that
-        allows it therefore looks only if the nodes do not collect this key's orphaned chunks quickly.
+        That requires listing the records of unfinished writes, which the nodes may deny and log. A user who is neither
+        an admin nor a writer therefore tries only if the key is too long for the nodes to collect its chunks quickly.
         """
         identity = self._core.session and self._core.session.connections.identity
         is_allowed = not identity or identity.principal.kind == NODE or {ADMIN, WRITER} & set(identity.principal.roles)
@@ -501,8 +501,8 @@ async def upload(client: KeyValueClient, key: str, value: bytes) -> tuple[bytes,
 
 
 async def fail(writer: ValueWriter) -> None:
-    """Aborts a writer because reading its input has failed. Its `with` block then raises an error on exit, which it
-    does not after `abort`."""
+    """Closes a writer and discards its upload, because reading its input has failed. Unlike `abort`, this makes the
+    writer's `with` block raise an error on exit."""
     if writer._is_busy:  # The running call notices, and cleans up.
         writer._closed = True
     elif not writer.closed:
@@ -593,9 +593,9 @@ class LargeValues:
     async def touch(
         self, key: str, ttl_seconds: float | timedelta | None, timeout: float | None, if_version: int | None = None
     ) -> bool:
-        """Extends a chunked value's TTL. Chunks that have a TTL are replaced by copies without one, so this happens
-        once. Changing their TTLs in place would be unsafe, because concurrent calls could leave some chunks with too
-        short a TTL."""
+        """Extends a chunked value's TTL. Chunks that have a TTL are replaced by copies without one, so later calls
+        rewrite only the manifest, unless the key is too long for `is_collectable`. Changing TTLs in place would be
+        unsafe, because concurrent calls could leave some chunks with too short a TTL."""
         has_written = False
 
         async def attempt(entry: Entry | None, terms: WriteTerms) -> bool:

@@ -554,15 +554,20 @@ class DHTFileSystem(AsyncFileSystem):
         expiry time, unless `ttl_seconds` is set. A writer that is suspended, for however long, stores the whole file or
         gets an error, provided that `expiry.parts_interval_ms` is at least an hour.
 
-        A file is dropped if its own `with` block fails, or that of a context manager whose `__exit__` closes it. It
-        cannot see a failure behind `simplecache::`, if another thread closes it, if the only block is that of a wrapper
-        such as `gzip.open`, or if your own `io.TextIOWrapper` closes a file of `fsspec.open`. A transaction covers
-        these cases, and holds the last 20 MiB or so of each closed file in memory. To include another thread's file in
-        it, open the file first and pass it on.
+        A file is discarded if its `with` block raises, or that of a context manager whose `__exit__` closes it. In
+        these cases the file cannot detect the exception, and stores what was written:
 
-        A file that is never closed is stored when it is garbage-collected or the interpreter exits. A failed
-        `to_parquet` leaves such a file, so it replaces neither a later save through the same file system nor, if it is
-        empty, the old content.
+        - It was opened through `simplecache::`.
+        - Another thread closes it.
+        - The only `with` block belongs to a wrapper, such as `gzip.open`.
+        - It came from `fsspec.open`, and your own `io.TextIOWrapper` closes it.
+
+        Use `fs.transaction` there. It keeps about the last 20 MiB of each closed file in memory. To include a file that
+        another thread writes, open it in the transaction and pass it to that thread.
+
+        A file that is never closed is stored when it is garbage-collected or the interpreter exits. Because a failed
+        `to_parquet` leaves its file open, an unclosed file never overwrites a later save through the same file system,
+        and an empty one never overwrites existing content.
         """
         # The inherited method would never commit a compressed file, or an "r+b" one in a transaction.
         if mode in ("r", "rt", "tr", "rb"):

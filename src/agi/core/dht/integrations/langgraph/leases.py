@@ -59,14 +59,16 @@ class Lease(msgspec.Struct, array_like=True, frozen=True):
         return written_under == self.id or checkpoint > self.floor
 
 
-class _Renewals(msgspec.Struct, array_like=True, frozen=True):
+class _RenewalState(msgspec.Struct, array_like=True, frozen=True):
+    """A thread's latest lease, and the number of renewals that were started but not finished."""
+
     lease: Lease
     unfinished: int = 0
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _lease = msgpack_decoder(Lease)
-_renewals = msgpack_decoder(_Renewals)
+_renewals = msgpack_decoder(_RenewalState)
 
 _running: dict[asyncio.Task[None], int] = {}
 """All running renewals, each with the id of its process."""
@@ -114,7 +116,7 @@ class Leases:
         """
         new = _encode(Lease(secrets.token_hex(8), floor))
         lease = _lease(await self._keys.update(f"{thread}e", lambda old: old or new, VISIBLE * self._ttl_s) or new)
-        await self._keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), INTACT * self._ttl_s)
+        await self._keys.update(f"{thread}r", lambda _: _encode(_RenewalState(lease)), INTACT * self._ttl_s)
         if adopts:
             self._renewal(thread, lease)
         else:
@@ -170,7 +172,7 @@ class Leases:
         ttl_s, began = self._ttl_s, keys.elapsed_s()
         markers = {thread + marker for marker in LEASE_KEY_SUFFIXES}
 
-        def own(value: bytes | None) -> _Renewals:
+        def own(value: bytes | None) -> _RenewalState:
             if value is None or (renewals := _renewals(value)).lease != lease:
                 raise _ThreadGone
             return renewals
@@ -185,8 +187,10 @@ class Leases:
                 await keys.touch(f"{thread}e", rest_s)
             else:
                 rest_s = min(rest_s, max(1, now.ends_ms - min(keys.now_ms())) / 1000)
-            await keys.update(f"{thread}r", lambda _: _encode(_Renewals(lease)), rest_s)
-        await keys.update(f"{thread}r", lambda old: _encode(_Renewals(lease, own(old).unfinished + 1)), keep_ttl=True)
+            await keys.update(f"{thread}r", lambda _: _encode(_RenewalState(lease)), rest_s)
+        await keys.update(
+            f"{thread}r", lambda old: _encode(_RenewalState(lease, own(old).unfinished + 1)), keep_ttl=True
+        )
         _, counted = await read_lease_and_entry(keys, thread, f"{thread}r")
         if counted is None:
             raise _ThreadGone
@@ -198,7 +202,7 @@ class Leases:
         async for page in keys.iterate_stored(thread):
             await keys.renew((each for each in page if each.key not in markers), fresh_ms)
         # This fails if the thread was deleted, or if keys may have expired before the renewal reached them.
-        await keys.update(f"{thread}r", lambda old: _encode(_Renewals(own(old).lease)), left_s(INTACT))
+        await keys.update(f"{thread}r", lambda old: _encode(_RenewalState(own(old).lease)), left_s(INTACT))
 
         def extended(old: bytes | None) -> bytes:
             if old is not None and _lease(old) != lease:

@@ -1,7 +1,8 @@
 """RocksDB checkpoints: copies of a data directory that share its immutable files (storage/rocksdb/image.py).
 
-Named checkpoints are in the subdirectory `snapshots`, because hard links cannot cross file systems. A temporary one is
-read from its pinned files, so a backup writes nothing but those links to the node's disk, and works without them too.
+Named checkpoints are in the subdirectory `snapshots`, because hard links cannot cross file systems. A temporary one
+copies nothing: it pins the store's files by hard-linking them or, failing that, by keeping them open. A backup
+therefore needs no free space on the node's disk.
 """
 
 from __future__ import annotations

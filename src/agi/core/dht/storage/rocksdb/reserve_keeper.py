@@ -119,9 +119,11 @@ class ReserveKeeper:
             return
         try:
             data_bytes, fitted = self._data_bytes(engine), max(self._fitted, 0)
-            if data_bytes < sizes.FIRST_BYTES or data_bytes - fitted < fitted // STALE_SHARE:
+            if data_bytes < sizes.DATA_BYTES_MIN or data_bytes - fitted < fitted // STALE_SHARE:
                 return
-            covered = 0 if fitted < sizes.FIRST_BYTES else fitted + fitted // sizes.MARGIN_SHARE + CHECK_INTERVAL_BYTES
+            covered = (
+                0 if fitted < sizes.DATA_BYTES_MIN else fitted + fitted // sizes.MARGIN_SHARE + CHECK_INTERVAL_BYTES
+            )
             if covered < data_bytes < 2 * WRITE_BUFFERS_BYTES and not self._is_low:
                 self._fitted = data_bytes if self._reserve.fit(data_bytes, self._bytes_needed_to_empty(engine)) else -1
             else:
@@ -203,7 +205,7 @@ class ReserveKeeper:
     async def _restore(self, engine: Engine) -> bool:
         """Restores the released reserve if there is room, and returns whether it did. If the allocation fails although
         the file system shows enough free space, the limit that it hit is remembered as a quota."""
-        data_bytes = max(self._data_bytes(engine), sizes.FIRST_BYTES)  # An empty file would mean that it is in use.
+        data_bytes = max(self._data_bytes(engine), sizes.DATA_BYTES_MIN)  # An empty file would mean that it is in use.
         wanted = sizes.target_reserve_bytes(data_bytes, self._bytes_needed_to_empty(engine), is_low=self._is_low)
         needed = wanted + min(wanted, sizes.SPARE_BYTES)
         if not self._compactor.settled(engine) or engine.compacting:
