@@ -301,3 +301,14 @@ def test_a_lookup_after_a_listing_or_a_failed_copy_is_current(client: SyncDHTCli
     client.put("m:b", b"new")
     client.delete("m:c")
     assert [view[keys[1]], view.get(keys[2])] == [b"new", None]
+
+
+def test_a_loop_that_makes_the_same_calls_as_a_copy_gets_current_values(client: SyncDHTClient) -> None:
+    client.put_many(dict.fromkeys(["m:a", "m:b"], b"old"))
+    view = client.map("m:")
+    first, second = [*iter(view.keys())]
+    client.put("m:a", b"new")
+    client.delete("m:b")
+    assert view[first] == b"new"
+    with pytest.raises(KeyError):
+        view[second]
