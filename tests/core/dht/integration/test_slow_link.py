@@ -6,6 +6,8 @@ import asyncio
 import contextlib
 import random
 import socket
+import subprocess
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -107,8 +109,11 @@ async def client(addresses: list[str], link: SlowLink):
 
 
 async def test_a_snapshot_gets_through(client: DHTClient, tmp_path: Path) -> None:
-    await client.snapshot(tmp_path)
-    assert sum(path.stat().st_size for path in tmp_path.rglob("*") if path.is_file()) > 2 * len(DATA)
+    taken = await client.snapshot(tmp_path)
+    # The directory may be smaller, because files that are identical on several nodes are stored once.
+    assert taken["bytes"] > 2 * len(DATA) and not taken["absent"]
+    verify = [sys.executable, "-m", "agi.core.dht.cli", "verify-backup", tmp_path]
+    await asyncio.to_thread(subprocess.run, verify, check=True, timeout=60)
 
 
 async def test_a_record_is_written_and_read(client: DHTClient) -> None:
