@@ -555,7 +555,7 @@ class DHTFileSystem(AsyncFileSystem):
         gets an error, provided that `expiry.parts_interval_ms` is at least an hour.
 
         A file is discarded if its `with` block raises, or that of a context manager whose `__exit__` closes it. In
-        these cases the file cannot detect the exception, and stores what was written:
+        the following cases the file cannot detect the exception, and stores what was written:
 
         - It was opened through `simplecache::`.
         - Another thread closes it.
