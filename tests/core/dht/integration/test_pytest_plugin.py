@@ -69,6 +69,13 @@ def test_the_fixtures_isolate_tests(tmp_path: Path) -> None:
     assert "18 passed" in run_tests(tmp_path, source)
 
 
+def threads_besides(known: set[threading.Thread]) -> set[threading.Thread]:
+    for thread in set(threading.enumerate()) - known:
+        if "waitpid-" in thread.name:  # In Python 3.11, asyncio's thread ends just after it has reported the exit.
+            thread.join(5)
+    return set(threading.enumerate()) - known
+
+
 @pytest.mark.long
 def test_threaded_cluster_leaks_nothing() -> None:
     before = set(threading.enumerate())  # Those of earlier tests may end meanwhile.
@@ -89,7 +96,7 @@ def test_threaded_cluster_leaks_nothing() -> None:
             client.get("a", timeout=0.3)
         folder = cluster._cluster.folder
         assert folder.exists()
-    assert not folder.exists() and not set(threading.enumerate()) - before
+    assert not folder.exists() and not threads_besides(before)
     with pytest.raises(ConfigError), LocalCluster(1, settings={"no.such": "setting"}):
         pass
-    assert not set(threading.enumerate()) - before
+    assert not threads_besides(before)
