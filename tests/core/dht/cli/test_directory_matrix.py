@@ -246,12 +246,14 @@ class Operator:
 
     def _open(self, **options):
         with SyncDHTClient.open(str(self.path), **options) as client:
-            try:
-                client.get("key:0", timeout=1)
-            except DHTError as error:
-                if ADVICE["rerun"] in str(error):
-                    raise Refused(str(error), waits=True) from error
-            return client.get_many([*DATA, DELETED], timeout=20)
+            for timeout in (1, 20):  # The short attempt spares the wait for a node that never becomes ready.
+                try:
+                    return client.get_many([*DATA, DELETED], timeout=timeout)
+                except DHTError as error:
+                    if ADVICE["rerun"] in str(error):
+                        raise Refused(str(error), waits=True) from error
+                    failure = error
+            raise failure
 
     def read(self):
         return self._open(read_only=True)
