@@ -36,6 +36,25 @@ async def test_at_most_n_holders_get_in_and_in_the_order_of_their_arrival(cluste
     assert order == list(range(18)) and max(peaks) == 3 and now() - began < 12.5
 
 
+@pytest.mark.parametrize(("clients", "callers"), [(1, 32), (16, 1), (2, 48)])
+def test_free_permits_are_handed_out_together(clients: int, callers: int) -> None:
+    @in_virtual_time(3)
+    async def run(cluster: Cluster) -> None:
+        semaphores, entries = [(await cluster.client()).semaphore("s", 32) for _ in range(clients)], []
+        cluster.rule(lambda *_: (0.005,))
+
+        async def hold(semaphore: Semaphore) -> None:
+            async with semaphore:
+                entries.append(now() - began)
+                await asyncio.sleep(1)
+
+        began = now()
+        await asyncio.gather(*map(hold, semaphores * callers))
+        assert all(at < 0.35 + 1.3 * (number // 32) for number, at in enumerate(entries)), entries
+
+    run()
+
+
 @in_virtual_time()
 async def test_callers_without_time_get_exactly_the_free_permits(cluster: Cluster) -> None:
     client = await cluster.client()

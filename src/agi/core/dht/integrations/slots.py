@@ -4,6 +4,9 @@ A caller first tries one slot at random. If that slot is taken, the caller joins
 are waiting, one task watches all slots and tries each as soon as it is released or its holder's lease expires. The
 watch is only a hint: the locks alone enforce the limit. The fastest process would win every race for a released slot,
 so each process also waits in the FIFO queue of one lock.
+
+This is not `client.semaphore`, whose locks have other names and whose users must agree on their number. Applications
+that run different versions, or change `max_running` in a rolling deploy, must go on sharing one limit.
 """
 
 from __future__ import annotations
