@@ -294,7 +294,7 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
 
     Args:
         backend: the journal.
-        heartbeat_interval: the seconds between the heartbeats of a trial in `study.optimize`.
+        heartbeat_interval: the seconds between the heartbeats of a trial in `study.optimize`. None turns them off.
         grace_period: a trial is stale this many seconds after its last heartbeat. The default is twice the interval.
         heartbeat_stale_trial_callback: is called with each stale trial after it was failed, for example to retry it.
         failed_trial_callback: Optuna's earlier name for that argument.
@@ -306,21 +306,27 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
         self,
         backend: DHTJournalBackend,
         *,
-        heartbeat_interval: float = 60,
+        heartbeat_interval: float | None = 60,
         grace_period: float | None = None,
         heartbeat_stale_trial_callback: Callable[[Study, FrozenTrial], None] | None = None,
         failed_trial_callback: Callable[[Study, FrozenTrial], None] | None = None,
     ) -> None:
         if not isinstance(backend, DHTJournalBackend):
             raise InvalidRequest(f"DHTStorage requires a DHTJournalBackend; got {backend!r:.40}")
-        if not 0 < (interval_s := real_number(heartbeat_interval) or 0) < math.inf:
-            raise InvalidRequest(f"heartbeat_interval must be a positive number; got {heartbeat_interval!r:.40}")
-        if not interval_s < (grace_s := 2 * interval_s if grace_period is None else real_number(grace_period) or 0):
+        interval_s = real_number(heartbeat_interval) or 0
+        if heartbeat_interval is not None and not 0 < interval_s < math.inf:
+            raise InvalidRequest(
+                f"heartbeat_interval must be a positive number or None; got {heartbeat_interval!r:.40}"
+            )
+        grace_s = 2 * interval_s if grace_period is None else real_number(grace_period) or 0
+        if interval_s and not interval_s < grace_s:
             raise InvalidRequest(f"grace_period must be longer than heartbeat_interval; got {grace_period!r:.40}")
         if heartbeat_stale_trial_callback is not None and failed_trial_callback is not None:
             raise InvalidRequest("give either heartbeat_stale_trial_callback or failed_trial_callback; got both")
+        if not interval_s and (grace_period is not None or heartbeat_stale_trial_callback or failed_trial_callback):
+            log.warning("grace_period and the callback for stale trials have no effect with heartbeat_interval=None")
         super().__init__(backend)
-        self.heartbeat_interval, self.grace_period = interval_s, grace_s
+        self.heartbeat_interval, self.grace_period = interval_s or None, grace_s
         self.heartbeat_stale_trial_callback = heartbeat_stale_trial_callback or failed_trial_callback
 
     def get_heartbeat_interval(self) -> Any:
