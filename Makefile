@@ -138,10 +138,10 @@ format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples
 	@$(BIN)/ruff check --fix src lab tests bench examples
 
-sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k] [SWARM=1], or one seed: SEED=k [SWARM=1 [SHRINK=1]] [FORMATION=1] [TRANSACTIONS=1] [QUEUES=1] [COMMITS=1] [SUBMITTED=1] [SEARCHES=1] [SNAPSHOTS=1] [PROFILE=churn TURN=lag] [TRACE=file]
+sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, QUEUES=1, SUBMITTED=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
 	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
-	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(PROGRAMS),--programs) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
 
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
 	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \

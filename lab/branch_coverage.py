@@ -30,7 +30,9 @@ def main() -> int:
         from lab.run import run_all  # Imported here, so that module-level code counts.
 
         seeds = range(1, given.seeds + given.swarm_seeds + 1)
-        failed = [each for seed in seeds for each in run_all(seed, swarm=seed > given.seeds) if each.findings]
+        failed = [
+            each for seed in seeds for each in run_all(seed, workload="swarm" * (seed > given.seeds)) if each.findings
+        ]
     measured.save()
     files = [str(path) for package in PACKAGES for path in (SOURCE / package).rglob("*.py")]
     measured.json_report(files, outfile=str(given.report / "coverage.json"))

@@ -178,6 +178,7 @@ class ProgramsRun:
         await self.driver.run()
         troubles.cancel()
         settle(cluster)
+        await self.check_progress()
         self.stop = True
         for host in self.programs:
             host.resume()
@@ -199,6 +200,9 @@ class ProgramsRun:
 
     async def trouble(self) -> None:
         """Kills and pauses clients until cancelled."""
+
+    async def check_progress(self) -> None:
+        """Checks that the programs get on once the faults have ended, before they are told to stop."""
 
     async def end(self, host: Host) -> None:
         await host.wait_end()

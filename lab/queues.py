@@ -52,8 +52,8 @@ STEPS = ("change", "get", "get_chunk", "put", "delete", "scan", "replace", "remo
 class _CrashingStore:
     """Wraps a queue's store so that its host may crash at any step."""
 
-    def __init__(self, store: Any, host: Host, rng: random.Random, counts: Counter[str]) -> None:
-        self._store, self._host, self._rng, self._counts = store, host, rng, counts
+    def __init__(self, store: Any, host: Host, rng: random.Random, run: QueueRun) -> None:
+        self._store, self._host, self._rng, self._run = store, host, rng, run
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
@@ -66,8 +66,8 @@ class _CrashingStore:
         return result
 
     async def _maybe_crash(self, what: str) -> None:
-        if self._rng.random() < DEATHS:
-            self._counts[what] += 1
+        if self._rng.random() < self._run.death_chance:
+            self._run.counts[what] += 1
             self._host.kill(power_loss=False)
             await asyncio.sleep(0)
 
@@ -82,6 +82,7 @@ class QueueRun(ProgramsRun):
             scenario = replace(scenario, settings={**scenario.settings, "migration.bytes_per_s": MOVED_BYTES_PER_S})
         super().__init__(sim, scenario, report)
         rng = sim.stream("queues")
+        self.death_chance = DEATHS
         self.most = rng.choice((2, 20, 70))
         self.work_s = rng.choice((0.005, 0.02))
         self.added: set[str] = set()
@@ -114,7 +115,7 @@ class QueueRun(ProgramsRun):
         queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
         for steps in (queue._adding, queue._working):
             assert isinstance(steps, QueueSteps)
-            steps.store = _CrashingStore(steps.store, host, rng, self.counts)
+            steps.store = _CrashingStore(steps.store, host, rng, self)
         return queue
 
     async def _produce(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:

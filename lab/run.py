@@ -4,11 +4,12 @@
     python -m lab.run --seed 42                   one seed, with all events
     python -m lab.run --seed 42 --trace t.txt     also writes its trace as text, to read or to compare
     python -m lab.run --profile churn --turn lag  only clusters of one kind
-    python -m lab.run --swarm --seeds 200         only the swarm
+    python -m lab.run --swarm --seeds 200         only the swarm, or the workload of another such option
 
-Each seed runs nine clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
+Each seed runs ten clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
 (lab/transactions.py), one-round commits (lab/one_round.py), a job queue (lab/queues.py), submitted jobs
-(lab/submitted_jobs.py), vector search (lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py).
+(lab/submitted_jobs.py), a queue program beside its specification (lab/queue_programs.py), vector search
+(lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py).
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
@@ -19,13 +20,14 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.formation import run_formation
 from lab.one_round import run_commits
+from lab.queue_programs import run_program
 from lab.queues import run_queues
 from lab.report import MUST_HAPPEN, RARE, Report
 from lab.search import run_searches
@@ -38,24 +40,41 @@ from lab.workers import in_processes
 
 WORKER_SEEDS = 100
 """Each worker process is replaced after this many seeds."""
+WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
+    "formation": (run_formation, "the bootstrap"),
+    "transactions": (run_transactions, "transactions"),
+    "commits": (run_commits, "one-round commits"),
+    "queues": (run_queues, "a job queue"),
+    "submitted": (run_submitted, "submitted jobs"),
+    "programs": (run_program, "queue programs beside their specification"),
+    "searches": (run_searches, "vector search"),
+    "snapshots": (run_snapshots, "snapshots"),
+    "swarm": (run_swarm, "the swarm"),
+}
+"""The workloads besides the main one, by the name of their option."""
+WITHOUT_PROFILES = "formation", "programs"
 
 
-def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None, swarm: bool = False) -> list[Report]:
-    """Runs all the clusters of one seed. With `swarm` it runs only the swarm, and with a profile only the main one."""
-    if swarm:
-        return [run_swarm(seed, profile)]
-    if profile is not None:
-        return [run_seed(seed, profile=profile, turn=turn)]
-    features = run_transactions, run_commits, run_queues, run_submitted, run_searches, run_snapshots
-    runs = run_seed, run_formation, *features, run_swarm
-    return [run(seed) for run in runs]
+def run_one(
+    seed: int, workload: str, profile: Profile | None, turn: Turn | None, trace_path: Path | None = None
+) -> Report:
+    """Runs one workload of a seed, or the main one if `workload` is empty."""
+    options = {name: value for name, value in {"profile": profile, "turn": turn}.items() if value is not None}
+    run = WORKLOADS[workload][0] if workload else run_seed
+    return run(seed, trace_path=trace_path, **options)  # type: ignore[arg-type]  # Each option has its own type.
+
+
+def run_all(seed: int, profile: Profile | None = None, turn: Turn | None = None, workload: str = "") -> list[Report]:
+    """Runs all the clusters of one seed. With a `workload` it runs only that, and with just a profile the main one."""
+    names = [workload] if workload or profile is not None else ["", *WORKLOADS]
+    return [run_one(seed, name, profile, turn) for name in names]
 
 
 def run_seeds(
-    seeds: Sequence[int], jobs: int, profile: Profile | None = None, turn: Turn | None = None, swarm: bool = False
+    seeds: Sequence[int], jobs: int, profile: Profile | None = None, turn: Turn | None = None, workload: str = ""
 ) -> Iterator[Report]:
     """Runs these seeds in `jobs` processes, and returns their reports as they come."""
-    run = partial(run_all, profile=profile, turn=turn, swarm=swarm)
+    run = partial(run_all, profile=profile, turn=turn, workload=workload)
     if jobs == 1:
         for seed in seeds:
             yield from run(seed)
@@ -78,51 +97,41 @@ def main(argv: list[str] | None = None) -> int:
     parser.add_argument("--first", type=int, default=1, help="the first of the N seeds (default 1)")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes (default: all processors)")
     parser.add_argument("--trace", type=Path, metavar="FILE", help="with --seed: write the trace as text")
-    parser.add_argument(
-        "--formation", action="store_true", help="with --seed: run its bootstrap instead of the main workload"
-    )
-    parser.add_argument("--transactions", action="store_true", help="with --seed: run its transaction workload")
-    parser.add_argument("--commits", action="store_true", help="with --seed: run its one-round commit workload")
-    parser.add_argument("--queues", action="store_true", help="with --seed: run its job queue workload")
-    parser.add_argument("--submitted", action="store_true", help="with --seed: run its workload of submitted jobs")
-    parser.add_argument("--searches", action="store_true", help="with --seed: run its vector search workload")
-    parser.add_argument("--snapshots", action="store_true", help="with --seed: run its snapshot workload")
-    parser.add_argument("--swarm", action="store_true", help="run only the swarm")
+    workloads = parser.add_mutually_exclusive_group()
+    for name, (_, subject) in WORKLOADS.items():
+        workloads.add_argument(
+            f"--{name}", dest="workload", action="store_const", const=name, help=f"run only {subject}"
+        )
+    parser.set_defaults(workload="")
     parser.add_argument("--shrink", action="store_true", help="with --swarm --seed: minimize the changed constants")
     parser.add_argument("--profile", type=Profile, choices=list(Profile), help="clusters of this profile only")
     parser.add_argument("--turn", type=Turn, choices=list(Turn), help="with --profile churn: only this churn variant")
     given = parser.parse_args(argv)
     if given.turn is not None and given.profile is not Profile.CHURN:
         parser.error("--turn needs --profile churn")
-    if given.swarm and given.turn is not None:
+    if given.workload == "swarm" and given.turn is not None:
         parser.error("--turn cannot be combined with --swarm")
-    if given.shrink and (not given.swarm or given.seed is None or given.profile is not None):
+    if given.workload in WITHOUT_PROFILES and given.profile is not None:
+        parser.error(f"--profile cannot be combined with --{given.workload}")
+    if given.shrink and (given.workload != "swarm" or given.seed is None or given.profile is not None):
         parser.error("--shrink needs --swarm and --seed, and cannot be combined with --profile")
+    if given.trace is not None and given.seed is None:
+        parser.error("--trace needs --seed")
     if given.seed is not None:
-        others = {
-            "transactions": run_transactions,
-            "commits": run_commits,
-            "queues": run_queues,
-            "submitted": run_submitted,
-            "searches": run_searches,
-            "snapshots": run_snapshots,
-        }
-        chosen = next((others[name] for name in others if getattr(given, name)), run_seed)
-        run = partial(chosen, profile=given.profile, turn=given.turn)
-        run = partial(run_swarm, profile=given.profile) if given.swarm else run
-        report = (run_formation if given.formation else run)(given.seed, trace_path=given.trace)
+        report = run_one(given.seed, given.workload, given.profile, given.turn, given.trace)
         _say(f"{report}\n\n{report.plan}")
         if given.shrink and report.findings:
             _say(f"\nIt also fails with only these constants: {shrink(given.seed, report.findings[0].check)}")
         return 1 if report.findings else 0
-    return _run_many(range(given.first, given.first + given.seeds), given.jobs, given.profile, given.turn, given.swarm)
+    seeds = range(given.first, given.first + given.seeds)
+    return _run_many(seeds, given.jobs, given.profile, given.turn, given.workload)
 
 
-def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Turn | None, swarm: bool) -> int:
+def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Turn | None, workload: str) -> int:
     began = time.perf_counter()
     counts: Counter[str] = Counter()
     failed: list[Report] = []
-    for report in run_seeds(seeds, jobs, profile, turn, swarm):
+    for report in run_seeds(seeds, jobs, profile, turn, workload):
         counts.update(report.counts)
         if report.findings:
             failed.append(report)
@@ -132,7 +141,7 @@ def _run_many(seeds: Sequence[int], jobs: int, profile: Profile | None, turn: Tu
     _say("in all: " + ", ".join(f"{count} {name}" for name, count in counts.items()))
     for report in failed:
         _say(f"FAILED: {report.findings[0].check}; replay it with {_replay(report, profile, turn)}")
-    lacking = missing(counts, len(seeds)) if profile is None and not swarm else []
+    lacking = missing(counts, len(seeds)) if profile is None and not workload else []
     if lacking:
         _say(f"FAILED: the run tested too little, since these never happened: {', '.join(lacking)}")
     return 1 if failed or lacking else 0

@@ -6,6 +6,7 @@ Producers submit jobs and wait for them, cancel some while they wait or run, and
 - No attempt starts after a successful cancellation.
 - Each tick makes one job.
 - No more jobs run under valid leases than the queue's limit allows, and a semaphore has at most `n` valid holders.
+- Once the faults have ended, the surviving workers start a new job, and every waiter gets its permit or lock.
 """
 
 from __future__ import annotations
@@ -27,12 +28,15 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from lab.queues import CLOCKS_S, LEASE_S, TRIES, QueueRun
+from lab.reference_queue import POLL_S
 from lab.report import Report
 
 JOBS_MAX = 150
 EVERY_S = 0.5
 PERMITS = 2
 CANCELLED = "cancelled"
+STALL_S = 3 * LEASE_S + POLL_S
+"""The longest time without progress after the faults: for a dead holder's lease, a long job and a lost wake-up."""
 
 
 class SubmittedJobsRun(QueueRun):
@@ -51,6 +55,8 @@ class SubmittedJobsRun(QueueRun):
         self.running: dict[Job, tuple[Host, int]] = {}
         self.is_prepared = False
         self.permits: dict[Permit, tuple[Host, int]] = {}
+        self.last_turns: dict[str, float] = {}
+        """When each caller last got its permit or lock."""
         self._hosts: dict[Queue, Host] = {}
         for number in range(2):
             self.programs[self.cluster.client_host(f"s{number}")] = partial(self._program, self._hold_permits)
@@ -113,9 +119,16 @@ class SubmittedJobsRun(QueueRun):
     async def _hold_permits(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:
         semaphore, host = client.semaphore("slots", PERMITS, ttl=LEASE_S), self._hosts[queue]
 
-        async def hold() -> None:
+        async def lock() -> None:
+            while not self.stop:
+                async with client.lock("lock", ttl=LEASE_S):
+                    self.last_turns[f"the lock of {host.name}"] = self.sim.now
+                    await asyncio.sleep(rng.choice((0.1, 0.5)))
+
+        async def hold(number: int) -> None:
             while not self.stop:
                 async with semaphore as permit:
+                    self.last_turns[f"permit {number} of {host.name}"] = self.sim.now
                     self.permits[permit] = host, host.incarnation
                     self.counts["permits"] += 1
                     living = [each for each, (at, life) in self.permits.items() if at.alive and at.incarnation == life]
@@ -123,7 +136,7 @@ class SubmittedJobsRun(QueueRun):
                         self._find("semaphore", f"the slots {slots} were held together, of {PERMITS}")
                     await asyncio.sleep(rng.choice((0.1, 0.5, 1.5 * LEASE_S)))
 
-        await all_of([hold(), hold()])
+        await all_of([hold(0), hold(1), lock()])
 
     async def _work(self, client: DHTClient, queue: Queue, rng: random.Random, idle: float | None = None) -> None:
         async def function(_: bytes) -> int | None:
@@ -160,6 +173,35 @@ class SubmittedJobsRun(QueueRun):
         valid = [each.id for each, process in self.running.items() if _is_valid(each, *process)]
         if self.limit is not None and len(valid) > self.limit:
             self._find("limit", f"the jobs {valid} ran together, with a limit of {self.limit}")
+
+    async def check_progress(self) -> None:
+        self.death_chance = 0
+        await asyncio.sleep(0)  # A host that has just crashed is still listed as alive.
+        for host in self.programs:
+            host.resume() if host.alive else self.boot(host)
+        if await self.recover() is None:
+            self.judge.boot(self._await_progress)
+            await self.judge.wait_end()
+
+    async def _await_progress(self) -> None:
+        client, healed = await self.connected(self.judge), self.sim.now
+        assert client is not None
+        queue = client.queue("jobs")
+        await self._prepare(queue)
+        probe = await queue.submit(b"", priority="high")
+        starts, started_at = self.starts.total(), self.sim.now
+        while not self.starts[probe.id] and self.sim.now < started_at + STALL_S:
+            await asyncio.sleep(0.1)
+            if starts != (starts := self.starts.total()) and self.sim.now < healed + 3 * STALL_S:
+                started_at = self.sim.now
+        if not self.starts[probe.id]:
+            self._find("stalled", f"a job has not started in {self.sim.now - healed:.0f} s: {await queue.status()}")
+        while len(served := [name for name, at in self.last_turns.items() if at > healed]) < 6:
+            if self.sim.now > max(started_at, healed) + STALL_S:
+                self._find("stalled", f"since the faults ended, only these had their turn: {served}")
+                break
+            await asyncio.sleep(0.1)
+        await client.close()
 
     async def last(self) -> None:
         """Runs the remaining jobs, and compares their outcomes with what the clients have seen."""

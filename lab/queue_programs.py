@@ -1,0 +1,368 @@
+"""Runs generated programs on a real job queue and on its specification (lab/reference_queue.py), in virtual time.
+
+Each seed chooses some of FEATURES, so that a rare combination is not drowned by the others. A producer whose clock is
+wrong enqueues, cancels and retries jobs, and changes the limits. Workers wait, poll, block, exceed their time limit or
+die. The cluster itself stays healthy: lab/submitted_jobs.py has the faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable, Collection, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from agi.core.dht.client import JobHandle, Queue, SyncJob, SyncQueue
+from agi.core.dht.client.sync.wrappers import _JobThreads
+from agi.core.dht.errors import JobCancelled, JobFailed
+from agi.core.dht.runtime.tasks import all_of
+from agi.core.dht.testing.checks import Finding
+from agi.core.dht.testing.cluster import SimCluster
+from agi.core.dht.testing.host import Host
+from agi.core.dht.testing.simulation import Simulation
+from lab.harness import guarded
+from lab.healthy import client_on, healthy_cluster
+from lab.reference_queue import POLL_S, SLACK_S, START_S, Periodic, ReferenceQueue, Running, Violation
+from lab.report import Report
+
+FEATURES = (
+    *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
+    *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
+)
+PROGRAM_S, CHECK_S = 30.0, 0.05
+TRIES = 2
+TIME_LIMIT_S, GRACE_S = 3.0, 4.0
+BLOCK_S, LONG_LEASE_S, LEASE_S = 20.0, 90.0, 6.0
+"""A blocked worker is a paused one whose lease outlasts the pause, as the lease keeper would ensure."""
+BACKLOG = 400
+FAILURE_S = 0.3
+"""A failure is recorded after this time, in which a shutdown could excuse it."""
+
+
+@dataclass(slots=True)
+class PlannedJob:
+    """What a job's function does, and what has become of the job.
+
+    Attributes:
+        ended: when it got its outcome, which its handle must report promptly.
+    """
+
+    lane: str
+    seconds: float
+    failures: int = 0
+    handle: JobHandle | None = None
+    is_cancelled: bool = False
+    is_over: bool = False
+    ended: float = math.inf
+
+
+class QueueProgram:
+    """One generated program."""
+
+    def __init__(self, sim: Simulation, cluster: SimCluster, features: Collection[str], report: Report) -> None:
+        self._sim, self._cluster, self._features, self._report = sim, cluster, features, report
+        self._rng = sim.stream("program")
+        self._reference = ReferenceQueue()
+        self._jobs: dict[str, PlannedJob] = {}
+        self._lease_s = LONG_LEASE_S if "block" in features else LEASE_S
+        self._workers: list[Host] = []
+        self._followers: dict[str, asyncio.Task[None]] = {}
+        self._numbers = itertools.count()
+        self.counts: Counter[str] = Counter()
+
+    async def run(self) -> None:
+        waiting = self._rng.choice((0, 0, 1, 2) if "poll" in self._features else (1, 2, 3))
+        for _ in range(max(waiting, 2 * ("block" in self._features))):
+            self._boot_worker(self._work)
+        if "poll" in self._features:
+            self._boot_worker(self._poll)
+        producer = self._cluster.client_host("producer", skew_ms=self._rng.randint(-3000, 3000))
+        producer.boot(partial(self._produce, producer))
+        troubles = asyncio.ensure_future(self._trouble())
+        until = self._sim.now + PROGRAM_S + POLL_S
+        while self._sim.now < until and not self._report.findings:
+            await asyncio.sleep(CHECK_S)
+            with self._checked():
+                self._reference.check_progress(self._sim.now)
+                self._check_results()
+        troubles.cancel()
+
+    @contextlib.contextmanager
+    def _checked(self) -> Iterator[None]:
+        try:
+            yield
+        except Violation as violation:
+            self._report.findings.append(Finding(violation.kind, f"at {self._sim.now:.2f} s, {violation}"))
+
+    def _note(self, text: str) -> None:
+        self._report.plan += f"{self._sim.now:7.3f} {text}\n"
+
+    # --- the producer
+
+    async def _produce(self, host: Host) -> None:
+        queue, rng = (await client_on(self._cluster, host)).queue("jobs"), self._rng
+        steps: dict[str, Callable[[Queue], Awaitable[None]]] = {
+            "cancel": self._cancel,
+            "retry": self._retry,
+            "backlog": self._cancel_backlog,
+            "schedules": self._schedule,
+            "running": self._set_limits,
+            "rate": self._set_limits,
+            "pause": self._pause,
+        }
+        chosen = [step for name, step in steps.items() if name in self._features]
+        until, waiting_max = self._sim.now + PROGRAM_S, rng.choice((1, 5, 50))
+        while self._sim.now < until:
+            if chosen and rng.random() < 0.5:
+                await rng.choice(chosen)(queue)
+            elif sum(job.cancelled == math.inf for job in self._reference.waiting.values()) < waiting_max:
+                await self._enqueue(queue)
+            await asyncio.sleep(rng.choice((0, 0, 0.02, 0.5, 2.5)) * rng.random())
+        await asyncio.Event().wait()
+
+    def _lane(self) -> str:
+        return self._rng.choice(("high", "normal", "normal", "low") if "priorities" in self._features else ("normal",))
+
+    async def _enqueue(self, queue: Queue) -> None:
+        rng, features = self._rng, self._features
+        lane = "" if "add" in features and rng.random() < 0.5 else self._lane()
+        seconds = (0, 0.05, 0.4, 1.5, *((TIME_LIMIT_S + 2, 1000) if "time limit" in features else ()))
+        failures = (0, 0, 0, 1, TRIES) if "failures" in features else (0,)
+        jobs = [PlannedJob(lane, rng.choice(seconds), rng.choice(failures)) for _ in range(rng.choice((1, 1, 1, 5)))]
+        names = await self._send(queue, jobs, rng.choice((0, 0, 0.6, 3) if "delays" in features else (0,)))
+        for name in names if lane else ():
+            self._follow(name)
+
+    async def _send(self, queue: Queue, jobs: list[PlannedJob], delay_s: float) -> list[str]:
+        lane = jobs[0].lane
+        named = {f"{lane or 'added'}{next(self._numbers)}": job for job in jobs}
+        self._jobs |= named
+        self._note(f"enqueue {' '.join(list(named)[:5])} of {len(named)}, after {delay_s} s")
+        for name in named:
+            self._reference.enqueuing(name, lane, delay_s, self._sim.now)
+        if lane:
+            handles = await queue.submit_many(map(str.encode, named), priority=lane, delay=delay_s)
+            for job, handle in zip(jobs, handles, strict=True):
+                job.handle = handle
+        else:
+            await queue.add_many(map(str.encode, named), delay=delay_s)
+        for name in named:
+            self._reference.enqueued(name, delay_s, self._sim.now)
+        self.counts["acknowledged"] += len(jobs)
+        return list(named)
+
+    def _follow(self, name: str) -> None:
+        async def follow(job: PlannedJob) -> None:
+            assert job.handle is not None
+            with contextlib.suppress(JobCancelled, JobFailed):
+                await job.handle.result()
+
+        self._followers[name] = asyncio.create_task(follow(self._jobs[name]))
+
+    def _check_results(self) -> None:
+        self._followers = {name: task for name, task in self._followers.items() if not task.done() or task.result()}
+        for name in self._followers:
+            if self._sim.now > self._jobs[name].ended + START_S:
+                raise Violation("result", f"the handle of {name} has not reported its outcome in {START_S:g} s")
+
+    async def _cancel(self, _: Queue) -> None:
+        if names := list(self._followers):
+            await self._cancel_job(self._rng.choice(names))
+
+    async def _cancel_job(self, name: str) -> None:
+        job = self._jobs[name]
+        assert job.handle is not None
+        job.is_cancelled = True
+        self._reference.cancelling(name, self._sim.now)
+        if await job.handle.cancel():
+            self._reference.cancelled(name, self._sim.now)
+            job.ended, job.is_over = self._sim.now, True
+            self.counts["cancellations"] += 1
+
+    async def _cancel_backlog(self, queue: Queue) -> None:
+        """Enqueues many jobs, and cancels them before they are due."""
+        if not self.counts["backlogs"]:
+            self.counts["backlogs"] += 1
+            names = await self._send(queue, [PlannedJob(lane, 0) for lane in [self._lane()] * BACKLOG], 3)
+            await all_of(map(self._cancel_job, names))
+
+    async def _retry(self, _: Queue) -> None:
+        busy = {run.job.name for run in self._reference.running}
+        ended = (name for name, job in self._jobs.items() if job.is_over and job.ended < self._sim.now - START_S)
+        if names := [name for name in ended if name not in busy and name not in self._followers]:
+            job = self._jobs[name := self._rng.choice(names)]
+            assert job.handle is not None
+            job.is_cancelled, job.is_over, job.ended, job.failures, job.seconds = False, False, math.inf, 0, 0.1
+            self._note(f"retry {name}")
+            self._reference.enqueuing(name, job.lane, 0, self._sim.now)
+            assert await job.handle.retry(), f"{name} could not be retried"
+            self._reference.enqueued(name, 0, self._sim.now)
+            self._follow(name)
+            self.counts["retries"] += 1
+
+    async def _set_limits(self, queue: Queue) -> None:
+        running = self._rng.choice((None, 1, 1, 2, 5)) if "running" in self._features else None
+        rate = self._rng.choice((None, 1 / 3600, 0.5, 0.5, 5, 100)) if "rate" in self._features else None
+        self._note(f"set_limits(running={running}, per_second={rate})")
+        self._reference.changing(self._sim.now, running=running or math.inf, interval_s=1 / (rate or math.inf))
+        await queue.set_limits(running=running, per_second=rate)
+        self._reference.changed(self._sim.now)
+
+    async def _pause(self, queue: Queue) -> None:
+        self._note("pause" if (is_paused := self._rng.random() < 0.4) else "resume")
+        self._reference.changing(self._sim.now, is_paused=is_paused)
+        await (queue.pause() if is_paused else queue.resume())
+        self._reference.changed(self._sim.now)
+
+    async def _schedule(self, queue: Queue) -> None:
+        if (count := len(self._reference.schedules)) < 2:
+            name, lane, overlap = f"tick{count}", self._lane(), self._rng.random() < 0.5
+            self._jobs[name], every_s = PlannedJob(lane, self._rng.choice((0, 2.5))), self._rng.choice((1.5, 4))
+            self._note(f"schedule {name} in {lane}, every {every_s} s, overlap={overlap}")
+            began = self._sim.now
+            await queue.schedule(name, every=every_s, priority=lane, overlap=overlap)
+            self._reference.scheduled(name, Periodic(lane, every_s, overlap, began, self._sim.now))
+
+    # --- the workers
+
+    def _boot_worker(self, main: Callable[[Host, Queue], Awaitable[None]]) -> None:
+        async def run() -> None:
+            await main(host, (await client_on(self._cluster, host)).queue("jobs", lease=self._lease_s, tries=TRIES))
+
+        host = self._cluster.client_host(f"w{next(self._numbers)}")
+        host.boot(run)
+
+    def _start(self, host: Host, body: bytes, key: str) -> tuple[PlannedJob, Running | None]:
+        name, run = key or body.decode(), None
+        self._note(f"{host.name} starts {name}")
+        self.counts["starts"] += 1
+        with self._checked():
+            run = self._reference.start(name, host.name, self._sim.now)
+        return self._jobs[name.partition("@")[0]], run
+
+    def _end(self, job: PlannedJob, run: Running | None, tries: int, *, has_failed: bool, within_s: float = 0) -> None:
+        """Tells the reference that an attempt ends within `within_s`."""
+        if run is None or run.may_count < math.inf:
+            return
+        self._note(f"{run.job.name} {'fails' if has_failed else 'ends'}")
+        is_retried, within_s = has_failed and tries + 1 < TRIES, within_s + FAILURE_S * has_failed
+        self._reference.end(run, self._sim.now, retry_s=2**tries if is_retried else None, may_count_s=within_s)
+        if is_retried and job.is_cancelled:
+            self._reference.cancelled(run.job.name, self._sim.now)
+        elif not is_retried:
+            job.ended = min(job.ended, self._sim.now + within_s)
+            job.is_over |= has_failed and job.handle is not None
+
+    async def _work(self, host: Host, queue: Queue) -> None:
+        async def function(body: bytes) -> None:
+            current = queue.current_job()
+            job, run = self._start(host, body, current.key)
+            has_failed = job.failures > current.tries
+            try:
+                await asyncio.sleep(job.seconds)
+            finally:
+                self._end(job, run, current.tries, has_failed=has_failed and not current.cancelled)
+            if has_failed:
+                raise ValueError("this attempt fails")
+
+        self._workers.append(host)
+        self._reference.capacity[host.name] = concurrency = self._rng.choice((1, 2, 4))
+        if "time limit" in self._features:
+            threads: Any = _JobThreads(len, SyncQueue(queue, asyncio.run))
+            threads._spawn = partial(self._run_as_thread, host)
+            await queue.work(threads.do, concurrency=concurrency, time_limit=TIME_LIMIT_S, grace=GRACE_S)
+        else:
+            await queue.work(function, concurrency=concurrency)
+
+    def _run_as_thread(self, host: Host, _: object, current: SyncJob, done: Future[object]) -> None:
+        """Stands in for the thread of a blocking worker: it ends after its time, and cannot be interrupted."""
+        job, run = self._start(host, current.body, current.key)
+        loop, seconds, has_failed = asyncio.get_running_loop(), job.seconds, job.failures > current.tries
+
+        def end() -> None:
+            self._end(job, run, current.tries, has_failed=has_failed or seconds > TIME_LIMIT_S)
+            done.set_exception(ValueError("this attempt fails")) if has_failed else done.set_result(None)
+
+        def exceed() -> None:
+            if self._reference.has_running_limit(self._sim.now) and not job.is_cancelled:
+                loop.call_later(GRACE_S - SLACK_S, partial(self._end, job, run, current.tries, **ends_soon))
+            else:  # It may keep its place all the same, if the limit or its cancellation is just arriving.
+                is_certain = self._reference.has_running_limit(self._sim.now) is False and not job.is_cancelled
+                self._end(job, run, current.tries, has_failed=True, within_s=SLACK_S + GRACE_S * (not is_certain))
+
+        ends_soon: dict[str, Any] = {"has_failed": True, "within_s": 2 * SLACK_S}
+        done.set_running_or_notify_cancel()
+        loop.call_later(seconds, end)
+        if seconds > TIME_LIMIT_S:
+            loop.call_later(TIME_LIMIT_S - CHECK_S, exceed)
+
+    async def _poll(self, host: Host, queue: Queue) -> None:
+        while True:
+            began = self._sim.now
+            if (current := await queue.take(timeout=0)) is None:
+                with self._checked():
+                    self._reference.polled_nothing(host.name, began, self._sim.now)
+            else:
+                job, run = self._start(host, current.body, current.key)
+                await asyncio.sleep(min(job.seconds, 1))
+                self._end(job, run, current.tries, has_failed=False)
+                await current.done()
+            await asyncio.sleep(self._rng.choice((0.05, 2.3)))
+
+    async def _trouble(self) -> None:
+        """Blocks or kills a worker now and then. A job that it was just taking would be held up with it, so this waits
+        until it cannot be."""
+        kinds, reference = [kind for kind in ("block", "kill") if kind in self._features], self._reference
+        while kinds:
+            await asyncio.sleep(self._rng.uniform(2, 10))
+            while not reference.is_quiet(self._sim.now):  # noqa: ASYNC110  # The reference has no events.
+                await asyncio.sleep(CHECK_S)
+            if not self._workers:
+                return
+            host = self._rng.choice(self._workers)
+            self._note(f"{(kind := kinds[0])} {host.name}")
+            self.counts[f"{kind}ed workers"] += 1
+            if kind == "kill":
+                self._kill(host)
+            else:
+                await self._block(host)
+
+    def _kill(self, host: Host) -> None:
+        host.kill(power_loss=False)
+        self._workers.remove(host)
+        for run in self._reference.running:
+            if run.worker == host.name:  # The crash may use up its last attempt.
+                self._followers.pop(run.job.name, None)
+        self._reference.kill(host.name, self._lease_s, self._sim.now)
+        self._boot_worker(self._work)
+
+    async def _block(self, host: Host) -> None:
+        reference = self._reference
+        concurrency = reference.capacity.pop(host.name)
+        reference.unresponsive[host.name] = self._sim.now + BLOCK_S + POLL_S
+        host.pause()
+        await asyncio.sleep(BLOCK_S)
+        host.resume()
+        reference.capacity[host.name] = concurrency
+
+
+def run_program(seed: int, features: Collection[str] | None = None, *, trace_path: Path | None = None) -> Report:
+    """Runs the program of a seed. `features` replaces the seed's own choice."""
+    report = Report(seed, "", "", f"{seed} PROGRAMS=1")
+
+    async def main(sim: Simulation) -> None:
+        rng = sim.stream("features")
+        chosen = [name for name in FEATURES if rng.random() < 0.45] if features is None else features
+        report.title = f"queue program, seed {seed}: {', '.join(chosen)}"
+        program = QueueProgram(sim, await healthy_cluster(sim, rng.choice((1, 1, 3))), chosen, report)
+        await program.run()
+        report.counts.update(program.counts)
+
+    return guarded(report, main, 200.0, trace_path)
