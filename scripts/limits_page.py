@@ -127,6 +127,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a result | none; {grpc_jobs.RESULT_MIB_MAX} MiB for gRPC's `GetJob` | its error names the key to read with `GetStream` |
 | Size of a progress report | {size(results.PROGRESS_BYTES_MAX)} as MessagePack | `InvalidValue` |
 | Error of a submitted job | {records.ERROR_BYTES:,} bytes | it is truncated |
+| Record of a failed job, with its traceback | {records.FAILED_RECORD_BYTES:,} bytes | the traceback loses its first lines |
 | Priorities | {", ".join(f"`{name}`" for name in queue_keys.PRIORITIES)} | `InvalidRequest` |
 | `delay` and `result_ttl` | {arguments.DELAY_S_MAX / DAY_S:g} days | `InvalidRequest`; `InvalidTTL` for `result_ttl` |
 | `lease` | {queue.LEASE_S_MIN:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |

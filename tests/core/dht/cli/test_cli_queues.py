@@ -13,6 +13,7 @@ import msgspec
 import pytest
 
 from agi.core.dht import SyncDHTClient
+from agi.core.dht.cli.transfer import submitted_jobs
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.backup import NewJobs, QueueDump
@@ -78,12 +79,33 @@ def test_load_keeps_a_queues_outcomes_schedules_and_tickets(dht: Any, cluster: A
         client.delete_prefix(keys.prefix)
 
 
+@pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
+def test_load_keeps_an_outcome_that_arrives_after_its_check(
+    dht: Any, cluster: Any, options: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        queue = client.queue("late")
+        handle = queue.submit(b"")
+        dump = dht("dump", "queue:late:").out
+        queue.take().done("result")
+        monkeypatch.setattr(submitted_jobs, "_items_not_stored", lambda items, _: items)
+        assert dht("load", "-", *options, stdin=dump).code == 0
+        assert queue.take(timeout=0) is None and handle.result(0) == "result"
+        queue.delete()
+
+
 def test_load_stores_delayed_jobs_after_their_records(dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    put_many, written = SyncDHTClient.put_many, list[set[str]]()
+    put, put_many, written = SyncDHTClient.put, SyncDHTClient.put_many, list[set[str]]()
 
     def note(client: SyncDHTClient, values: dict[str, bytes], **options: Any) -> Any:
         written.append({kind for kind in (":~state:", ":job-later:") for key in values if kind in key})
         return put_many(client, values, **options)
+
+    def note_record(client: SyncDHTClient, *arguments: Any, **options: Any) -> Any:
+        try:
+            return put(client, *arguments, **options)
+        finally:
+            written.append({":~state:"})
 
     with SyncDHTClient.open(cluster.connect) as client:
         queue = client.queue("delayed")
@@ -91,8 +113,9 @@ def test_load_stores_delayed_jobs_after_their_records(dht: Any, cluster: Any, mo
         dump = dht("dump", "queue:delayed:").out
         client.delete_prefix("queue:delayed:")
         monkeypatch.setattr(SyncDHTClient, "put_many", note)
+        monkeypatch.setattr(SyncDHTClient, "put", note_record)
         assert dht("load", "-", stdin=dump).code == 0
-        assert [kinds for kinds in written if kinds] == [{":~state:"}, {":job-later:"}]
+        assert [kinds for kinds in written if kinds] == [{":~state:"}] * 100 + [{":job-later:"}]
         assert queue.status().delayed == len(list(queue.jobs())) == 100
         client.delete_prefix("queue:delayed:")
 
@@ -254,6 +277,10 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert [job["cancelled"] for job in printed(*several)] == [False, False, True]
         assert dht("queue", "followed", *several).code == 26
         assert [job.id for job in queue.jobs("cancelled")] == sorted([running, waiting])
+        assert [job["retried"] for job in printed("--retry", failed, "--retry", counted)] == [True, False]
+        assert printed("--pause") == [{"paused": True}] and printed()[0]["paused"] and queue.take(timeout=0) is None
+        assert "paused" in dht("queue", "followed").text
+        assert dht("queue", "followed", "--resume").code == 0 and queue.take(timeout=0).id == failed
 
 
 def test_a_job_that_was_handed_back_is_listed_as_waiting(

@@ -73,6 +73,14 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
             assert (await handle.status()).state == "waiting"
             assert await asyncio.to_thread(send, "POST", path, OWN_PAGE) == 200
             assert (await handle.status()).state == "cancelled"
+            queue = (await cluster.client()).queue("q")
+            for action, headers, status, is_paused in [
+                ("pause", {"host": "localhost"}, 403, False),
+                ("pause", OWN_PAGE, 200, True),
+                ("resume", OWN_PAGE, 200, False),
+            ]:
+                assert await asyncio.to_thread(send, "POST", f"/console/{action}?queue=q", headers) == status
+                assert await queue.is_paused() == is_paused
         finally:
             await server.close()
 

@@ -57,6 +57,19 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
         assert detail.code == InvalidRequest.code and "letters" in detail.message
 
 
+async def test_a_paused_queue_gives_a_grpc_worker_no_new_job() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        queue, following = (await cluster.client()).queue("q"), served.stub.NextJob
+        await queue.add_many([b"1", b"2"])
+        first = await following(request := pb.NextJobRequest(queue="q", worker="w", number=1))
+        await queue.pause()
+        assert await following(request) == first, "it renews its lease"
+        assert not (await following(pb.NextJobRequest(queue="q", worker="w", number=2, done=first.id))).found
+        waiting = following(pb.NextJobRequest(queue="q", worker="w", number=2, wait_ms=60_000), timeout=60)
+        await queue.resume()
+        assert (await waiting).body == b"2"
+
+
 async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
 

@@ -59,6 +59,9 @@ class NodeQueueStore:
     def wall_ms(self) -> int:
         return self._node.clock.wall_ms()
 
+    def arrival_ms(self, *, is_submitted: bool) -> int:
+        return self.wall_ms()
+
     def boottime(self) -> float:
         return self._node.clock.boottime()
 

@@ -54,10 +54,12 @@ larger write counts as moving data."""
 IGNORED_GROWTH_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 
-_QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~?[a-z-]+(?=:))")
+_QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~?[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
-_WORKER_KEY_KINDS = frozenset(b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~tickets".split())
-"""The kinds of key that workers write to take and finish jobs (queues/keys.py)."""
+_WORKER_KEY_KINDS = frozenset(
+    b"worker worker-bell job-done job-failed job-relay job-retry job-spared ~paused ~tickets".split()
+)
+"""The kinds of key that are written to take, finish and hold back jobs (queues/keys.py)."""
 _REDIS_PART_PREFIXES = (b"resp:node:", b"resp:piece:")
 _REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
 """The keys of a large Redis collection's parts, and the start of its manifest (parts/redis_trees.py)."""
@@ -173,7 +175,7 @@ def _moves_jobs(kind: bytes, value: bytes) -> bool:
             return is_moved(value) or job_of(value).tries > 0  # A retry, as opposed to a new job with a delay.
         except UNREADABLE:
             return False
-    return kind == b"job-dead" or (kind == b"piece" and is_moved(value))
+    return kind in (b"job-cancelled", b"job-dead") or (kind == b"piece" and is_moved(value))
 
 
 def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | None]]) -> SpaceDemand:

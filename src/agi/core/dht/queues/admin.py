@@ -222,7 +222,7 @@ async def retry_dead(steps: QueueSteps) -> int:
     async def retry(found: dict[str, bytes], head: QueueHead, sweep: int) -> int | None:
         nonlocal retried
         jobs: dict[str, StoredJob] = {}
-        count = 0
+        count, now_ms = 0, steps.store.arrival_ms(is_submitted=bool(steps.keys.priority))
         for key, value in found.items():
             if key in retried:  # It has already failed again.
                 continue
@@ -235,7 +235,7 @@ async def retry_dead(steps: QueueSteps) -> int:
             if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
                 await steps.store.put({current: value})
                 await steps.store.delete([key])
-            jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), steps.store.wall_ms())
+            jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), now_ms)
         if jobs:
             await all_of(map(steps.before_retry, jobs.values()))
             await steps.store_retry_markers(list(jobs.values()))
@@ -366,7 +366,7 @@ async def delete(steps: QueueSteps) -> None:
         await store.delete([keys.head])
     if (named := await _named(steps)) is not None:  # A producer may have started the queue again.
         await delete_keys(steps, sorted(set(chunks) - named))
-    for prefix in (keys.relay, keys.failed, f"{keys.prefix}job-done:", keys.excuses):
+    for prefix in (keys.relay, keys.failed, keys.cancelled, f"{keys.prefix}job-done:", keys.excuses):
         await delete_keys(steps, await store.list_keys(prefix))
     if waiting:  # They must register again, or no producer would wake them.
         await steps.wake(waiting)

@@ -32,10 +32,12 @@ class CommandSteps:
 
     Attributes:
         not_idle: called with a worker's name after a command has removed that worker from the idle list.
+        woke: called after a command has woken workers for waiting jobs.
     """
 
     def __init__(self, store: QueueStore, keys: QueueKeys) -> None:
         self.not_idle: Callable[[str], None] = lambda _: None
+        self.woke: Callable[[], None] = lambda: None
         self.store = store
         self.keys = keys
         self._has_commanded = False
@@ -62,6 +64,8 @@ class CommandSteps:
             self.not_idle(command.worker)
         if answer.wake:
             self.store.later(self.wake(answer.wake))
+            if answer.ready:
+                self.woke()
         if answer.gone and not isinstance(command, IndexRead | ChunkStored):
             self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
         if answer.move:

@@ -4,7 +4,7 @@
     queue:NAME:job-dead:JOB:TIME     a dead-lettered job, with its last error
     queue:NAME:job-done:JOB          shows that a transaction has completed a job (Q19)
     queue:NAME:job-failed:ID         when a gRPC worker first reported that an attempt had failed
-    queue:NAME:job-failed:JOB:stop   how often a job has failed during a shutdown (Q15)
+    queue:NAME:job-failed:JOB:KIND   how many shutdowns of its workers a job has not survived (Q15)
     queue:NAME:job-key:KEY           the state of the addition with this idempotency key
     queue:NAME:job-later:TIME:JOB:ID a delayed job; JOB starts with its place among those that were added together
     queue:NAME:job-outbox:TIME:ID    jobs that a transaction has committed, on their way into the queue
@@ -19,10 +19,12 @@ The other keys exist only if the queue has submitted jobs, limits or schedules. 
 their order:
 
     queue:NAME:~PRIORITY:...         a lane, which has the keys above except for the workers' (queues/lanes.py)
+    queue:NAME:~PRIORITY:job-cancelled:JOB   the body of a cancelled job that has left its lane, for `retry`
+    queue:NAME:~paused               exists while the queue is paused
     queue:NAME:~schedule:NAME        a periodic job
     queue:NAME:~settings             the limits, and when the schedules are due
     queue:NAME:~state:JOB            a submitted job's record (queues/records.py)
-    queue:NAME:~tickets              the line in which workers wait under the limits (queues/tickets.py)
+    queue:NAME:~tickets              the workers' places under the limits (queues/tickets.py)
     queue:NAME:~value:JOB:ID         a result that is too large for the record
 
 A job that moves is stored in its new place before it is deleted from the old one (Q3), and never returns to a key that
@@ -71,9 +73,11 @@ class QueueKeys:
         self.extras = f"{self._root}~"
         self.prefix = f"{self.extras}{priority}:" if priority else self._root
         self.settings = f"{self.extras}settings"
+        self.paused = f"{self.extras}paused"
         self.tickets = f"{self.extras}tickets"
         self.results = f"{self.extras}value:"
         self.head = f"{self.prefix}head"
+        self.cancelled = f"{self.prefix}job-cancelled:"
         self.dead = f"{self.prefix}job-dead:"
         self.failed = f"{self.prefix}job-failed:"
         self.later = f"{self.prefix}job-later:"

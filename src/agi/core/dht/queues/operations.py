@@ -9,14 +9,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Collection
 from dataclasses import dataclass, replace
 
 import msgspec
 import xxhash
 
 from agi.core.dht.protocol.formats.chunked_list import (
-    MEMBERS,
+    PIECE,
     Segment,
     decode_index,
     members_of,
@@ -58,13 +57,14 @@ dead_record_of = msgspec.msgpack.Decoder(tuple[bytes, str, int]).decode
 @dataclass(frozen=True, slots=True)
 class LoadedJob:
     """A job that a worker has taken, with its content. `tries` counts its earlier failed attempts, and
-    `crashes` the worker crashes that it may have caused."""
+    `crashes` the worker crashes that it may have caused. `traceback` is that of this attempt, once it has failed."""
 
     worker: str
     claim: JobClaim
     stored: StoredJob
     tries: int
     crashes: int = 0
+    traceback: str = ""
 
     @property
     def id(self) -> str:
@@ -87,35 +87,31 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         self.attempts = attempts
         self._chunks: OrderedDict[bytes, asyncio.Future[list[bytes] | None]] = OrderedDict()
 
-    async def take(
-        self,
-        worker: str,
-        number: int,
-        ends: Collection[JobClaim] = (),
-        *,
-        waits: bool = False,
-        shared: bool = False,
-        crash_limit: int = 0,
-    ) -> tuple[LoadedJob | None, QueueAnswer]:
-        """Takes the next job under this sequence number, and completes the jobs in `ends` in the same write.
-
-        Returns the job, or None if none is waiting, and the last command's reply, with `lost` taken from the first.
-        """
-        lost: list[int] | None = None
+    async def take(self, worker: str, number: int, *, waits: bool = False) -> tuple[LoadedJob | None, QueueAnswer]:
+        """Takes the next job under this sequence number. Returns the job, or None if none is waiting, and the last
+        command's reply."""
         while True:
-            answer = await self.change(
-                NextJobs(worker, [number], list(ends), waits=waits, shared=shared, crash_limit=crash_limit)
-            )
-            answer.lost = lost = answer.lost if lost is None else lost
-            ends = ()
-            if answer.sweep:
-                self.store.later(self.sweep(answer.now_ms, answer.sweep))
-            if answer.open:
-                await self._open(answer.open)
-            elif not answer.taken:
-                return None, answer
-            elif (job := await self._load(answer.taken[0])) is not None:
+            job, answer = await self.try_take(NextJobs(worker, [number], waits=waits))
+            if not answer.refused:
                 return job, answer
+
+    async def try_take(self, command: NextJobs) -> tuple[LoadedJob | None, QueueAnswer]:
+        """Applies a command that takes one job. If that yields none although another attempt may, the reply is marked
+        as `refused`. The caller can then choose its lane again."""
+        answer = await self.change(command)
+        if answer.sweep:
+            self.store.later(self.sweep(answer.now_ms, answer.sweep))
+        if answer.open:
+            await self._open(answer.open)
+        job = await self._load(answer.taken[0]) if answer.taken else None
+        answer.refused |= job is None and bool(answer.open or answer.taken)
+        return job, answer
+
+    async def jobs_of(self, run: Segment) -> list[bytes]:
+        """Returns the encoded jobs of a segment, or none if it is an index or its chunk no longer exists."""
+        if run.level != PIECE:
+            return run.members
+        return (await self._members(run.id) or [])[run.start : run.start + run.count]
 
     def public_id(self, job: StoredJob) -> str:
         """Returns the id by which users know a job."""
@@ -133,9 +129,9 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
 
     async def load_job(self, taken: InFlightJob) -> LoadedJob | None:
         """Loads the content of a taken job. Returns None if its chunk is missing."""
-        if (found := await self._packed(taken)) is None:
+        if not (found := await self.jobs_of(taken.run)):
             return None
-        job, attempts = job_of(found), taken.tries
+        job, attempts = job_of(found[0]), taken.tries
         if taken.crashes:
             crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(attempts, SPARED_CRASHES))]
             attempts -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
@@ -192,13 +188,13 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self.store.delete(written)
         return False
 
-    async def try_excuse_failure(self, job: LoadedJob) -> bool:
-        """Counts a failure of the job during a worker's shutdown. Returns whether the failure is excused, so that it
-        uses up no attempt (Q15)."""
-        key = f"{self.keys.failed}{job.id}:stop"
+    async def count_shutdown(self, job: LoadedJob, kind: str) -> int:
+        """Counts a worker's shutdown that this job did not survive, and returns how many of this kind it has had
+        (Q15)."""
+        key = f"{self.keys.failed}{job.id}:{kind}"
         before = (await self.store.get([key]))[key]
         await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSED_FAILURES_TTL_S)
-        return count <= EXCUSED_FAILURES_MAX
+        return count
 
     async def _first_failure_ms(self, attempt: bytes) -> int:
         """Returns when an attempt was first reported as failed. The key of its retry depends on that time."""
@@ -242,13 +238,6 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         record, name = self.keys.key(job.key), job.id[:ID_SIZE]
         known = await self._elect(record, (await self.store.get([record]))[record], job.id) or b""
         return known in (DONE, DONE + name) or (known.startswith(ADDED + name) and known != ADDED + job.id)
-
-    async def _packed(self, taken: InFlightJob) -> bytes | None:
-        """Returns the encoded job, or None if its chunk no longer exists."""
-        if taken.run.level == MEMBERS:
-            return taken.run.members[0]
-        members = await self._members(taken.run.id)
-        return None if members is None else members[taken.run.start]
 
     async def _members(self, chunk: bytes) -> list[bytes] | None:
         """Returns a chunk's jobs, cached so that the process reads each chunk only once."""

@@ -67,18 +67,19 @@ def _zone(name: str) -> tzinfo:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, OSError):
         raise InvalidRequest(
-            f"timezone must be a name in this host's time zone database, such as 'Europe/Paris'; got {name!r:.60}. "
-            "If the host has no such database, run `pip install tzdata`"
+            f"timezone must be a name in the IANA time zone database, such as 'Europe/Paris'; got {name!r:.60}"
         ) from None
 
 
 def _cron_tick_after(expression: str, zone: tzinfo, now_ms: int) -> int:
     from cronsim import CronSim, CronSimError  # Nodes and most clients never need it.
 
+    # The library follows Debian's rule for daylight saving time only with five fields, so it gets just the minutes.
+    start = datetime.fromtimestamp(now_ms // 1000 - 60, zone)
     try:
-        ticks = (
-            round(1000 * tick.timestamp()) for tick in CronSim(expression, datetime.fromtimestamp(now_ms // 1000, zone))
-        )
+        seconds = sorted(CronSim(expression, start).seconds)
+        minutes = CronSim(" ".join(expression.split()[-5:]), start)
+        ticks = (round(1000 * (minute.timestamp() + second)) for minute in minutes for second in seconds)
         # When daylight saving time ends and an hour repeats, the library may first yield times that have passed.
         if (tick_ms := next((each for each in ticks if each > now_ms), None)) is not None:
             return tick_ms

@@ -1,10 +1,12 @@
-"""Subscribes to a range in order to invalidate cache entries (watch/cache_entries.py). Unlike a watch, it needs no
-initial snapshot."""
+"""Subscriptions that only tell their listener which keys to read again. Unlike watches, they need no initial snapshot.
+
+They keep caches valid (watch/cache_entries.py), and report the ends of jobs (client/queues/follower.py).
+"""
 
 from __future__ import annotations
 
+import abc
 from collections.abc import Iterable
-from typing import Protocol
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.watch.cache_entries import CacheEntries
@@ -19,62 +21,99 @@ PROBES = 3
 reported all changes."""
 
 
-class Reader(Protocol):
+class ChangeListener(abc.ABC):
+    """Receives each replica's reports as they come. It never gets the callbacks of a watch, except for `failed`."""
+
+    full = False
+
+    @abc.abstractmethod
+    def on_report(self, key: bytes, record: bytes | None) -> None:
+        """Called with a record that one replica has stored, which a majority may not have."""
+
+    @abc.abstractmethod
+    def on_gap(self) -> None:
+        """Called when a node starts reporting. What it stored before is never reported."""
+
+    @abc.abstractmethod
+    def failed(self, error: DHTError) -> None:
+        """Called when the subscription has failed, so that no further changes are reported."""
+
+    def on_listing(self, span: tuple[bytes, bytes], keys: Iterable[bytes]) -> None:
+        """Called with all keys that a node has in a range, after it has lost track of their changes."""
+        self.on_gap()
+
+    def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
+        """Unused, like `complete` and `caught_up`."""
+        return
+
+    def complete(self) -> None:
+        return
+
+    def caught_up(self, since: float) -> None:
+        return
+
+
+class CacheReader(ChangeListener):
     """The cache that a subscription keeps valid.
 
     Attributes:
         kept: the entries to invalidate.
         used_at: the time of the last cache read.
-        full: always false.
     """
 
-    kept: CacheEntries
-    used_at: float
-    full: bool
+    def __init__(self, kept: CacheEntries) -> None:
+        self.kept = kept
+        self.used_at = float("-inf")
 
-    def on_change(self, key: bytes, version: int, value: bytes | None) -> None: ...
+    def on_report(self, key: bytes, record: bytes | None) -> None:
+        self.kept.on_change(key, record)
 
-    def complete(self) -> None: ...
+    def on_listing(self, span: tuple[bytes, bytes], keys: Iterable[bytes]) -> None:
+        self.kept.passed(span, keys)
 
-    def caught_up(self, since: float) -> None: ...
-
-    def failed(self, error: DHTError) -> None:
-        """Called when the subscription has failed, so the cache will be told of no further changes."""
+    def on_gap(self) -> None:
+        """Does nothing, because cached values that relied on the node's previous feed are no longer served (C5)."""
 
 
 class _Reports(Reconciler):
-    """Passes each key change that a replica reports straight to the client's cache. Unlike a watch, it does not wait
-    for a majority to confirm the change."""
+    """Passes each key change that a replica reports straight to the listener. Unlike a watch, it does not wait for a
+    majority to confirm the change."""
 
-    def __init__(self, kept: CacheEntries) -> None:
+    def __init__(self, listener: ChangeListener) -> None:
         super().__init__(lambda key: None, lambda key, version, value: None, lambda: 0)
-        self._kept = kept
+        self._listener = listener
 
     def report(self, node: str, key: bytes, record: bytes | None, now: float, *, sure: bool = True) -> None:
-        self._kept.on_change(key, record)
+        self._listener.on_report(key, record)
 
     def passed(self, node: str, span: tuple[bytes, bytes], keys: Iterable[bytes], now: float) -> None:
-        self._kept.passed(span, keys)
+        self._listener.on_listing(span, keys)
 
 
-class CacheSubscription(Subscription):
-    """Subscribes to changes in a client cache's key range at all nodes, so that outdated entries are invalidated."""
+class ChangeSubscription(Subscription):
+    """Subscribes a `ChangeListener` to a key range at the nodes that store it."""
 
-    def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, reader: Reader) -> None:
+    def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, listener: ChangeListener) -> None:
         super().__init__(owner, number, start, end, float("inf"))
-        self.reconciler = _Reports(reader.kept)
+        self.reconciler = _Reports(listener)
         self.begun = True
-        self._reader = reader
+        self._listener = listener
 
     @property
     def alike(self) -> object:
         return self.id  # No other watch can use its feeds.
 
-    def check_s(self, now: float) -> float:
-        usual_s = super().check_s(now)
-        return min(usual_s, self._reader.kept.max_stale_s / PROBES) if now < self._reader.used_at + IDLE_S else usual_s
-
     def _catch_up(self, name: str, feed: Feed, now: float) -> None:
-        """Treats a node's new change feed as up to date. Changes from before it do not matter, because cached values
-        that relied on the node's previous feed are no longer served (C5)."""
+        """Treats a node's new change feed as up to date, and leaves the changes from before it to the listener."""
         feed.synced, feed.whole_since = True, feed.renewed_at
+        self._listener.on_gap()
+
+
+class CacheSubscription(ChangeSubscription):
+    """The subscription of a client's cache, which checks the nodes often enough for the cache's staleness bound."""
+
+    _listener: CacheReader
+
+    def check_s(self, now: float) -> float:
+        usual_s, cache = super().check_s(now), self._listener
+        return min(usual_s, cache.kept.max_stale_s / PROBES) if now < cache.used_at + IDLE_S else usual_s

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import DHTClient
     from agi.core.dht.protocol.access import Principal
     from agi.core.dht.protocol.wire.messages import Scan, ScanReply
+    from agi.core.dht.queues.lanes import Lanes
     from agi.core.dht.queues.submitted import JobRecords
     from agi.core.dht.watch.inbox import Inbox
 
@@ -37,7 +38,7 @@ def console(port: int) -> None:
     Every node serves the same console on its own port. Use this command for clusters with TLS, so that the browser does
     not need a client certificate.
 
-    The console shows and cancels only what your roles allow. Its URL contains a secret to keep out other users of this
+    The console shows and changes only what your roles allow. Its URL contains a secret to keep out other users of this
     machine. Press Ctrl-C to stop.
 
     Example:
@@ -119,8 +120,13 @@ class ClientBackend:
 
         return records_of(self._client.queue(queue))
 
-    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
-        return await self.jobs(queue).cancel(job_id)
+    def lanes(self, queue: str) -> Lanes:
+        from agi.core.dht.client.queues.queue import lanes_of
+
+        return lanes_of(self._client.queue(queue))
+
+    def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
+        """Does nothing, because the nodes authorize and audit this client's writes."""
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         from agi.core.dht.ring.topology import Topology

@@ -27,8 +27,16 @@ from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_
 from agi.core.dht.cli.transfer.prefixing import prefixed_key
 from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import copy_shared_parts
-from agi.core.dht.cli.transfer.submitted_jobs import merged_with_queues, with_queue_entries_last
-from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
+from agi.core.dht.cli.transfer.submitted_jobs import is_job_record, merged_with_queues, with_queue_entries_last
+from agi.core.dht.errors import (
+    BatchError,
+    DHTError,
+    InvalidRequest,
+    InvalidValue,
+    OutcomeUnknown,
+    Unavailable,
+    VersionConflict,
+)
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.parts import is_part
 from agi.core.dht.parts.reserved import PROCESS_PREFIXES
@@ -290,7 +298,8 @@ def _commit(client: SyncDHTClient, found: dict[str, LoadItem]) -> None:
     queues = {key: queue for key, item in found.items() if (queue := _queue_headed_by(item)) is not None}
 
     def put(new: dict[str, backup.NewJobs], tx: SyncTransaction) -> None:
-        for item in found.values():
+        records = tx.get_many([key for key, item in found.items() if is_job_record(item)])
+        for item in (each for each in found.values() if records.get(each.key) is None):
             if item.key in new:
                 tx.put(item.key, new[item.key].merged_into(tx.get(item.key), secrets.token_bytes(8)))
             else:
@@ -511,9 +520,9 @@ def _put_in_order(client: SyncDHTClient, batch: dict[str, LoadItem], lost: set[s
 def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTError]:
     """Stores a batch. Returns the keys that failed, with their errors."""
     failed: dict[str, DHTError] = {}
-    by_ttl: dict[float | None, dict[str, bytes]] = {}
-    for key, item in batch.items():
-        by_ttl.setdefault(item.expires or item.ttl_seconds, {})[key] = item.value
+    by_ttl: dict[float | str | None, dict[str, bytes]] = {}
+    for key, item in batch.items():  # A job's record needs a conditional write of its own.
+        by_ttl.setdefault(key if is_job_record(item) else item.expires or item.ttl_seconds, {})[key] = item.value
     stored_any = False
     last: DHTError | None = None
 
@@ -523,7 +532,10 @@ def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTErro
             failed.update(dict.fromkeys(values, last))  # The cluster is not responding, so skip another timeout.
             return
         try:
-            client.put_many(values, ttl_seconds=batch[next(iter(values))].ttl_left())
+            if is_job_record(first := batch[next(iter(values))]):
+                _put_if_absent(client, first)
+            else:
+                client.put_many(values, ttl_seconds=first.ttl_left())
         except BatchError as error:
             failed.update(error.failed)
             last = next(iter(error.failed.values()))
@@ -543,6 +555,15 @@ def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTErro
         # Let Ctrl-C exit immediately instead of waiting for the remaining calls.
         pool.shutdown(wait=False, cancel_futures=True)
     return failed
+
+
+def _put_if_absent(client: SyncDHTClient, item: LoadItem) -> None:
+    """Stores a job's record unless the job exists, because it may have an outcome by now. Raises BatchError."""
+    try:
+        with contextlib.suppress(VersionConflict):
+            client.put(item.key, item.value, item.ttl_left(), if_absent=True)
+    except DHTError as error:
+        raise BatchError({item.key: error}) from None
 
 
 def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport, progress: ProgressBar) -> None:

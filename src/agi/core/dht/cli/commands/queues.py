@@ -1,8 +1,8 @@
-"""`agi-dht queue`: inspects job queues, adds and cancels jobs, and manages dead-lettered jobs."""
+"""`agi-dht queue`: inspects and pauses job queues, adds, cancels and retries jobs, and manages dead-lettered jobs."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING, BinaryIO
@@ -45,6 +45,9 @@ SHOWN_BYTES = 60
 @click.option("--state", type=click.Choice(STATES), help="List only the submitted jobs in this state.")
 @click.option("--job", metavar="ID", help="Show a submitted job, and its result if it is done.")
 @click.option("--cancel", metavar="ID", multiple=True, help="Cancel a submitted job. Repeat it for several.")
+@click.option("--retry", metavar="ID", multiple=True, help="Retry a failed or cancelled job. Repeat it for several.")
+@click.option("--pause", "what", flag_value="pause", help="Make all workers stop taking jobs. Running jobs go on.")
+@click.option("--resume", "what", flag_value="resume", help="Let the workers of a paused queue take jobs again.")
 @click.option("--dead", "what", flag_value="dead", help="List the dead-lettered jobs with their errors.")
 @click.option("--retry-dead", "what", flag_value="retry-dead", help="Requeue all dead-lettered jobs.")
 @click.option("--drop-dead", "what", flag_value="drop-dead", help="Delete all dead-lettered jobs.")
@@ -65,22 +68,23 @@ def queue(
     state: str | None,
     job: str | None,
     cancel: tuple[str, ...],
+    retry: tuple[str, ...],
 ) -> None:
-    """Inspect a job queue, and add, cancel or retry its jobs.
+    """Inspect or pause a job queue, and add, cancel or retry its jobs.
 
     Applications use the queue through client.queue(NAME). Without NAME, this lists the queues. Without options, it
     shows the backlog, its age, the running jobs, the limits and the schedules. A job is dead-lettered after its last
     failed attempt: find the cause with --dead, fix it, then use --retry-dead.
 
     --wait reports its progress on stderr and then shows the queue. It can follow --add or --retry-dead. Exit code 26:
-    the drained queue has dead-lettered jobs, or --cancel could not cancel every job.
+    the drained queue has dead-lettered jobs, or --cancel or --retry could not change every job.
 
     --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
-    "seconds", "tries"}], "limits", "schedules"}. Without NAME it prints {"name"} per queue, and with --dead {"id",
-    "value", "key", "tries", "error", "died_at"} per job. --jobs prints {"id", "state", "priority", "key", "attempts",
-    "progress", "error"} per job, and --job adds "result", or "value" if that is bytes. --cancel prints {"id",
-    "cancelled"} per job. Other options print {"jobs"}, {"workers", "pieces"} or {"deleted"}. "delayed" and "dead" are
-    counted up to 10000.
+    "seconds", "tries"}], "limits", "schedules"}, and "paused" if it is. Without NAME it prints {"name"} per queue, and
+    with --dead {"id", "value", "key", "tries", "error", "died_at"} per job. --jobs prints {"id", "state", "priority",
+    "key", "attempts", "progress", "error"} per job, and --job adds "result", or "value" if that is bytes. --cancel
+    prints {"id", "cancelled"} per job, and --retry {"id", "retried"}. Other options print {"jobs"}, {"workers",
+    "pieces"}, {"paused"} or {"deleted"}. "delayed" and "dead" are counted up to 10000.
 
     Examples:
 
@@ -90,26 +94,22 @@ def queue(
 
         agi-dht queue training --jobs --state running
     """
-    action = _action({"add": add is not None, what: True, "job": job is not None, "cancel": bool(cancel)}, wait)
-    if encoding is not None and add is None:
-        raise click.UsageError("--encoding applies only to --add")
-    if state is not None and what != "jobs":
-        raise click.UsageError("--state applies only to --jobs")
-    if not name and (action or wait):
-        raise click.UsageError("a queue name is required, such as jobs")
+    given = {"add": add is not None, what: True, "job": job is not None, "cancel": bool(cancel), "retry": bool(retry)}
+    _check_options(name, _action(given, wait), wait, encoding, state)
     with connected(create=add is not None) as client:
         if not name:
             _list(client)
             return
         jobs = client.queue(name)
         if add is not None:
-            bodies = _lines(add, encoding)
-            jobs.add_many(bodies)
+            jobs.add_many(bodies := _lines(add, encoding))
             _print_count(len(bodies), "added")
         elif job is not None:
             _show_job(jobs.handle(job))
         elif cancel:
-            _cancel([jobs.handle(job_id) for job_id in cancel])
+            _change_each(jobs, cancel, lambda handle: handle.cancel(), "cancelled", "has already finished")
+        elif retry:
+            _change_each(jobs, retry, lambda handle: handle.retry(), "retried", "has neither failed nor been cancelled")
         elif what is not None:
             _run_action(jobs, what, state)
         elif not wait:
@@ -118,13 +118,22 @@ def queue(
             _wait(jobs)
 
 
+def _check_options(name: str, action: str, wait: bool, encoding: str | None, state: str | None) -> None:
+    if encoding is not None and action != "add":
+        raise click.UsageError("--encoding applies only to --add")
+    if state is not None and action != "jobs":
+        raise click.UsageError("--state applies only to --jobs")
+    if not name and (action or wait):
+        raise click.UsageError("a queue name is required, such as jobs")
+
+
 def _action(given: dict[str | None, bool], wait: bool) -> str:
     """Returns the action option that was given, such as --add, or an empty string. Raises UsageError if there are
     several."""
     action, *others = [option for option, is_given in given.items() if option and is_given] or [""]
     if others:
         raise click.UsageError(f"--{action} cannot be combined with --{others[0]}")
-    if wait and action in ("dead", "drop-dead", "delete", "jobs", "job"):
+    if wait and action in ("dead", "drop-dead", "delete", "jobs", "job", "pause"):
         output.note(f"warning: --{action} acts before --wait; to act after it, run the command once for each")
     return action
 
@@ -137,6 +146,9 @@ def _run_action(jobs: SyncQueue, what: str, state: str | None) -> None:
     elif what == "delete":
         jobs.delete()
         output.result({"deleted": jobs.name}, f"deleted the queue {jobs.name}")
+    elif what in ("pause", "resume"):
+        jobs.pause() if what == "pause" else jobs.resume()
+        output.result({"paused": what == "pause"}, f"{what}d the queue {jobs.name}")
     elif what == "dead":
         _list_dead(jobs)
     elif what == "jobs":
@@ -185,17 +197,19 @@ def _json_or_repr(value: object) -> object:
     return repr(value)
 
 
-def _cancel(handles: list[SyncJobHandle]) -> None:
+def _change_each(
+    jobs: SyncQueue, ids: tuple[str, ...], change: Callable[[SyncJobHandle], bool], done: str, otherwise: str
+) -> None:
     missed = 0
-    for handle in handles:
+    for handle in [jobs.handle(job_id) for job_id in ids]:
         try:
-            refusal = "" if handle.cancel() else f"job {handle.id} has already finished"
+            refusal = "" if change(handle) else f"job {handle.id} {otherwise}"
         except NotFound as error:
             refusal = str(error)
         missed += bool(refusal)
-        output.result({"id": handle.id, "cancelled": not refusal}, refusal or f"job {handle.id} is cancelled")
+        output.result({"id": handle.id, done: not refusal}, refusal or f"job {handle.id} is {done}")
     if missed:
-        output.note(f"error: {missed} of {len(handles)} jobs could not be cancelled")
+        output.note(f"error: {missed} of {len(ids)} jobs could not be {done}")
         raise click.exceptions.Exit(BatchError.exit_code)
 
 
@@ -274,7 +288,7 @@ def _schedule_fields(schedule: Schedule) -> dict[str, object]:
 
 
 def _show(jobs: SyncQueue, status: QueueStatus) -> None:
-    limits, schedules = jobs.limits(), jobs.schedules()
+    limits, schedules, is_paused = jobs.limits(), jobs.schedules(), jobs.is_paused()
     if output.as_json():
         output.document(
             {
@@ -289,6 +303,7 @@ def _show(jobs: SyncQueue, status: QueueStatus) -> None:
                 ],
                 "limits": {"running": limits.running, "per_second": limits.per_second},
                 "schedules": [_schedule_fields(schedule) for schedule in schedules],
+                **({"paused": True} if is_paused else {}),
             }
         )
         return
@@ -300,6 +315,8 @@ def _show(jobs: SyncQueue, status: QueueStatus) -> None:
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{suffix}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")
+    if is_paused:
+        output.line("paused: its workers take no jobs until --resume")
     if limits.running is not None:
         output.line(f"limit: {limits.running} running at a time")
     if limits.per_second is not None:

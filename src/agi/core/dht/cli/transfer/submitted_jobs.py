@@ -22,14 +22,18 @@ def _queue_of(item: LoadItem) -> QueueKeys | None:
     return QueueKeys.of(item.key)[0] if is_plain and item.key.startswith(KEYS) and ":~" in item.key else None
 
 
+def is_job_record(item: LoadItem) -> bool:
+    """Returns whether an item is the record of a submitted job, which may be stored only where there is none."""
+    return (keys := _queue_of(item)) is not None and item.key.startswith(keys.record(""))
+
+
 def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator[LoadItem]:
     """Yields the items to import, with each queue's dumped settings merged into its existing ones. The dump wins where
     both have limits or the same schedule. Omits the records of jobs that the queue already has, because a job's outcome
     never changes."""
     records: list[LoadItem] = []
     for item in items:
-        keys = _queue_of(item)
-        is_record = keys is not None and item.key.startswith(keys.record(""))
+        keys, is_record = _queue_of(item), is_job_record(item)
         if records and (not is_record or len(records) == RECORDS_PER_READ):
             yield from _items_not_stored(records, get_many)
             records = []

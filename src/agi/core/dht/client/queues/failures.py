@@ -2,19 +2,25 @@
 
 It does, unless its worker is shutting down. A shutdown excuses neither a job that has called `stop` itself, nor one
 that shutdowns have already excused EXCUSED_FAILURES_MAX times.
+
+Signals arrive in the main thread, whereas another thread that calls `stop` may be working for a job. Such a shutdown
+excuses a job only once: if the same happens again, both failures count.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import traceback
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.errors import DHTError, JobLost
+from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.runtime.backoff import Backoff
-from agi.core.dht.runtime.tasks import resolve
+from agi.core.dht.runtime.tasks import all_of, resolve
 
 RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 """The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
@@ -37,6 +43,7 @@ class FailureRecorder:
 
     Attributes:
         pending: the tasks that are making this decision, each within SIGNAL_WAIT_S and EXCUSED_COUNT_TIMEOUT_S.
+        is_stopped_by_thread: whether a thread that may be working for a job has begun the shutdown.
     """
 
     def __init__(
@@ -47,6 +54,7 @@ class FailureRecorder:
         broken: Callable[[BaseException], None],
     ) -> None:
         self.pending: set[asyncio.Task[None]] = set()
+        self.is_stopped_by_thread = False
         self._consumer = consumer
         self._concurrency = concurrency
         self._excused = excused
@@ -99,10 +107,18 @@ class FailureRecorder:
             task.add_done_callback(self._on_recorded)
 
     async def _try_excuse_failure(self, delivery: Delivery) -> bool:
-        with contextlib.suppress(DHTError, TimeoutError):
-            async with asyncio.timeout(EXCUSED_COUNT_TIMEOUT_S):
-                return await delivery.steps.try_excuse_failure(delivery.job)
-        return True
+        if not self.is_stopped_by_thread:
+            return await _count_shutdown(delivery, "stop") <= EXCUSED_FAILURES_MAX
+        if (count := await _count_shutdown(delivery, "thread")) == 2:
+            delivery.job = replace(delivery.job, tries=delivery.job.tries + 1)
+        return count <= 1
+
+    async def blame_unfinished(self, running: Iterable[Delivery]) -> list[Delivery]:
+        """Returns those of the jobs that have outlasted the grace period which must use up an attempt: they may have
+        begun this shutdown, and too many others before."""
+        suspects = [each for each in running if each.stopped_worker or self.is_stopped_by_thread]
+        counts = await all_of(_count_shutdown(each, "unfinished") for each in suspects)
+        return [each for each, count in zip(suspects, counts, strict=True) if count > EXCUSED_FAILURES_MAX]
 
     def _on_recorded(self, task: asyncio.Task[None]) -> None:
         self._recording.discard(task)
@@ -118,6 +134,25 @@ class FailureRecorder:
         except Exception:
             self._consumer.drop(delivery.worker, delivery.number)
             raise
+
+
+async def _count_shutdown(delivery: Delivery, kind: str) -> int:
+    """Counts a shutdown against a job. Returns how many of this kind it has had, or 0 if that is not known in time."""
+    with contextlib.suppress(DHTError, TimeoutError):
+        async with asyncio.timeout(EXCUSED_COUNT_TIMEOUT_S):
+            return await delivery.steps.count_shutdown(delivery.job, kind)
+    return 0
+
+
+def note_traceback(delivery: Delivery, error: BaseException) -> None:
+    """Keeps the traceback of a submitted job's error for its handle, from the job's own first frame on."""
+    if delivery.attempt is not None:
+        frames = error.__traceback__
+        while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("agi.core.dht.client."):
+            frames = frames.tb_next
+        delivery.job = replace(
+            delivery.job, traceback="".join(traceback.format_exception(None, error, frames)).rstrip()
+        )
 
 
 def describe(error: BaseException) -> str:

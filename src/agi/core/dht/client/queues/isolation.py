@@ -40,7 +40,7 @@ class WorkCall:
     share: Callable[[], Coroutine[Any, Any, None]]
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
     active_tasks: int = 0
-    started: dict[object, float] = field(default_factory=dict)
+    started: dict[Any, float] = field(default_factory=dict)
 
 
 @dataclass(eq=False)

@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import timedelta
+from functools import cached_property
 from typing import Any
 
 from agi.core.dht.client.api.transactions import (
@@ -18,8 +19,8 @@ from agi.core.dht.client.api.transactions import (
     read_committed,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.failures import describe
-from agi.core.dht.client.queues.results import encode_progress, encode_result
+from agi.core.dht.client.queues.failures import describe, note_traceback
+from agi.core.dht.client.queues.results import JobCodecs, encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import require_awaitable
 from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
@@ -37,7 +38,6 @@ class Job(Unsendable):
 
     Attributes:
         id: the job's id, which stays the same across retries.
-        body: the payload passed to `add` or `submit`.
         key: its idempotency key, or an empty string.
         tries: the number of earlier failed attempts.
         attempt: the number of this attempt, starting at 1.
@@ -47,13 +47,18 @@ class Job(Unsendable):
 
     def __init__(self, consumer: Consumer, delivery: Delivery) -> None:
         job = delivery.job
-        self.id, self.body, self.key, self.tries = job.id, job.stored.body, job.key, job.tries
+        self.id, self.key, self.tries = job.id, job.key, job.tries
         self.attempt = job.tries + 1
         self._consumer = consumer
         self._delivery = delivery
 
     def __repr__(self) -> str:
         return f"<Job {self.id} of {self._consumer.steps.keys.name!r}>"
+
+    @cached_property
+    def body(self) -> Any:
+        """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
+        return self._consumer.codecs.decode_body(self._delivery.job.stored.body)
 
     @property
     def cancelled(self) -> bool:
@@ -87,7 +92,7 @@ class Job(Unsendable):
             raise InvalidRequest(f"tx must be a transaction of the client that took the job; got {tx!r:.40}")
         if isinstance(result, Transaction):
             raise InvalidRequest("a transaction must be passed by keyword: done(tx=tx)")
-        encoded = Result(False) if self._delivery.attempt is None else encode_result(result)
+        encoded = Result(False) if self._delivery.attempt is None else self._consumer.codecs.encode_result(result)
         if (tx := tx or await enclosing_transaction()) is None:
             await self._end(encoded)
         elif belongs_to(tx, core):
@@ -148,6 +153,8 @@ class Job(Unsendable):
         lease expired.
         """
         text, delay_s = str(error), seconds_of("delay", delay)
+        if isinstance(error, BaseException):
+            note_traceback(self._delivery, error)
         await self._finish(lambda: self._consumer.fail(self._delivery, text, delay_s))
 
     def _check_running(self) -> None:
@@ -177,17 +184,17 @@ def delivery_of(job: Job) -> Delivery:
     return job._delivery
 
 
-async def run_submitted(delivery: Delivery, function: Callable[[bytes], Awaitable[object]]) -> None:
+async def run_submitted(delivery: Delivery, function: Callable[[Any], Awaitable[object]], codecs: JobCodecs) -> None:
     """Runs a submitted job's function, and keeps its result for the work loop to store."""
     attempt, job = delivery.attempt, delivery.job
     assert attempt is not None
-    value = await require_awaitable(function(job.stored.body))
+    value = await require_awaitable(function(codecs.decode_body(job.stored.body)))
     if delivery.finish_task is not None or delivery.number not in delivery.worker.held:
         if value is not None:
             _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
         return
     try:
-        attempt.returned = encode_result(value)
+        attempt.returned = codecs.encode_result(value)
     except InvalidValue as error:  # Another attempt would repeat the job's effects, and fail in the same way.
         await attempt.give_up(describe(error))
         raise

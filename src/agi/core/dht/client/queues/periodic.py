@@ -14,6 +14,7 @@ from agi.core.dht.queues.arguments import priority_of, result_ttl_of, seconds_of
 from agi.core.dht.queues.records import record_of
 from agi.core.dht.queues.schedules import Schedule, schedule_of
 from agi.core.dht.queues.settings import QueueLimits, QueueSettings, settings_of
+from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import encode_key
 
@@ -79,7 +80,7 @@ class StoredQueueSettings:
         await self._submitter.transact(change, TIMEOUT_S)
         if not limits:
             await self._lanes.plain.store.delete([self._keys.tickets])
-        await self._lanes.notify_workers()
+        await self._lanes.publish()
 
     async def schedule(self, new: Schedule) -> None:
         """Creates or replaces a schedule. It keeps its next tick unless its times change, so that every process may
@@ -125,7 +126,7 @@ class StoredQueueSettings:
             new = old
             if old is not None and old.next_tick <= now_ms:
                 new = replace(old, next_tick=old.tick_after(now_ms))
-                if old.overlap or not await self._is_pending(tx, old.last_job):
+                if old.overlap or not await self._is_unfinished(tx, old.last_job):
                     options = JobOptions(old.priority, old.result_ttl, key=f"{name}@{old.next_tick}")
                     (job_id,) = await self._submitter.submit_on_commit(tx, [old.body], options)
                     new = replace(new, last_job=job_id)
@@ -136,12 +137,12 @@ class StoredQueueSettings:
     def _now_ms(self) -> int:
         return self._submitter.manager.now_ms()
 
-    async def _is_pending(self, tx: Transaction, job_id: str) -> bool:
-        return (
-            bool(job_id)
-            and (value := await tx.get(self._keys.record(job_id))) is not None
-            and record_of(value).is_pending
-        )
+    async def _is_unfinished(self, tx: Transaction, job_id: str) -> bool:
+        """Returns whether a job is waiting or running. The function of a cancelled job may still be running too."""
+        if not job_id or (value := await tx.get(self._keys.record(job_id))) is None:
+            return False
+        record, records = record_of(value), JobRecords(self._lanes.plain.store, self._keys)
+        return record.is_pending or (record.state == "cancelled" and await records.is_in_flight(record))
 
     async def _read(self, tx: Transaction, name: str) -> tuple[Schedule | None, QueueSettings]:
         found = await tx.get_many([key := self._keys.schedule(name), self._keys.settings])

@@ -14,12 +14,14 @@ from agi.core.dht.client.queues.view import QueueView
 from agi.core.dht.client.queues.worker import POLL_S, QueueManager, QueueWorker
 from agi.core.dht.errors import DHTError
 from agi.core.dht.queues.submitted import JobRecords
+from agi.core.dht.runtime.retry import is_transient
 
 _log = logging.getLogger("agi.core.dht.client")
 
 CANCEL_POLL_S = 2.0
 """How often a worker reads the records of its running jobs, in case it has missed the notice of a cancellation."""
-TICK_RETRY_S = 5.0
+TICK_RETRY_S, TRANSIENT_RETRY_S = 5.0, 0.25
+"""How long a worker leaves a schedule alone after its tick has failed, and if that error is transient."""
 TICK_JITTER_S = 0.05
 """Jitter, so that most workers find a tick already handled."""
 
@@ -37,17 +39,28 @@ class WorkerMaintenance:
         self._tick = tick
         self._attempts: dict[Attempt, None] = {}
         self._pauses: dict[QueueWorker, asyncio.Timeout] = {}
-        self._ticks_from = -math.inf
-        """No tick is handled before this monotonic time, because the last one has failed."""
+        self._ticking = asyncio.Lock()
+        self._retry_ms: dict[str, float] = {}
+        """The schedules whose last tick has failed, each with the time of the next try."""
 
     def follow(self, worker: QueueWorker, attempt: Attempt) -> None:
         """Watches for the cancellation of a job for as long as the worker has it."""
         self._attempts[attempt] = None
         worker.on_release(attempt.job.claim.number, partial(self._attempts.pop, attempt, None))
+        self._wake_within(worker, CANCEL_POLL_S)
+
+    async def handle_ticks(self, worker: QueueWorker) -> None:
+        """Submits the jobs of the schedules that are due, and sets the timer for the next. A worker does this before it
+        chooses a job."""
+        if self._view.settings.ticks:
+            await self._submit_scheduled_jobs()
+            self._wake_within(worker, self._seconds_to_next_tick())
+
+    def _wake_within(self, worker: QueueWorker, seconds: float) -> None:
         if (pause := self._pauses.get(worker)) is not None and not pause.expired():
-            poll_at = asyncio.get_running_loop().time() + CANCEL_POLL_S
-            if poll_at < (pause.when() or math.inf):
-                pause.reschedule(poll_at)
+            wake_at = asyncio.get_running_loop().time() + seconds
+            if wake_at < (pause.when() or math.inf):
+                pause.reschedule(wake_at)
 
     async def run(self, worker: QueueWorker) -> None:
         try:
@@ -60,7 +73,7 @@ class WorkerMaintenance:
         view, plain = self._view, self._view.lanes.plain
         while True:
             await self._pause(worker)
-            is_noticed, is_due = worker.noticed.is_set(), self._seconds_to_next_tick(worker) <= TICK_JITTER_S
+            is_noticed, is_due = worker.noticed.is_set(), worker.is_used and bool(self._due())
             worker.noticed.clear()
             try:
                 if is_noticed or is_due or view.age_s > 1.5 * POLL_S:  # An idle worker's polls keep the view fresh.
@@ -70,12 +83,13 @@ class WorkerMaintenance:
                 _log.info("a worker cannot read its queue: %s", error)
                 await asyncio.sleep(POLL_S)
             if worker.is_used:
-                await self.submit_scheduled_jobs()
+                await self._submit_scheduled_jobs()
 
     async def _pause(self, worker: QueueWorker) -> None:
-        """Sleeps until the worker is notified of a change, a schedule is due, or it is time to poll. `follow` may
-        shorten the sleep."""
-        seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, self._seconds_to_next_tick(worker))
+        """Sleeps until the worker is notified of a change, a schedule is due, or it is time to poll. A worker that
+        has no jobs and wants none leaves the schedules to others."""
+        tick_s = self._seconds_to_next_tick() if worker.is_used else math.inf
+        seconds = min(CANCEL_POLL_S if self._attempts else POLL_S, tick_s)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds) as self._pauses[worker]:
                 try:
@@ -83,30 +97,36 @@ class WorkerMaintenance:
                 finally:
                     del self._pauses[worker]
 
-    async def submit_scheduled_jobs(self) -> None:
-        """Submits the jobs of the schedules that are due."""
-        clock = self._manager.core.clock
-        due = [name for name, tick_ms in self._view.settings.ticks.items() if tick_ms <= self._manager.now_ms()]
-        if not due or clock.monotonic() < self._ticks_from:
+    async def _submit_scheduled_jobs(self) -> None:
+        if not self._due():
             return
-        for name in due:
-            try:
-                await self._tick(name)
-            except DHTError as error:
-                self._ticks_from = clock.monotonic() + TICK_RETRY_S
-                _log.warning("the schedule %r of %r is due, but has no job yet: %s", name, self._name, error)
-        with contextlib.suppress(DHTError):
-            await self._view.read()
+        async with self._ticking:
+            for name in (due := self._due()):
+                try:
+                    await self._tick(name)
+                except DHTError as error:
+                    pause_s = TRANSIENT_RETRY_S if is_transient(error) else TICK_RETRY_S
+                    self._retry_ms = {
+                        each: at for each, at in self._retry_ms.items() if each in self._view.settings.ticks
+                    }
+                    self._retry_ms[name] = self._manager.now_ms() + 1000 * pause_s
+                    queue = self._view.lanes.plain.keys.name
+                    _log.warning("the schedule %r of %r is due, but has no job yet: %s", name, queue, error)
+            if due:
+                with contextlib.suppress(DHTError):
+                    await self._view.read()
 
-    @property
-    def _name(self) -> str:
-        return self._view.lanes.plain.keys.name
+    def _times_ms(self) -> dict[str, float]:
+        """Returns when this worker should next handle each schedule. The ticks of a paused queue wait."""
+        ticks = {} if self._view.state.is_paused else self._view.settings.ticks
+        return {name: max(tick_ms, self._retry_ms.get(name, 0)) for name, tick_ms in ticks.items()}
 
-    def _seconds_to_next_tick(self, worker: QueueWorker) -> float:
-        """Returns the seconds until this worker should submit the next scheduled job. A worker that has no jobs and
-        wants none waits longer, so that other workers go first."""
-        if not (ticks := self._view.settings.ticks):
+    def _due(self) -> list[str]:
+        now_ms = self._manager.now_ms()
+        return [name for name, at_ms in self._times_ms().items() if at_ms <= now_ms]
+
+    def _seconds_to_next_tick(self) -> float:
+        if not (times_ms := self._times_ms()):
             return math.inf
-        core = self._manager.core
-        due_s = max((min(ticks.values()) - self._manager.now_ms()) / 1000, self._ticks_from - core.clock.monotonic())
-        return max(due_s, 0 if worker.is_used else CANCEL_POLL_S) + TICK_JITTER_S * core.rng.random()
+        due_s = (min(times_ms.values()) - self._manager.now_ms()) / 1000
+        return max(due_s, 0) + TICK_JITTER_S * self._manager.core.rng.random()

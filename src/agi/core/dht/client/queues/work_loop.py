@@ -7,10 +7,11 @@ import asyncio
 import contextlib
 import inspect
 import logging
+import threading
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.failures import FailureRecorder, describe
+from agi.core.dht.client.queues.failures import FailureRecorder, describe, note_traceback
 from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
 from agi.core.dht.runtime.backoff import Backoff
@@ -77,12 +78,15 @@ class WorkLoop:
         self._failures = FailureRecorder(consumer, concurrency, self._on_excused_failure, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
+        self._blamed: list[Delivery] = []
         self._interrupted = asyncio.Event()
         self._changed = asyncio.Event()
 
     def stop(self, grace_s: float | None = None, *, by_job: bool = False) -> None:
         """Stops taking jobs, and ends the call after the grace period at the latest. Safe in any thread, and in a
         signal handler. If a job itself asks for the stop (`by_job`), earlier failures still use up an attempt."""
+        if not (by_job or self.stopping or threading.current_thread() is threading.main_thread()):
+            self._failures.is_stopped_by_thread = asyncio._get_running_loop() is not self._loop
         self.stopping = True
         with contextlib.suppress(RuntimeError):  # The event loop is closed.
             if by_job:
@@ -122,6 +126,7 @@ class WorkLoop:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
+            self._blamed = await self._failures.blame_unfinished(self._work_call.started)
         finally:
             self.stopping = True
             self._failures.shut_down()
@@ -248,6 +253,8 @@ class WorkLoop:
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
                 self._failures.count_failed_attempt(delivery, describe(error))
+            elif delivery in self._blamed:
+                self._failures.count_failed_attempt(delivery, "its workers kept stopping while it ran")
             else:
                 self._unfinished.append(delivery)
             raise
@@ -259,6 +266,7 @@ class WorkLoop:
         if failure is None:
             self._succeeded += 1
         elif isinstance(failure, BaseException):
+            note_traceback(delivery, failure)
             await self._failures.add(delivery, describe(failure))
         elif worker.check_lease():
             await outcome_of(self._failures.count_failed_attempt(delivery, failure))
@@ -287,6 +295,7 @@ class WorkLoop:
         try:
             await asyncio.wait((task,), timeout=self._time_limit_s)
             if timed_out := not task.done():
+                delivery.overdue = self._consumer.counts_stray_thread(delivery)
                 task.cancel()  # Only once for now, because another cancellation would cut its cleanup short.
                 await asyncio.wait((task,), timeout=max(self._grace_s, CANCEL_INTERVAL_S))
         finally:

@@ -6,6 +6,7 @@ scripts/sync_docstrings.py generates those that only forward their call, and cop
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import functools
 import os
@@ -21,6 +22,7 @@ T = TypeVar("T")
 
 CHUNK = 100
 """The number of items that a blocking iterator fetches from the client's thread at a time."""
+STEP_END_POLL_S = 0.001
 
 
 class CoroutineRunner(Protocol):
@@ -103,6 +105,9 @@ async def next_of(items: AsyncIterator[T], at_once: int = CHUNK) -> list[T]:
 
 
 async def _end(items: AsyncIterator[Any]) -> None:
+    """Closes an iterator. If its caller was interrupted, it first lets the cancelled step end."""
+    while getattr(items, "ag_running", False):  # noqa: ASYNC110  # A generator has no event for this.
+        await asyncio.sleep(STEP_END_POLL_S)
     close = getattr(items, "aclose", None)
     if close is not None:
         await close()

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Se
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
+from functools import cached_property
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Self
 
@@ -26,7 +27,15 @@ from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
 from agi.core.dht.client.queues.job import Job, delivery_of
-from agi.core.dht.client.queues.queue import GRACE_S, RESULT_TTL_S, Queue, attribute_calls_to
+from agi.core.dht.client.queues.mapping import MapWindow
+from agi.core.dht.client.queues.queue import (
+    GRACE_S,
+    MAP_BUFFER_SIZE,
+    RESULT_TTL_S,
+    Queue,
+    attribute_calls_to,
+    map_window,
+)
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
@@ -198,7 +207,6 @@ class SyncJob(JobForwarders):
 
     Attributes:
         id: the job's id, which stays the same across retries.
-        body: the payload passed to `add` or `submit`.
         key: its idempotency key, or an empty string.
         tries: the number of earlier failed attempts.
         attempt: the number of this attempt, starting at 1.
@@ -206,8 +214,12 @@ class SyncJob(JobForwarders):
 
     def __init__(self, job: Job, call: CoroutineRunner) -> None:
         super().__init__(job, call)
-        self.id, self.body, self.key, self.tries = job.id, job.body, job.key, job.tries
-        self.attempt = job.attempt
+        self.id, self.key, self.tries, self.attempt = job.id, job.key, job.tries, job.attempt
+
+    @cached_property
+    def body(self) -> Any:
+        """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
+        return self._inner.body
 
     @property
     def cancelled(self) -> bool:
@@ -230,7 +242,7 @@ class SyncJob(JobForwarders):
 
 
 class SyncJobHandle(JobHandleForwarders):
-    """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`.
+    """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`. Two handles of one job are equal.
 
     Attributes:
         id: the job's id, from which `SyncQueue.handle` makes a handle in any client.
@@ -239,6 +251,12 @@ class SyncJobHandle(JobHandleForwarders):
     def __init__(self, handle: JobHandle, call: CoroutineRunner) -> None:
         super().__init__(handle, call)
         self.id = handle.id
+
+    def __eq__(self, other: object) -> bool:
+        return self._inner == other._inner if isinstance(other, SyncJobHandle) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._inner)
 
 
 class SyncQueue(QueueForwarders):
@@ -253,7 +271,7 @@ class SyncQueue(QueueForwarders):
 
     def add(
         self,
-        body: bytes,
+        body: Any,
         *,
         delay: float | timedelta = 0.0,
         key: str = "",
@@ -277,7 +295,7 @@ class SyncQueue(QueueForwarders):
 
     def submit(
         self,
-        body: bytes,
+        body: Any,
         *,
         priority: str = "normal",
         delay: float | timedelta = 0.0,
@@ -310,7 +328,7 @@ class SyncQueue(QueueForwarders):
 
     def submit_many(
         self,
-        bodies: Iterable[bytes],
+        bodies: Iterable[Any],
         *,
         priority: str = "normal",
         delay: float | timedelta = 0.0,
@@ -329,6 +347,50 @@ class SyncQueue(QueueForwarders):
             bodies, priority=priority, delay=delay, result_ttl=result_ttl, timeout=timeout, tx=_transaction_of(tx)
         )
         return [SyncJobHandle(handle, self._call) for handle in self._call(submitting)]
+
+    def map(
+        self,
+        bodies: Iterable[Any],
+        *,
+        buffersize: int = MAP_BUFFER_SIZE,
+        priority: str = "normal",
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | timedelta | None = None,
+    ) -> Iterator[Any]:
+        """Submits a job for each body, and yields their results in the same order.
+
+        Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
+        example with JobFailed, the outstanding jobs are cancelled.
+
+        Args:
+            buffersize: the most jobs that are submitted and whose results are not yet yielded.
+            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. None waits forever.
+        """
+        return self._results(map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), iter(bodies))
+
+    def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
+        """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client."""
+        try:
+            while True:
+                while batch := window.next_bodies(bodies):
+                    self._call(window.submit(batch))
+                if not window:
+                    return
+                yield self._call(window.next_result())
+        finally:
+            with contextlib.suppress(ClientClosed):
+                self._call(window.close())
+
+    def cancel_many(self, jobs: Iterable[SyncJobHandle | str]) -> int:
+        """Cancels any number of jobs, given by their handles or ids. Returns how many of them are cancelled, by this
+        call or another. The others are done, have failed or have expired.
+
+        The call is not atomic. If it fails, repeat it.
+        """
+        given = (
+            jobs if isinstance(jobs, str) else [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in jobs]
+        )
+        return self._call(self._inner.cancel_many(given))
 
     def handle(self, job_id: str) -> SyncJobHandle:
         """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
@@ -384,7 +446,7 @@ class SyncQueue(QueueForwarders):
 
     def add_many(
         self,
-        bodies: Iterable[bytes],
+        bodies: Iterable[Any],
         *,
         delay: float | timedelta = 0.0,
         timeout: float | None = None,
@@ -401,7 +463,7 @@ class SyncQueue(QueueForwarders):
 
     def work(
         self,
-        function: Callable[[bytes], object],
+        function: Callable[[Any], object],
         *,
         concurrency: int = 1,
         idle: float | None = None,
@@ -417,7 +479,8 @@ class SyncQueue(QueueForwarders):
         `current_job` gives the function the job's id and attempt.
 
         A thread cannot be cancelled, so a blocking function runs on after its job has timed out or been handed back,
-        while a new thread takes its place. Under gevent, each job runs in a greenlet.
+        while a new thread takes its place. Under a `running` limit or in a schedule, the thread of a job that has timed
+        out first keeps its place for up to `grace` seconds. Under gevent, each job runs in a greenlet.
 
         Args:
             concurrency: the maximum number of jobs to run at a time.
@@ -456,6 +519,7 @@ class SyncQueue(QueueForwarders):
         back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
 
         A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
+        If the call comes from a thread other than the main one, which may be working for that job, it does so once.
         """
         self._inner.stop()
 
@@ -486,7 +550,7 @@ class _JobThreads:
     A thread that is still running a cancelled job is replaced, or the next job would wait for it.
     """
 
-    def __init__(self, function: Callable[[bytes], object], queue: SyncQueue) -> None:
+    def __init__(self, function: Callable[[Any], object], queue: SyncQueue) -> None:
         self._function = function
         self._queue = queue
         self._jobs: SimpleQueue[tuple[SyncJob, Future[object]] | None] = SimpleQueue()
@@ -494,8 +558,9 @@ class _JobThreads:
         self._stuck: list[Future[object]] = []
         self._spawn = greenlets.spawner() if greenlets.are_threads() else None
 
-    async def do(self, _: bytes) -> object:
+    async def do(self, body: object) -> object:
         job = SyncJob(unwrap(self._queue).current_job(), runner_of(self._queue))
+        job.body = body  # It is decoded already.
         done: Future[object] = Future()
         if self._spawn is not None:
             self._spawn(self._run_job, job, done)
@@ -533,7 +598,7 @@ class _JobThreads:
             else:
                 done.set_result(result)
 
-    def _do(self, body: bytes) -> object:
+    def _do(self, body: object) -> object:
         try:
             result = self._function(body)
         except (StopIteration, SystemExit) as error:  # A future rejects the first; the second stops event loops.
@@ -546,14 +611,16 @@ class _JobThreads:
 
 
 async def _outcome(job: SyncJob, done: Future[object]) -> object:
-    """Waits for the result of a job's thread. If the job is cancelled through its handle, this keeps waiting, so that
-    the job counts towards `concurrency` and the queue's limits until its function returns."""
-    try:
-        return await asyncio.wrap_future(done)
-    except asyncio.CancelledError:
-        if not job.cancelled or done.done():
-            raise
-    return await asyncio.wrap_future(done)
+    """Waits for the result of a job's thread. If the job is cancelled through its handle or is overdue, this keeps
+    waiting, so that it counts towards `concurrency` and the queue's limits until its function returns or `work` gives
+    up on it."""
+    delivery = delivery_of(unwrap(job))
+    while True:
+        try:
+            return await asyncio.wrap_future(done)
+        except asyncio.CancelledError:
+            if done.done() or delivery.abandoned or not (job.cancelled or delivery.overdue):
+                raise
 
 
 class SyncTransaction(TransactionForwarders):

@@ -17,6 +17,8 @@ from agi.core.dht.protocol.catalog import ALL, WRITES, refused
 from agi.core.dht.protocol.registers.consensus import QUEUE
 from agi.core.dht.protocol.wire.messages import Op, Query, QueryReply, Scan, ScanReply, Update
 from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.lanes import Lanes
+from agi.core.dht.queues.operations import QueueSteps
 from agi.core.dht.queues.submitted import JobRecords
 from agi.core.dht.ring.transition import JointRing
 from agi.core.dht.runtime.tasks import in_thread
@@ -57,9 +59,12 @@ class Source(Protocol):
     def jobs(self, queue: str) -> JobRecords:
         """Returns the records of a queue's submitted jobs."""
 
-    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
-        """Audits and cancels a job, and returns whether it is cancelled. Raises AccessDenied unless the principal may
-        write the queue's keys, or another DHTError."""
+    def lanes(self, queue: str) -> Lanes:
+        """Returns the operations on a whole queue."""
+
+    def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
+        """Audits a change of a queue. Raises AccessDenied unless the principal may write the queue's keys, or another
+        DHTError."""
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         """Returns two fractions of the hash ring for each node: where it is the first replica, and where it is any
@@ -114,7 +119,10 @@ class NodeSource:
     def jobs(self, queue: str) -> JobRecords:
         return JobRecords(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue))
 
-    async def cancel_job(self, peer: str, who: Principal | None, queue: str, job_id: str) -> bool:
+    def lanes(self, queue: str) -> Lanes:
+        return Lanes(QueueSteps(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue), 1))
+
+    def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
         node, write = self._node, Update(0, 0, [Op(b"", QueueKeys(queue).prefix.encode(), QUEUE)])
         if (
             node.guard is not None
@@ -123,8 +131,7 @@ class NodeSource:
         ):
             node.deny(peer, who, write)
             raise node.guard.denial(who, allowed)
-        self._audit(WRITES, peer, who, "queue", [queue, job_id])
-        return await self.jobs(queue).cancel(job_id)
+        self._audit(WRITES, peer, who, "queue", [queue, what])
 
     async def shares(self) -> dict[str, tuple[float, float]]:
         ring, topology = self._node.ring, self._node.topology

@@ -337,7 +337,7 @@ function Queues() {
   return html`<section><h2>Job queues</h2><${Answer} known=${known} rows=${(found) => found.queues} none="There are none."
     gap=${(found) => (found.more ? `${number(found.more)} more queues are not shown. These have waited longest. agi-dht queue lists them all.`
       : !found.complete && "The nodes have not found all of their queues yet.")}
-    show=${(found) => html`<${Table} sorts caption="Select a queue to see its submitted jobs. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
+    show=${(found) => html`<${Table} sorts caption="Select a queue to see its submitted jobs or to pause it. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
       rows=${found.queues} name=${(queue) => queue.name} columns=${[
         ["queue", (queue) => queue.name, (queue) => html`<a href=${`#jobs/${encodeURIComponent(queue.name)}`}>${queue.name}</a>`, "wrap"],
         ["waiting", (queue) => queue.waiting, (queue) => number(queue.waiting), "n"],
@@ -364,7 +364,18 @@ function Jobs() {
       setOutcome(`The cancellation of job ${id} was not confirmed: ${said(error)}`);
     }
   };
+  const paused = known.found?.paused;
+  const toggle = async () => {
+    try {
+      await ask(`console/${paused ? "resume" : "pause"}?${query}`, { method: "POST", headers: { "x-agi-dht-console": "1" } });
+      setOutcome(`The queue was ${paused ? "resumed" : "paused"}.`);
+    } catch (error) {
+      setOutcome(`The change was not confirmed: ${said(error)}`);
+    }
+  };
   return html`<section><h2>Submitted jobs of <code>${queue}</code></h2>
+    ${known.found && html`<p>${paused && html`<span class="warn">This queue is paused, so its workers take no jobs. </span>`}
+      <button type="button" onClick=${toggle}>${paused ? "Resume" : "Pause"} the queue</button></p>`}
     <p><label>State <select onChange=${(event) => { setState(event.target.value); setPages([""]); }}>
       ${["", "waiting", "running", "done", "failed", "cancelled"].map((each) => html`<option value=${each}>${each || "any"}</option>`)}</select></label></p>
     <p aria-live="polite">${outcome}</p>

@@ -1,0 +1,439 @@
+"""Codecs, `map`, `retry`, cancelling in bulk, and following many jobs, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import itertools
+import random
+import threading
+import zoneinfo
+from dataclasses import dataclass
+from unittest import mock
+
+import numpy as np
+import pytest
+from cluster import Cluster, ThreadedCluster
+from queue_crashes import cut_off, in_virtual_time
+
+from agi.core.dht import (
+    Arrays,
+    InvalidRequest,
+    InvalidValue,
+    JobCancelled,
+    JobFailed,
+    Json,
+    NotFound,
+    Overloaded,
+    TimedOut,
+)
+from agi.core.dht.client.queues import follower, handles
+from agi.core.dht.client.queues.periodic import new_schedule
+from agi.core.dht.protocol.registers import queues as head
+from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
+from agi.core.dht.queues.schedules import Schedule
+from agi.core.dht.runtime.tasks import cancel_all
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def echo(body):
+    return body
+
+
+@contextlib.asynccontextmanager
+async def working(queue, function=echo, **options):
+    task = asyncio.create_task(queue.work(function, **options))
+    try:
+        yield
+        assert not task.done(), task.exception()
+    finally:
+        await cancel_all([task])
+
+
+@dataclass
+class Request:
+    size: int
+
+
+@in_virtual_time()
+async def test_codecs_convert_bodies_and_results(cluster: Cluster) -> None:
+    client, seen = await cluster.client(), []
+    queue = client.queue("jobs", tries=1, codec=Json(Request), result_codec=Arrays())
+
+    async def function(request):
+        seen.append(queue.current_job().body)
+        return np.arange(request.size) if request.size else None
+
+    await queue.add(Request(1))
+    await queue.add_many([Request(2)])
+    await queue.schedule("tick", Request(3), every=0.5)
+    await asyncio.sleep(0.5)
+    array, nothing = await queue.submit_many([Request(4), Request(0)])
+    foreign = await client.queue("jobs").submit(b"not JSON")
+    await queue.work(function, idle=0)
+    assert seen[:5] == [Request(size) for size in (1, 2, 4, 0, 3)]
+    assert (await array.result()).tolist() == [0, 1, 2, 3] and await nothing.result() is None
+    with pytest.raises(JobFailed, match="cannot be read as JSON"):
+        await foreign.result()
+    with pytest.raises(InvalidValue, match="pass `result_codec`"):
+        await client.queue("jobs", codec=Json(Request)).handle(array.id).result()
+    for codec in (Json, "json", 1):
+        with pytest.raises(InvalidRequest, match="a codec must be an object"):
+            client.queue("jobs", codec=codec)
+
+
+@in_virtual_time()
+async def test_map_keeps_the_order_and_few_jobs_outstanding(cluster: Cluster) -> None:
+    queue, pulled = (await cluster.client()).queue("jobs", tries=1, codec=Json()), itertools.count()
+
+    async def function(number):
+        await asyncio.sleep(number % 3)
+        return 100 / (40 - number)
+
+    async with working(queue, function, concurrency=4):
+        results = []
+        with pytest.raises(JobFailed, match="ZeroDivisionError"):
+            async for result in queue.map((next(pulled) for _ in itertools.count()), buffersize=8):
+                results.append(result)
+        assert results == [100 / (40 - number) for number in range(40)] and next(pulled) <= 48
+        await queue.join(timeout=0.5)  # The others were cancelled.
+        with pytest.raises(TimedOut, match=r"map\(\) did not finish within 2.5 s"):
+            _ = [result async for result in queue.map([2] * 5, timeout=2.5)]
+    with pytest.raises(InvalidRequest, match="buffersize must be"):
+        queue.map([], buffersize=0)
+
+
+def test_the_blocking_client_has_the_same_interface(nodes: ThreadedCluster) -> None:
+    with nodes.client() as client:
+        queue = client.queue("interface", codec=Json())
+        queue.pause()
+        first, second = queue.submit_many([1, 2])
+        assert queue.is_paused() and queue.take(timeout=0) is None
+        assert {first, queue.handle(first.id), second} == {first, second} and first != second
+        assert queue.cancel_many([first, second.id, "0" * 24]) == 2 and first.retry() and not first.retry()
+        queue.resume()
+        worker = threading.Thread(target=queue.work, args=(lambda number: 2 * number,))
+        worker.start()
+        try:
+            bodies = (client.incr("interface") for _ in range(5))  # This runs in the calling thread.
+            assert list(queue.map(bodies, buffersize=2)) == [2, 4, 6, 8, 10] and first.result() == 2
+        finally:
+            queue.stop()
+            worker.join()
+
+
+@in_virtual_time()
+async def test_a_failure_shows_the_workers_traceback(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs", tries=1)
+
+    async def function(body):
+        raise ValueError("é" * int(body))
+
+    short, long = await queue.submit_many([b"1", b"5000"])
+    await queue.work(function, idle=0)
+    with pytest.raises(JobFailed, match=r"(?s)ValueError\('é'\).*Traceback.*in function.*raise ValueError") as caught:
+        await short.result()
+    assert "work_loop.py" not in str(caught.value)
+    with pytest.raises(JobFailed) as caught:
+        await long.result()
+    assert len(str(caught.value).encode()) < 4000
+
+
+@pytest.mark.parametrize("where", ["head", "chunk", "delayed", "discarded", "running", "dead"])
+def test_a_job_can_be_retried_wherever_it_ended(where: str) -> None:
+    @in_virtual_time(3)
+    async def run(cluster: Cluster) -> None:
+        queue, runs = (await cluster.client()).queue("jobs", tries=1), []
+        body = bytes(2000 if where == "chunk" else 10)
+        handle = await queue.submit(body, delay=5 * (where == "delayed"))
+        assert not await handle.retry()
+        job = await queue.take() if where in ("running", "dead") else None
+        await (job.fail("no") if where == "dead" else handle.cancel())
+        if where == "discarded":
+            assert await queue.take(timeout=0) is None
+        with pytest.raises((JobCancelled, JobFailed)):
+            await handle.result()
+        assert sorted(await asyncio.gather(handle.retry(), queue.handle(handle.id).retry())) == [False, True]
+        if where == "running":
+            await asyncio.sleep(3)
+            assert job.cancelled
+            await job.done("stale")
+
+        async def function(body):
+            runs.append(body)
+            return body
+
+        await queue.work(function, idle=6)
+        assert await handle.result(0) == body and runs == [body] and not await handle.retry()
+        assert not (await queue.status()).dead
+
+    run()
+
+
+@in_virtual_time()
+async def test_a_dropped_job_cannot_be_retried(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs", tries=1)
+    handle = await queue.submit(b"")
+    await (await queue.take()).fail()
+    await queue.drop_dead()
+    with pytest.raises(NotFound, match="its body was dropped"):
+        await handle.retry()
+    assert (await handle.status()).state == "failed"
+
+
+@in_virtual_time()
+async def test_cancelled_jobs_leave_a_queue_that_starts_none(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs")
+    await queue.set_limits(per_second=1 / 3600)
+    assert await queue.cancel_many(await queue.submit_many([b""] * 300)) == 300
+    assert (await queue.status()).waiting == 0
+    await (await queue.submit(b"")).cancel()
+    assert await queue.take(timeout=0) is None
+    first, second = await queue.submit_many([b"first", b"second"])
+    async with working(queue):
+        assert await first.result(1) == b"first"  # The cancelled job has used up no start.
+        await second.cancel()
+        await queue.join(timeout=13)
+    await queue.pause()
+    await queue.delete()
+    assert [key async for key in client.iterate_keys("queue:") if ":worker" not in key] == []
+
+
+@in_virtual_time()
+async def test_workers_that_choose_together_keep_the_order_of_added_and_submitted_jobs(cluster: Cluster) -> None:
+    client, order = await cluster.client(), []
+    queue = client.queue("jobs")
+
+    async def enqueue(_):
+        await queue.add_many([b"part"] * 20)
+        await queue.submit(b"summary")
+
+    async def function(body):
+        order.append(body)
+        await asyncio.sleep(1)
+
+    await queue.submit(b"first")
+    await client.transact(enqueue)
+    await queue.work(function, concurrency=3, idle=0)
+    assert order[0] == b"first" and order.index(b"summary") == 21
+
+
+def test_the_order_of_added_and_submitted_jobs_needs_the_head_record() -> None:
+    """J6."""
+    with mock.patch.object(head, "_count_at_front", lambda *_: 1), pytest.raises(AssertionError):
+        test_workers_that_choose_together_keep_the_order_of_added_and_submitted_jobs()
+
+
+@in_virtual_time()
+async def test_limits_hold_on_nodes_that_ignore_the_new_fields(cluster: Cluster) -> None:
+    queue, running, peaks, apply = (await cluster.client()).queue("jobs"), set(), [], head._next
+
+    def older(state, command, *rest):
+        command.within = command.discard = None
+        apply(state, command, *rest)
+
+    async def function(body):
+        running.add(body)
+        peaks.append(len(running))
+        await asyncio.sleep(0.01)
+        running.remove(body)
+
+    await queue.set_limits(running=1)
+    with mock.patch.dict(head._CHANGES, {head.NextJobs: older}):
+        await queue.cancel_many(await queue.submit_many([b""] * 20))
+        async with working(queue, function, concurrency=4), working((await cluster.client()).queue("jobs"), function):
+            for number in range(60):
+                await queue.add(b"%d" % number)
+                await asyncio.sleep(number / 4000)
+            await queue.join(timeout=5)
+    assert peaks == [1] * 60
+
+
+# --- following jobs
+
+
+@pytest.mark.parametrize("kind", ["own", "foreign"])
+def test_many_jobs_are_followed_with_few_subscriptions_and_reads(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(follower, "NARROW_RANGES_MAX", 4)
+
+    @in_virtual_time(3)
+    async def run(cluster: Cluster) -> None:
+        client, other = await cluster.client(), await cluster.client()
+        queue, reads, read = client.queue("jobs"), [], follower.JobRecords.get
+        submitted = await (queue if kind == "own" else other.queue("jobs")).submit_many([b""] * 300, delay=1000)
+        completed = queue.as_completed([queue.handle(each.id) for each in submitted], timeout=100)
+
+        async def counted(records, job_id):
+            reads.append(records)
+            return await read(records, job_id)
+
+        with mock.patch.object(follower.JobRecords, "get", counted):
+            waiting = asyncio.ensure_future(anext(completed))
+            await asyncio.sleep(5)
+            assert len(client._core.subscriptions()) <= 5 and len(reads) < 4 * 300
+            for handle in random.Random(1).sample(submitted, 20):
+                await other.queue("jobs").handle(handle.id).cancel()
+                assert await asyncio.wait_for(waiting, 0.1) == handle
+                waiting = asyncio.ensure_future(anext(completed))
+        with pytest.raises(TimedOut, match="280 of 300 jobs"):
+            await waiting
+        await asyncio.sleep(25)
+        assert len(client._core.subscriptions()) == 0
+
+    run()
+
+
+@in_virtual_time(3)
+async def test_a_result_arrives_after_a_partition(cluster: Cluster) -> None:
+    queue = (await cluster.client(host="cut")).queue("jobs")
+    waiting = asyncio.create_task((await queue.submit(b"job")).result())
+    await asyncio.sleep(1)
+    heal = cut_off(cluster, "cut")
+    await (await cluster.client()).queue("jobs").work(echo, idle=0)
+    await asyncio.sleep(45)
+    heal()
+    assert await asyncio.wait_for(waiting, 12) == b"job"
+
+
+@in_virtual_time()
+async def test_result_looks_once_more_before_it_times_out(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    with mock.patch.object(follower.JobFollower, "_subscribe"):
+        async with working(queue):
+            assert await (await queue.submit(b"job", delay=0.2)).result(0.5) == b"job"
+
+
+@in_virtual_time()
+async def test_large_results_stay_neither_in_memory_nor_in_the_store(cluster: Cluster) -> None:
+    client = await cluster.client()
+    queue = client.queue("jobs")
+    submitted = await queue.submit_many([bytes(size) for size in (100_000, *[1000] * 30)], result_ttl=60)
+    await queue.work(echo, idle=0)
+    with mock.patch.object(handles, "BUFFERED_BYTES_MAX", 5000):
+        kept = []
+        async for handle in queue.as_completed(submitted):
+            kept.append(handle._done is not None)
+            assert len(await handle.result()) >= 1000
+    assert 0 < sum(kept) <= 6 and not any(each._done and each._done.result.value for each in submitted)
+    cluster.pass_time(62_000)
+    assert [key async for key in client.iterate_keys("queue:jobs:~") if not key.endswith(":head")] == []
+
+
+# --- schedules
+
+
+@in_virtual_time()
+async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
+    queue, runs, tick_after = (await cluster.client()).queue("jobs"), [], Schedule.tick_after
+    await queue.schedule("broken", cron="* * * * * *")
+    await queue.schedule("often", every=0.5)
+
+    def only_intervals(schedule, now_ms):
+        if schedule.cron:
+            raise InvalidRequest("unknown time zone")
+        return tick_after(schedule, now_ms)
+
+    async def function(_):
+        runs.append(now())
+
+    with mock.patch.object(Schedule, "tick_after", only_intervals):
+        async with working(queue, function):
+            await asyncio.sleep(10.25)
+    assert len(runs) == 20
+
+
+def test_time_zones_need_no_database_on_the_host() -> None:
+    zoneinfo.ZoneInfo.clear_cache()
+    zoneinfo.reset_tzpath([])
+    try:
+        assert (
+            new_schedule("name", b"", None, "0 1 * * *", "Europe/Paris", "normal", True, 1).tick_after(1) == 86_400_000
+        )
+    finally:
+        zoneinfo.reset_tzpath()
+
+
+@in_virtual_time()
+async def test_no_tick_overlaps_a_cancelled_run_that_is_still_ending(cluster: Cluster) -> None:
+    queue, spans = (await cluster.client()).queue("jobs"), []
+
+    async def function(_):
+        spans.append(now())
+        with contextlib.suppress(asyncio.CancelledError):
+            await queue.handle(queue.current_job().id).cancel()
+            await asyncio.sleep(10)
+        await asyncio.sleep(3.5)
+
+    await queue.schedule("tick", every=1, overlap=False)
+    async with working(queue, function, concurrency=4):
+        await asyncio.sleep(10)
+    assert [round(later - start) for start, later in itertools.pairwise(spans)] == [4, 4]
+
+
+# --- workers
+
+
+@in_virtual_time()
+async def test_a_worker_survives_overload_on_every_path(cluster: Cluster) -> None:
+    client, producer, rng = await cluster.client(), (await cluster.client()).queue("jobs"), random.Random(1)
+    queue = client.queue("jobs", tries=2)
+
+    async def function(body):
+        if body == b"fails":
+            raise ValueError
+        return bytes(100_000)
+
+    await producer.set_limits(running=2, per_second=50)
+    await producer.schedule("tick", every=5)
+    await producer.add_many([b"", b"fails"] * 5)
+    submitted = await producer.submit_many([b""] * 30, delay=0.1) + await producer.submit_many(
+        [b""] * 9, priority="low"
+    )
+    await producer.cancel_many(submitted[3:9])
+    calls = ("get", "get_many", "put_many", "delete_many", "compare_and_set", "transact", "touch")
+    with contextlib.ExitStack() as stack:
+        for owner, name in [*((client, name) for name in calls), (client._core, "execute")]:
+            stack.enter_context(mock.patch.object(owner, name, sometimes_overloaded(getattr(owner, name), rng)))
+        async with working(queue, function, concurrency=3):
+            assert len([each async for each in producer.as_completed(submitted, timeout=200)]) == 39
+            assert (await producer.join(timeout=200)).dead == 5
+
+
+def sometimes_overloaded(call, rng):
+    async def refused(*arguments, **options):
+        if rng.random() < 0.2:
+            raise Overloaded("too much work")
+        return await call(*arguments, **options)
+
+    return refused
+
+
+@pytest.mark.parametrize(
+    ("thread", "ending", "runs"),
+    [("other", "raises", 2), ("other", "hangs", EXCUSED_FAILURES_MAX + 2), ("own", "hangs", EXCUSED_FAILURES_MAX + 2)],
+)
+def test_a_job_that_always_stops_its_worker_is_dead_lettered(thread: str, ending: str, runs: int) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, started = await cluster.client(), []
+        await client.queue("jobs").add(b"bad")
+
+        async def function(body):
+            started.append(body)
+            if thread == "own":
+                queue.stop()
+            else:
+                await asyncio.get_running_loop().run_in_executor(None, contextvars.Context().run, queue.stop)
+            await asyncio.sleep(100 if ending == "hangs" else 0)
+            raise ValueError
+
+        for _ in range(runs + 1):
+            await (queue := client.queue("jobs", tries=2)).work(function, idle=0, grace=1)
+        assert len(started) == runs and (await queue.status()).dead == 1
+
+    run()

@@ -1,0 +1,58 @@
+"""Generated programs on a real job queue and on its specification. Mutants show that each of its rules is checked."""
+
+from __future__ import annotations
+
+from unittest import mock
+
+import pytest
+
+from agi.core.dht.client.queues import consumer
+from agi.core.dht.client.queues.admission import Admission
+from agi.core.dht.client.queues.follower import JobFollower
+from agi.core.dht.client.queues.upkeep import WorkerMaintenance
+from agi.core.dht.client.queues.worker import QueueManager
+from agi.core.dht.queues.lanes import Lanes
+from agi.core.dht.queues.submitted import LaneSteps
+from agi.core.dht.queues.tickets import Tickets
+from lab.queue_programs import run_program
+
+pytestmark = pytest.mark.heavy
+
+
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.smoke), *range(2, 13)])
+def test_the_queue_follows_its_specification(seed: int) -> None:
+    report = run_program(seed)
+    assert not report.findings, f"{report}\n{report.plan}"
+    assert report.counts["acknowledged"]
+
+
+async def first_lane(ready):
+    return min(ready, key=consumer.rank_of), None
+
+
+MUTANTS = {
+    "ticks-need-a-timer": ("poll,schedules", "poll", WorkerMaintenance, "handle_ticks", mock.AsyncMock()),
+    "lanes-are-not-merged": ("add", "order", consumer, "next_lane", first_lane),
+    "backlog-goes-singly": ("backlog", "stalled", LaneSteps, "discard_cancelled", mock.AsyncMock(return_value=False)),
+    "threads-do-not-count": (
+        "running,time limit",
+        "running",
+        consumer.Consumer,
+        "counts_stray_thread",
+        lambda *_: False,
+    ),
+    "earlier-jobs-do-not-count": ("running", "running", Admission, "_taken", lambda _: {}),
+    "rate-is-ignored": ("rate", "rate", Tickets, "next_start_ms", lambda _, limits, now_ms: now_ms),
+    "changes-are-not-published": ("rate,pause", "stalled", Lanes, "publish", mock.AsyncMock()),
+    "one-worker-is-woken": ("block", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
+    "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
+}
+
+
+@pytest.mark.mutation
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_queue_that_breaks_a_rule_is_caught(name: str) -> None:
+    features, kind, owner, attribute, mutant = MUTANTS[name]
+    with mock.patch.object(owner, attribute, mutant):
+        reports = (run_program(seed, features.split(",")) for seed in range(1, 20))
+        assert any(finding.check == kind for report in reports for finding in report.findings)
