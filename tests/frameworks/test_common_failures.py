@@ -85,18 +85,14 @@ def test_integration_works_in_a_forked_worker(case, integration) -> None:
     assert case.find(integration, "b") == ("text of b" if case.keeps else None)
 
 
-def test_forked_worker_cannot_use_a_client_owned_by_the_application(case, nodes, prefix) -> None:
+def test_forked_worker_can_use_a_client_owned_by_the_application(case, nodes, prefix) -> None:
     with SyncDHTClient() as client:
         client.connect(nodes)
         integration = case.kind(client, prefix=prefix, **case.settings)
         use(case, integration, "a")
-
-        def say() -> None:
-            told = refused(case, lambda: case.store(integration, "b", "text"))
-            assert case.is_cache or "create one in this process, or let the integration own its client" in told, told
-
-        assert in_fork(say) == ""
+        assert in_fork(lambda: use(case, integration, "b")) == ""
         use(case, integration, "c")
+        assert case.find(integration, "b") == ("text of b" if case.keeps else None)
 
 
 def test_call_after_close_raises_except_in_caches(case, integration) -> None:

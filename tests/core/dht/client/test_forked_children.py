@@ -1,16 +1,18 @@
-"""What a forked child inherits of its parent's locks and transactions."""
+"""What a forked child inherits of its parent's objects."""
 
 from __future__ import annotations
 
 import os
 import time
+import traceback
 import warnings
 from collections.abc import Callable, Iterator
 
 import pytest
 from cluster import ThreadedCluster
 
-from agi.core.dht import ClientClosed, SyncDHTClient
+from agi.core.dht import ClientClosed, InvalidRequest, SyncDHTClient
+from agi.core.dht.cognitive import SyncSessions
 
 pytestmark = pytest.mark.posix
 
@@ -32,6 +34,8 @@ def succeeds_in_a_child(check: Callable[[], object]) -> bool:
         try:
             check()
             code = 0
+        except BaseException:  # noqa: BLE001  # The child must not return to pytest.
+            traceback.print_exc()
         finally:
             os._exit(code)
     return os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
@@ -56,3 +60,48 @@ def test_a_child_forked_inside_a_transaction_runs_its_own(client: SyncDHTClient)
 
     assert client.transact(lambda tx: succeeds_in_a_child(in_child), timeout=30)
     assert client.get("own") == b"1"
+
+
+def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: SyncDHTClient) -> None:
+    client.put("setting:a", b"1")
+    queue, semaphore, reader = client.queue("q"), client.semaphore("s", 2), client.open_reader("setting:a")
+    items, sessions, closed = client.collection("items:", dims=2), SyncSessions(client), client.cache("setting:")
+    handle = queue.submit(b"job")
+    closed.close()
+
+    def check() -> None:
+        client.put("setting:b", mine := str(os.getpid()).encode())
+        settings.catch_up(20)
+        assert settings["setting:b"] == cache.get("setting:b") == mine and reader.read() == b"1"
+        while watch.next(20).value != mine:
+            pass
+        queue.work(bytes.upper, idle=0)
+        assert handle.result(20) == b"JOB" and next(queue.as_completed([handle])) is handle
+        items.put("a", [1, 0])
+        assert [hit.key for hit in items.search([1, 0])] == ["a"] and sessions.get("none") is None
+        with semaphore as permit:
+            assert permit.slot == 1  # The parent holds the other.
+        with pytest.raises(InvalidRequest, match="closed"):
+            closed.get("setting:a")
+
+    def check_twice() -> None:
+        check()
+        assert succeeds_in_a_child(check)
+
+    with client.cache("setting:") as cache, client.copy("setting:") as settings, client.watch("setting:b") as watch:
+        with semaphore:
+            assert cache.get("setting:b") is None and succeeds_in_a_child(check_twice)
+            assert cache.get("setting:a") == settings["setting:a"] == b"1"
+
+
+def test_a_job_and_a_writer_stay_with_the_parent(client: SyncDHTClient) -> None:
+    def check() -> None:
+        for call in (job.done, writer.commit):
+            with pytest.raises(ClientClosed, match="after a fork"):
+                call()
+
+    client.queue("held").add(b"job")
+    job, writer = client.queue("held").take(), client.open_writer("written")
+    assert succeeds_in_a_child(check)
+    job.done()
+    assert writer.commit()

@@ -49,6 +49,15 @@ for _ in range(2):
 with SyncDHTClient.open(sys.argv[1], read_only=True, timeout=30) as client:
     print(client.get("runs"), [hit.key for hit in client.collection("notes:").search([1.0, 0.0])])
 """
+UNCLOSED = """
+from gevent import monkey
+monkey.patch_all()
+import atexit, sys, time
+atexit.register(lambda: (time.sleep(0.2), print(client.incr("at exit"))))
+from agi.core.dht import SyncDHTClient
+
+client = SyncDHTClient.open(",".join(sys.argv[1:]))
+"""
 EVENTLET = """
 import sys, types
 sys.modules["eventlet.patcher"] = types.SimpleNamespace(is_monkey_patched=lambda name: name == "thread")
@@ -72,6 +81,11 @@ def _run(program: str, nodes: ThreadedCluster) -> subprocess.CompletedProcess[st
 def test_greenlets_share_a_client(nodes: ThreadedCluster) -> None:
     done = _run(PATCHED, nodes)
     assert (done.stdout, done.stderr, done.returncode) == ("20\ninterrupted b'19'\n", "", 0)
+
+
+def test_an_open_client_serves_exit_handlers(nodes: ThreadedCluster) -> None:
+    done = _run(UNCLOSED, nodes)
+    assert (done.stdout, done.stderr, done.returncode) == ("1\n", "", 0)
 
 
 def test_local_mode_starts_its_node(tmp_path: Path) -> None:

@@ -124,7 +124,7 @@ def test_a_forked_process_connects_again(nodes) -> None:
         assert in_fork(lambda: (notes.put("b", b"2"), asyncio.run(notes.aget("a")))) == "(None, b'1')"
         assert asyncio.run(notes.aget("b")) == b"2"
         given = Notes(notes._sync, prefix="forks:")
-        assert "or let the integration own its client" in in_fork(lambda: given.put("c", b"3"))
+        assert in_fork(lambda: (given.put("c", b"child"), asyncio.run(given.aget("c")))) == "(None, b'child')"
         given.put("c", b"3")
     assert "ClientClosed" in in_fork(lambda: notes.put("d", b"4"))
 

@@ -7,8 +7,8 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, TypeVar, overload
 
-from agi.core.dht.client import Codec, DHTClient, SyncDHTClient, SyncLiveCopy
-from agi.core.dht.client.sync.bridge import SyncWrapper, iterate_blocking, runner_of, unwrap
+from agi.core.dht.client import Codec, DHTClient, LiveCopy, SyncDHTClient, SyncLiveCopy
+from agi.core.dht.client.sync.bridge import ReopenedAfterFork, iterate_blocking, runner_of, unwrap
 from agi.core.dht.cognitive.agents import AgentStates
 from agi.core.dht.cognitive.forwarders import (
     AgentStatesForwarders,
@@ -34,13 +34,13 @@ S_co = TypeVar("S_co", covariant=True)
 V = TypeVar("V")
 
 
-class SyncService(SyncWrapper[S_co]):
+class SyncService(ReopenedAfterFork[S_co]):
     """Base class of the synchronous services. Calls run in the client's background thread."""
 
     def __init__(self, client: SyncDHTClient, make: Callable[[DHTClient], S_co]) -> None:
         if not isinstance(client, SyncDHTClient):
             raise InvalidRequest(f"{type(self).__name__} requires a SyncDHTClient; got {type(client).__name__}")
-        super().__init__(make(unwrap(client)), runner_of(client))
+        super().__init__(make(unwrap(client)), runner_of(client), lambda: make(unwrap(client)))
 
 
 class SyncPlanCache(SyncService[PlanCache[V]], PlanCacheForwarders[V]):
@@ -123,7 +123,11 @@ class SyncServiceDirectory(SyncService[ServiceDirectory]):
 
     def follow(self, name: str | None = None) -> SyncServices:
         """Returns a live view of the instances of one service, or of all services. Use it in a `with` block."""
-        return SyncServices(SyncLiveCopy(self._inner.follow(name)._copy, self._call))
+
+        def copy() -> LiveCopy:
+            return self._inner.follow(name)._copy
+
+        return SyncServices(SyncLiveCopy(copy(), self._call, copy))
 
     @contextmanager
     def announce(

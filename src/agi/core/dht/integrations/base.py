@@ -13,7 +13,7 @@ implements each call once, as a coroutine, and addresses its keys without the pr
             return self._wait(self._keys.get(name))
 
 Applications may copy an integration, or fork. A copy shares the original's client. A forked process connects its own
-client, unless the application supplied one. Subclasses must therefore use `self._dht` and never cache the client.
+client, as a supplied SyncDHTClient does. Subclasses must therefore use `self._dht` and never cache the client.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.arguments import addresses_of
 from agi.core.dht.client.cluster.local_mode import store_identity
+from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CHUNK, next_of, runner_of, unwrap
 from agi.core.dht.client.sync.client import run_in_client_thread
 from agi.core.dht.errors import ClientClosed, DHTError, FolderUnusable, InvalidRequest
@@ -99,7 +100,7 @@ class SharedClient:
         return unwrap(client) if isinstance(client, SyncDHTClient) else client
 
     def _connected(self) -> DHTClient | SyncDHTClient:
-        with self._lock:
+        with greenlets.holding(self._lock):
             if self._closed:
                 raise ClientClosed(self._closed)
             if self._client is None:
@@ -145,16 +146,19 @@ class SharedClient:
         self._failed, self.store = None, self.store if self.connected else ""
 
     def close(self) -> None:
-        with self._lock:
+        with greenlets.holding(self._lock):
             client, self._client = self._client, None
             self._closed = self._closed or "the client is closed"
         if isinstance(client, SyncDHTClient):
             client.close()
 
     def forked(self) -> None:
-        """Discards the client in a forked process, where inherited connections are unusable."""
-        self._lock, self._client, self._failed = threading.Lock(), None, None
-        if self.supplied:
+        """Discards the client in a forked process, unless the application supplied one that reconnects there."""
+        self._lock, self._failed = threading.Lock(), None
+        if not self.supplied:
+            self._client = None
+        elif not isinstance(self._client, SyncDHTClient):
+            self._client = None
             self._closed = f"{FORKED}, or let the integration own its client, as DHTCache.connect(...) does"
 
 

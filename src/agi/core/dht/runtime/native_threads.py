@@ -6,7 +6,7 @@ import _thread
 import sys
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -14,9 +14,19 @@ T = TypeVar("T")
 
 def start_native_thread(run: Callable[[], object]) -> None:
     """Starts a thread that the interpreter does not wait for on exit. Raises RuntimeError."""
+    _unpatched("start_new_thread")(run, ())
+
+
+def sleep_forever() -> None:
+    """Blocks the calling thread for good. A patched lock would raise instead, because nothing can release it."""
+    lock = _unpatched("allocate_lock")()
+    lock.acquire()
+    lock.acquire()
+
+
+def _unpatched(name: str) -> Any:
     monkey = sys.modules.get("gevent.monkey")
-    start = _thread.start_new_thread if monkey is None else monkey.get_original("_thread", "start_new_thread")
-    start(run, ())
+    return getattr(_thread, name) if monkey is None else monkey.get_original("_thread", name)
 
 
 class NativeExecutor(ThreadPoolExecutor):

@@ -9,6 +9,7 @@ import _signal  # type: ignore[import-not-found]  # The C module behind `signal`
 import contextlib
 import signal
 import threading
+import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -28,17 +29,47 @@ system.at_fork(after_in_child=lambda: vars(_this_thread).clear())  # The thread 
 _hidden_variables: list[ContextVar[Any]] = []
 
 
-def result_of(future: Future[T]) -> T:
-    """Waits for a future without delaying signal handlers.
+class Wakeup:
+    """Lets a thread wait for another without delaying or swallowing the exceptions of signal handlers.
 
-    A plain wait would sleep through a signal that the kernel has delivered to another thread, and on Windows through
-    any signal.
+    It is a bare lock, because a handler that raises inside the Python code of an `Event` or a `Future` can leave it
+    locked, and their timeouts look like a handler's TimeoutError.
     """
-    if threading.current_thread() is threading.main_thread():
-        while not future.done():
-            with contextlib.suppress(TimeoutError):
-                future.exception(WAKE_S)
+
+    __slots__ = ("_lock",)
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._lock.acquire()
+
+    def notify(self) -> None:
+        """Ends the wait. Call it once, from any thread."""
+        self._lock.release()
+
+    def wait(self) -> None:
+        # A plain wait would sleep through a signal that the kernel has delivered to another thread, and on Windows
+        # through any signal.
+        step_s = WAKE_S if threading.current_thread() is threading.main_thread() else -1
+        while not self._lock.acquire(timeout=step_s):
+            pass
+
+
+def result_of(future: Future[T]) -> T:
+    """Waits for a future without delaying signal handlers, and cancels it if one of them raises."""
+    ended = Wakeup()
+    try:
+        future.add_done_callback(lambda _: ended.notify())
+        ended.wait()
+    except BaseException:
+        future.cancel()
+        raise
     return future.result()
+
+
+def is_from_handler(error: BaseException) -> bool:
+    """Returns whether a signal handler raised the error. Requires `wrap_handlers`."""
+    code = _WrappedHandler.__call__.__code__
+    return any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def hide_from_handlers(variable: ContextVar[T | None]) -> None:

@@ -184,6 +184,11 @@ def delivery_of(job: Job) -> Delivery:
     return job._delivery
 
 
+async def hand_back(job: Job) -> None:
+    """Returns a job that the application never received to its queue."""
+    job._consumer.drop(job._delivery.worker, job._delivery.number)
+
+
 async def run_submitted(delivery: Delivery, function: Callable[[Any], Awaitable[object]], codecs: JobCodecs) -> None:
     """Runs a submitted job's function, and keeps its result for the work loop to store."""
     attempt, job = delivery.attempt, delivery.job

@@ -10,9 +10,11 @@ import asyncio
 import contextlib
 import functools
 import os
+import threading
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar
 
+from agi.core.dht.client.sync import greenlets
 from agi.core.dht.errors import ClientClosed
 from agi.core.dht.runtime.loop_affinity import Unsendable
 
@@ -23,6 +25,7 @@ T = TypeVar("T")
 CHUNK = 100
 """The number of items that a blocking iterator fetches from the client's thread at a time."""
 STEP_END_POLL_S = 0.001
+HELD_BY_PARENT = "this object cannot be used after a fork: get a new one from the client in this process"
 
 
 class CoroutineRunner(Protocol):
@@ -38,7 +41,7 @@ def _in_this_process(call: CoroutineRunner) -> CoroutineRunner:
     def checked(coroutine: Coroutine[Any, Any, T], /) -> T:
         if os.getpid() != pid:
             coroutine.close()
-            raise ClientClosed("this object cannot be used after a fork: get a new one from the client in this process")
+            raise ClientClosed(HELD_BY_PARENT)
         return call(coroutine)
 
     return checked
@@ -63,6 +66,34 @@ class SyncWrapper(Unsendable, Generic[S_co]):
         super().__reduce__()
 
 
+class ReopenedAfterFork(SyncWrapper[S_co]):
+    """A wrapper whose object holds nothing on behalf of its process, so that a forked process can use it as it uses the
+    client. There, `reopen` replaces the object on first use."""
+
+    def __init__(self, inner: S_co, call: CoroutineRunner, reopen: Callable[[], S_co] | None = None) -> None:
+        self._call = _in_this_process(call) if reopen is None else call
+        self._reopen = reopen
+        self._original = inner  # Finalizing it in a forked process could disturb the parent.
+        self._pid = os.getpid()
+        self._reopened: dict[int, S_co] = {}
+        self._reopening: dict[int, threading.Lock] = {}
+        """By process, because another thread may hold a lock at the time of a fork."""
+
+    @property
+    def _inner(self) -> S_co:  # type: ignore[override]  # Nothing assigns it.
+        if (pid := os.getpid()) == self._pid or self._reopen is None:
+            return self._original
+        if pid not in self._reopened:
+            with greenlets.holding(self._reopening.setdefault(pid, threading.Lock())):
+                if pid not in self._reopened:
+                    self._reopened[pid] = self._resume(self._reopen())
+        return self._reopened[pid]
+
+    def _resume(self, inner: Any) -> Any:
+        """Brings a new object into the state that the parent's had, and returns it."""
+        return inner
+
+
 def unwrap(wrapper: SyncWrapper[T]) -> T:
     """Returns the asyncio object behind a blocking one. Its coroutines must run in the client's thread."""
     return wrapper._inner
@@ -75,6 +106,7 @@ def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
 
 def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner, at_once: int = CHUNK) -> Iterator[T]:
     """Yields the items of an async iterator, which runs in the client's thread."""
+    call = _in_this_process(call)
     try:
         while some := call(next_of(items, at_once)):
             yield from some

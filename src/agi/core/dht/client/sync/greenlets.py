@@ -7,13 +7,17 @@ native thread, and only the calling greenlet waits for a result.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.runtime.signal_handlers import WAKE_S
+
+LOCK_POLL_S = 0.005
 
 
 def are_threads() -> bool:
@@ -29,6 +33,29 @@ def spawner() -> Callable[..., object]:
     """Returns a function with which any thread can call `function(*args)` in a new greenlet of the current thread."""
     gevent = sys.modules["gevent"]
     return partial(gevent.get_hub().loop.run_callback_threadsafe, gevent.spawn)
+
+
+class Wakeup:
+    """Lets a greenlet wait for another thread, as `signal_handlers.Wakeup` lets a thread."""
+
+    def __init__(self) -> None:
+        self._ended: Future[None] = Future()
+
+    def notify(self) -> None:
+        self._ended.set_result(None)
+
+    def wait(self) -> None:
+        wait(self._ended)
+
+
+@contextmanager
+def holding(lock: threading.Lock) -> Iterator[None]:
+    """Holds a lock during a block that may switch greenlets. A lock that was made before gevent's patches, as under
+    `gunicorn --preload`, would block the whole thread, and so the greenlet that has to release it."""
+    while are_threads() and lock.locked():
+        sys.modules["gevent"].sleep(LOCK_POLL_S)
+    with lock:
+        yield
 
 
 def wait(future: Future[Any], timeout_s: float | None = None) -> None:

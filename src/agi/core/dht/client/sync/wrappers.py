@@ -9,24 +9,26 @@ import asyncio
 import contextlib
 import inspect
 import math
+import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 
-from agi.core.dht.client.api.cache import Cache, lookup_of
+from agi.core.dht.client.api.cache import Cache, cached_entry
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, split_at_chunks, write_all
 from agi.core.dht.client.api.locks import Lock, LockControl
+from agi.core.dht.client.api.search import Collection
 from agi.core.dht.client.api.semaphores import Permit, PermitsByOwner, Semaphore
 from agi.core.dht.client.arguments import keys_of
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
-from agi.core.dht.client.queues.job import Job, delivery_of
+from agi.core.dht.client.queues.job import Job, delivery_of, hand_back
 from agi.core.dht.client.queues.mapping import MapWindow
 from agi.core.dht.client.queues.queue import (
     GRACE_S,
@@ -39,7 +41,14 @@ from agi.core.dht.client.queues.queue import (
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, WrongFunctionKind, check_job_function
 from agi.core.dht.client.sync import greenlets
-from agi.core.dht.client.sync.bridge import CoroutineRunner, SyncWrapper, iterate_blocking, runner_of, unwrap
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    ReopenedAfterFork,
+    SyncWrapper,
+    iterate_blocking,
+    runner_of,
+    unwrap,
+)
 from agi.core.dht.client.sync.forwarders import (
     CollectionForwarders,
     JobForwarders,
@@ -60,6 +69,9 @@ from agi.core.dht.watch.reader import LiveCopy, Watch, changed_since
 if TYPE_CHECKING:
     from _typeshed import SupportsRead, SupportsWrite
     from typing_extensions import Buffer
+
+T = TypeVar("T")
+Subscribed = TypeVar("Subscribed", bound=Watch | LiveCopy | Cache)
 
 
 class SyncLock(SyncWrapper[Lock]):
@@ -133,6 +145,30 @@ class SyncLock(SyncWrapper[Lock]):
                 raise LockLost(f"the lock {self.name!r} was given up: its client was closed") from None
 
 
+def _acquire(
+    call: CoroutineRunner, acquire: Callable[[], Awaitable[T | None]], release: Callable[[T], Awaitable[object]]
+) -> T | None:
+    """Blocks for the result of `acquire`, and releases it if a signal handler keeps it from reaching the caller."""
+    taken: list[T] = []
+
+    async def take() -> None:
+        if (result := await acquire()) is not None:
+            taken.append(result)
+
+    async def undo() -> None:
+        for result in taken:
+            await release(result)
+
+    try:
+        call(take())
+    except DHTError:
+        raise
+    except BaseException:
+        call(undo())
+        raise
+    return taken[0] if taken else None
+
+
 class SyncPermit(SyncLock):
     """One slot of a semaphore. It is a lock named `NAME:slot:NUMBER`, with a lease and a fencing token of its own.
 
@@ -145,7 +181,7 @@ class SyncPermit(SyncLock):
         self.slot = permit.slot
 
 
-class SyncSemaphore(SyncWrapper[Semaphore]):
+class SyncSemaphore(ReopenedAfterFork[Semaphore]):
     """A distributed semaphore, returned by `client.semaphore`. Each `with` block holds one `SyncPermit`, and any number
     of threads may share the object.
 
@@ -154,10 +190,16 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
         n: how many permits it has.
     """
 
-    def __init__(self, semaphore: Semaphore, call: CoroutineRunner) -> None:
-        super().__init__(semaphore, call)
+    def __init__(
+        self, semaphore: Semaphore, call: CoroutineRunner, reopen: Callable[[], Semaphore] | None = None
+    ) -> None:
+        super().__init__(semaphore, call, reopen)
         self.name, self.n = semaphore.name, semaphore.n
-        self._blocks = PermitsByOwner[SyncPermit]()
+        self._blocks_by_process: dict[int, PermitsByOwner[SyncPermit]] = {}
+
+    @property
+    def _blocks(self) -> PermitsByOwner[SyncPermit]:
+        return self._blocks_by_process.setdefault(os.getpid(), PermitsByOwner())
 
     def acquire(self) -> SyncPermit:
         """Waits for a permit. Release it with `release`, or use it as a context manager.
@@ -175,23 +217,8 @@ class SyncSemaphore(SyncWrapper[Semaphore]):
         return self._take(self._inner.try_acquire)
 
     def _take(self, acquire: Callable[[], Awaitable[Permit | None]]) -> SyncPermit | None:
-        taken: list[Permit] = []
-
-        async def take() -> None:
-            taken.extend(filter(None, [await acquire()]))
-
-        async def undo() -> None:
-            for permit in taken:
-                await LockControl(permit).release_if_held()
-
-        try:
-            self._call(take())
-        except DHTError:
-            raise
-        except BaseException:  # Interrupted: a permit may have been acquired without the caller knowing.
-            self._call(undo())
-            raise
-        return SyncPermit(taken[0], self._call) if taken else None
+        permit = _acquire(self._call, acquire, lambda permit: LockControl(permit).release_if_held())
+        return None if permit is None else SyncPermit(permit, self._call)
 
     def __enter__(self) -> SyncPermit:
         self._blocks.check_has_no_permit(thread := threading.get_ident())
@@ -241,33 +268,36 @@ class SyncJob(JobForwarders):
         self._call(self._inner.done(_transaction_of(result), tx=_transaction_of(tx)))
 
 
-class SyncJobHandle(JobHandleForwarders):
+class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
     """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`. Two handles of one job are equal.
 
     Attributes:
         id: the job's id, from which `SyncQueue.handle` makes a handle in any client.
     """
 
-    def __init__(self, handle: JobHandle, call: CoroutineRunner) -> None:
-        super().__init__(handle, call)
+    def __init__(self, handle: JobHandle, call: CoroutineRunner, reopen: Callable[[], JobHandle] | None = None) -> None:
+        super().__init__(handle, call, reopen)
         self.id = handle.id
 
     def __eq__(self, other: object) -> bool:
-        return self._inner == other._inner if isinstance(other, SyncJobHandle) else NotImplemented
+        return unwrap(self) == unwrap(other) if isinstance(other, SyncJobHandle) else NotImplemented
 
     def __hash__(self) -> int:
         return hash(self._inner)
 
 
-class SyncQueue(QueueForwarders):
+class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     """A job queue with at-least-once delivery, returned by `SyncDHTClient.queue`.
 
     The lease is renewed in the background, so even a function that computes for hours keeps its job.
     """
 
-    def __init__(self, queue: Queue, call: CoroutineRunner) -> None:
-        super().__init__(queue, call)
+    def __init__(self, queue: Queue, call: CoroutineRunner, reopen: Callable[[], Queue] | None = None) -> None:
+        super().__init__(queue, call, reopen)
         self.name = queue.name
+
+    def _wrap(self, handle: JobHandle) -> SyncJobHandle:
+        return SyncJobHandle(handle, self._call, lambda: self._inner.handle(handle.id))
 
     def add(
         self,
@@ -324,7 +354,7 @@ class SyncQueue(QueueForwarders):
             timeout=timeout,
             tx=_transaction_of(tx),
         )
-        return SyncJobHandle(self._call(submitting), self._call)
+        return self._wrap(self._call(submitting))
 
     def submit_many(
         self,
@@ -346,7 +376,7 @@ class SyncQueue(QueueForwarders):
         submitting = self._inner.submit_many(
             bodies, priority=priority, delay=delay, result_ttl=result_ttl, timeout=timeout, tx=_transaction_of(tx)
         )
-        return [SyncJobHandle(handle, self._call) for handle in self._call(submitting)]
+        return [self._wrap(handle) for handle in self._call(submitting)]
 
     def map(
         self,
@@ -396,7 +426,7 @@ class SyncQueue(QueueForwarders):
         """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
         id raises NotFound only when the handle is used.
         """
-        return SyncJobHandle(self._inner.handle(job_id), self._call)
+        return self._wrap(self._inner.handle(job_id))
 
     def as_completed(
         self, jobs: Iterable[SyncJobHandle], *, timeout: float | timedelta | None = None
@@ -531,7 +561,7 @@ class SyncQueue(QueueForwarders):
 
         Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
         """
-        job = self._call(self._inner.take(timeout=timeout))
+        job = _acquire(self._call, partial(self._inner.take, timeout=timeout), hand_back)
         return None if job is None else SyncJob(job, self._call)
 
 
@@ -642,12 +672,23 @@ class SyncTransaction(TransactionForwarders):
         self._inner.delete(key)
 
 
-def _close(wrapper: SyncWrapper[Watch | LiveCopy | Cache]) -> None:
-    with contextlib.suppress(ClientClosed):  # Closing the client has already ended the subscription.
-        runner_of(wrapper)(unwrap(wrapper).close())
+class _Subscription(ReopenedAfterFork[Subscribed]):
+    """The base of watches, copies and caches. A forked process subscribes again, unless the parent had closed it."""
+
+    _is_closed = False
+
+    def _close(self) -> None:
+        self._is_closed = True
+        with contextlib.suppress(ClientClosed):  # Closing the client has already ended the subscription.
+            self._call(self._inner.close())
+
+    def _resume(self, inner: Any) -> Any:
+        if self._is_closed:
+            self._call(inner.close())
+        return inner
 
 
-class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
+class SyncWatch(_Subscription[Watch], Iterator[WatchEvent]):
     """An iterator over the latest state of each key that changes. Returned by `SyncDHTClient.watch`."""
 
     def next(self, timeout: float | None = None) -> WatchEvent:
@@ -656,7 +697,7 @@ class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
 
     def close(self) -> None:
         """Ends the watch. Closing twice is harmless."""
-        _close(self)
+        self._close()
 
     def __next__(self) -> WatchEvent:
         try:
@@ -674,15 +715,21 @@ class SyncWatch(SyncWrapper[Watch], Iterator[WatchEvent]):
         self.close()
 
 
-class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
+class SyncLiveCopy(_Subscription[LiveCopy], PairedMapping[bytes]):
     """A read-only, continuously updated mapping of the keys under a prefix. Returned by `SyncDHTClient.copy`.
 
     Any thread may read it.
     """
 
-    def __init__(self, inner: LiveCopy, call: CoroutineRunner) -> None:
-        super().__init__(inner, call)
+    def __init__(self, inner: LiveCopy, call: CoroutineRunner, reopen: Callable[[], LiveCopy] | None = None) -> None:
+        super().__init__(inner, call, reopen)
         self._thread = threading.local()
+
+    def _resume(self, inner: Any) -> Any:
+        self._thread = threading.local()
+        if self._original.is_complete and not self._is_closed:
+            self._call(inner.__aenter__())
+        return super()._resume(inner)
 
     def changed(self, timeout: float | None = None, *, since: int | None = None) -> None:
         """Waits until something has changed since the caller's last call, or since the copy was opened. Any number of
@@ -702,7 +749,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
 
     def close(self) -> None:
         """Ends the watch. Closing twice is harmless."""
-        _close(self)
+        self._close()
 
     def _lookup(self, key: str) -> bytes:
         return self._inner._lookup(key)
@@ -734,7 +781,7 @@ class SyncLiveCopy(SyncWrapper[LiveCopy], PairedMapping[bytes]):
         self.close()
 
 
-class SyncCollection(CollectionForwarders):
+class SyncCollection(ReopenedAfterFork[Collection], CollectionForwarders):
     """A set of items under one key prefix that supports vector search. Returned by `SyncDHTClient.collection`."""
 
     @property
@@ -754,19 +801,15 @@ class SyncCollection(CollectionForwarders):
         return self._inner.packed(vector, value, fields)
 
 
-class SyncCache(SyncWrapper[Cache]):
+class SyncCache(_Subscription[Cache]):
     """A read-through cache for the keys under a prefix, with bounded staleness. Returned by `SyncDHTClient.cache`.
 
     Any thread may use it, and a cache hit is served without involving the client's background thread.
     """
 
-    def __init__(self, inner: Cache, call: CoroutineRunner) -> None:
-        super().__init__(inner, call)
-        self._lookup = lookup_of(inner)
-
     def close(self) -> None:
         """Discards all cached values and ends the subscription. Closing a closed cache does nothing."""
-        _close(self)
+        self._close()
 
     def __len__(self) -> int:
         return len(self._inner)
@@ -776,7 +819,7 @@ class SyncCache(SyncWrapper[Cache]):
 
         Raises InvalidKey, Unavailable.
         """
-        found = self._lookup(key)
+        found = cached_entry(self._inner, key)
         return found.value if found is not None else self._call(self._inner.get(key, timeout=timeout))
 
     def get_many(self, keys: Iterable[str], *, timeout: float | None = None) -> dict[str, bytes | None]:
@@ -790,7 +833,7 @@ class SyncCache(SyncWrapper[Cache]):
         self.close()
 
 
-class SyncValueReader(ValueReaderForwarders):
+class SyncValueReader(ReopenedAfterFork[ValueReader], ValueReaderForwarders):
     """One version of a key's value, returned by `client.open_reader`. It has no position and needs no closing, and
     several threads may use it at once.
 
@@ -799,8 +842,10 @@ class SyncValueReader(ValueReaderForwarders):
         size: the value's size in bytes.
     """
 
-    def __init__(self, inner: ValueReader, call: CoroutineRunner) -> None:
-        super().__init__(inner, call)
+    def __init__(
+        self, inner: ValueReader, call: CoroutineRunner, reopen: Callable[[], ValueReader] | None = None
+    ) -> None:
+        super().__init__(inner, call, reopen)
         self.key, self.size, self.version = inner.key, inner.size, inner.version
         self.expires_at, self.created_at, self.updated_at = inner.expires_at, inner.created_at, inner.updated_at
 
