@@ -88,10 +88,10 @@ def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: Sync
         check()
         assert succeeds_in_a_child(check)
 
-    with client.cache("setting:") as cache, client.copy("setting:") as settings, client.watch("setting:b") as watch:
-        with semaphore:
-            assert cache.get("setting:b") is None and succeeds_in_a_child(check_twice)
-            assert cache.get("setting:a") == settings["setting:a"] == b"1"
+    cache, settings, watch = client.cache("setting:"), client.copy("setting:"), client.watch("setting:b")
+    with cache, settings, watch, semaphore:
+        assert cache.get("setting:b") is None and succeeds_in_a_child(check_twice)
+        assert cache.get("setting:a") == settings["setting:a"] == b"1"
 
 
 def test_a_job_and_a_writer_stay_with_the_parent(client: SyncDHTClient) -> None:

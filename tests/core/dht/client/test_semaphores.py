@@ -86,6 +86,16 @@ async def test_a_partitioned_holder_loses_its_permit_to_one_with_a_higher_token(
 
 
 @in_virtual_time()
+async def test_callers_that_disagree_on_n_are_never_inside_together(cluster: Cluster) -> None:
+    clients = [await cluster.client() for _ in range(5)]
+    found = await asyncio.gather(
+        *(client.semaphore("s", n, timeout=5).acquire() for client, n in zip(clients, (1, 4, 4, 4, 4), strict=True)),
+        return_exceptions=True,
+    )
+    assert [isinstance(each, InvalidRequest) for each in found] in ([True] + [False] * 4, [False] + [True] * 4)
+
+
+@in_virtual_time()
 async def test_n_can_change_only_while_no_living_holder_has_another(cluster: Cluster) -> None:
     first, second = await cluster.client(), await cluster.client()
     permits = [await first.semaphore("s", 3, ttl=2).acquire() for _ in range(3)]

@@ -33,6 +33,8 @@ from agi.core.dht.client.queues.periodic import new_schedule
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.queues.schedules import Schedule
+from agi.core.dht.queues.settings import QueueLimits
+from agi.core.dht.queues.tickets import Tickets
 from agi.core.dht.runtime.tasks import cancel_all
 
 
@@ -107,6 +109,52 @@ async def test_map_keeps_the_order_and_few_jobs_outstanding(cluster: Cluster) ->
         queue.map([], buffersize=0)
 
 
+@in_virtual_time()
+async def test_map_times_out_although_results_are_ready(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    async with working(queue), asyncio.timeout(10):
+        with pytest.raises(TimedOut, match="within 2 s"):
+            async for _ in queue.map(itertools.repeat(b""), buffersize=4, timeout=2):
+                await asyncio.sleep(0.3)
+
+
+@in_virtual_time()
+async def test_whenever_map_is_cancelled_or_its_client_closes_no_job_is_left_to_run(cluster: Cluster) -> None:
+    observer = (await cluster.client()).queue("jobs")
+    for closes, seconds in itertools.product((False, True), (1, *(step / 1000 for step in range(1, 15)))):
+        client = await cluster.client()
+        reading = asyncio.ensure_future(anext(client.queue("jobs").map([b""] * 5)))
+        await asyncio.sleep(seconds)
+        await (client.close() if closes else cancel_all([reading]))
+        await asyncio.gather(reading, return_exceptions=True)
+        assert {job.state async for job in observer.jobs()} == {"cancelled"}
+
+
+@in_virtual_time()
+async def test_a_cancelled_job_or_a_closed_client_holds_up_no_limited_queue(cluster: Cluster) -> None:
+    queue, leaver, starts = (await cluster.client()).queue("jobs"), await cluster.client(), []
+
+    async def function(_):
+        starts.append(now())
+
+    await queue.set_limits(running=1, per_second=0.5)
+    for handle in (await queue.submit_many([b""] * 10))[1::2]:
+        await handle.cancel()
+    await leaver.queue("jobs").take()
+    async with working(queue, function):
+        await asyncio.sleep(4.1)
+        await leaver.close()
+        closed_at = now()
+        await queue.join(timeout=30)
+    assert [start - closed_at for start in starts] == pytest.approx([0, 2, 4, 6, 8], abs=0.5)
+
+
+def test_the_starts_that_earlier_workers_reserve_count_under_a_slow_rate() -> None:
+    limits = QueueLimits(per_second=1 / 60)
+    assert Tickets(last_start_ms=120_000).next_start_ms(limits, 0) == 180_000
+    assert Tickets(last_start_ms=3_600_000).next_start_ms(limits, 0) == 0
+
+
 def test_the_blocking_client_has_the_same_interface(nodes: ThreadedCluster) -> None:
     with nodes.client() as client:
         queue = client.queue("interface", codec=Json())
@@ -140,7 +188,7 @@ async def test_a_failure_shows_the_workers_traceback(cluster: Cluster) -> None:
     assert "work_loop.py" not in str(caught.value)
     with pytest.raises(JobFailed) as caught:
         await long.result()
-    assert len(str(caught.value).encode()) < 4000
+    assert len(str(caught.value).encode()) < 4000 and "in function" in str(caught.value)
 
 
 @pytest.mark.parametrize("where", ["head", "chunk", "delayed", "discarded", "running", "dead"])

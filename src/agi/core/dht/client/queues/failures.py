@@ -32,6 +32,9 @@ PENDING_FAILURES_PER_TASK = 4
 EXCUSED_COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
 
+TRACEBACK_PART_MAX = 500
+"""The most characters that are kept of one frame or message."""
+
 
 class FailureRecorder:
     """Records the failed jobs of one `work` call. Whether a failure uses up an attempt is decided in the background,
@@ -150,9 +153,11 @@ def note_traceback(delivery: Delivery, error: BaseException) -> None:
         frames = error.__traceback__
         while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("agi.core.dht.client."):
             frames = frames.tb_next
-        delivery.job = replace(
-            delivery.job, traceback="".join(traceback.format_exception(None, error, frames)).rstrip()
+        parts = traceback.format_exception(None, error, frames)  # A long message would leave no room for frames.
+        text = "".join(
+            each if len(each) <= TRACEBACK_PART_MAX else f"{each[:TRACEBACK_PART_MAX]}...\n" for each in parts
         )
+        delivery.job = replace(delivery.job, traceback=text.rstrip())
 
 
 def describe(error: BaseException) -> str:

@@ -34,7 +34,7 @@ class CoroutineRunner(Protocol):
     def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
-def _in_this_process(call: CoroutineRunner) -> CoroutineRunner:
+def in_this_process(call: CoroutineRunner) -> CoroutineRunner:
     """Restricts a runner to this process. A client reconnects in a fork, but its locks stay with the parent."""
     pid = os.getpid()
 
@@ -55,7 +55,7 @@ class SyncWrapper(Unsendable, Generic[S_co]):
 
     def __init__(self, inner: S_co, call: CoroutineRunner) -> None:
         self._inner = inner
-        self._call = _in_this_process(call)
+        self._call = in_this_process(call)
 
     def __repr__(self) -> str:
         return f"<Sync{repr(self._inner).removeprefix('<').removeprefix(f'{type(self._inner).__module__}.')}"
@@ -71,7 +71,7 @@ class ReopenedAfterFork(SyncWrapper[S_co]):
     client. There, `reopen` replaces the object on first use."""
 
     def __init__(self, inner: S_co, call: CoroutineRunner, reopen: Callable[[], S_co] | None = None) -> None:
-        self._call = _in_this_process(call) if reopen is None else call
+        self._call = in_this_process(call) if reopen is None else call
         self._reopen = reopen
         self._original = inner  # Finalizing it in a forked process could disturb the parent.
         self._pid = os.getpid()
@@ -106,7 +106,7 @@ def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
 
 def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner, at_once: int = CHUNK) -> Iterator[T]:
     """Yields the items of an async iterator, which runs in the client's thread."""
-    call = _in_this_process(call)
+    call = in_this_process(call)
     try:
         while some := call(next_of(items, at_once)):
             yield from some

@@ -45,6 +45,7 @@ from agi.core.dht.client.sync.bridge import (
     CoroutineRunner,
     ReopenedAfterFork,
     SyncWrapper,
+    in_this_process,
     iterate_blocking,
     runner_of,
     unwrap,
@@ -390,26 +391,28 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         """Submits a job for each body, and yields their results in the same order.
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
-        example with JobFailed, the outstanding jobs are cancelled.
+        example with JobFailed or because the client closes, the outstanding jobs are cancelled.
 
         Args:
             buffersize: the most jobs that are submitted and whose results are not yet yielded.
-            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. None waits forever.
+            result_ttl: as in `submit`. A result must last until all earlier ones have been yielded.
+            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. None sets no limit.
         """
         return self._results(map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), iter(bodies))
 
     def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
         """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client."""
+        call = in_this_process(self._call)
         try:
             while True:
                 while batch := window.next_bodies(bodies):
-                    self._call(window.submit(batch))
+                    call(window.submit(batch))
                 if not window:
                     return
-                yield self._call(window.next_result())
-        finally:
-            with contextlib.suppress(ClientClosed):
-                self._call(window.close())
+                yield call(window.next_result())
+        finally:  # If this is garbage-collected in the client's thread, closing the client cancels the jobs.
+            with contextlib.suppress(ClientClosed, InvalidRequest):
+                call(window.close())
 
     def cancel_many(self, jobs: Iterable[SyncJobHandle | str]) -> int:
         """Cancels any number of jobs, given by their handles or ids. Returns how many of them are cancelled, by this
