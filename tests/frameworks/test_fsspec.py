@@ -19,6 +19,7 @@ import tempfile
 import threading
 import tracemalloc
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from datetime import timedelta
 from pathlib import Path
 
 import fsspec
@@ -204,10 +205,10 @@ def test_raising_the_handled_exception_again_discards_a_file(root):
         lambda fs, url: fsspec.open(url, "wb"),
         lambda fs, url: fsspec.open(url, "w", compression="gzip"),
         lambda fs, url: fs.open(url, "w"),
-        lambda fs, url: contextlib.closing(fs.open(url, "wb")),
+        lambda fs, url: fs.open(url, "wb"),
     ],
 )
-def test_a_bare_raise_discards_a_file(opened, root):
+def test_a_bare_raise_discards_a_file_with_a_warning(opened, root, caplog):
     fs = fsspec.filesystem("dht")
 
     class SavesOnError(contextlib.AbstractContextManager):
@@ -222,6 +223,41 @@ def test_a_bare_raise_discards_a_file(opened, root):
             with opened(fs, f"{root}/f"):
                 raise
     assert not fs.exists(f"{root}/f") and fs.exists(f"{root}/saved")
+    assert len(caplog.messages) == 1 and "/f is unchanged, because its `with` block raised KeyError" in caplog.text
+
+
+def test_a_failure_of_another_block_does_not_drop_a_file(fs, caplog):
+    @contextlib.contextmanager
+    def tracked():
+        log = fs.open("generator", "w")
+        try:
+            yield
+        finally:
+            log.close()
+
+    with pytest.raises(KeyError), tracked(), contextlib.ExitStack() as stack:
+        stack.callback(fs.open("callback", "wb").close)
+        raise KeyError
+    with pytest.raises(KeyError), fs.transaction:
+        fs.open("deferred", "wb").close()
+        raise KeyError
+    assert fs.ls("", detail=False) == ["callback", "generator"]
+    assert caplog.messages == ["dht://deferred is unchanged, because its transaction was not committed"]
+
+
+def test_large_reads_fill_the_cache_that_was_asked_for(fs):
+    fs.pipe("f", LARGE)
+    with fs.open("f", cache_type="blockcache") as file:
+        assert file.read() == LARGE
+        fs.rm("f")
+        file.cache.fetcher = file.cache._fetch_block = None
+        assert file.cache.miss_count and file.seek(0) == 0 and file.readinto(bytearray(len(LARGE))) == len(LARGE)
+
+
+def test_a_serialized_file_system_equals_its_original(tmp_path):
+    fs = fsspec.filesystem("dht", connect=tmp_path, ttl_seconds=timedelta(days=1))
+    copies = pickle.loads(pickle.dumps(fs)), type(fs).from_json(fs.to_json())
+    assert {fs, *copies} == {fs} and fs != fsspec.filesystem("dht", connect=tmp_path)
 
 
 def test_a_discarded_upload_leaves_nothing(fs, client, prefix):

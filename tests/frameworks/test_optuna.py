@@ -305,6 +305,24 @@ optuna.load_study(study_name="s", storage=storage).optimize(objective, n_trials=
 """
 
 
+def test_a_storage_without_heartbeats_runs_trials(client, prefix):
+    storage = DHTStorage(DHTJournalBackend(client, prefix=prefix), heartbeat_interval=None)
+    study = optuna.create_study(storage=storage)
+    study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=2)
+    assert storage.get_heartbeat_interval() is None and [trial.system_attrs for trial in study.trials] == [{}, {}]
+
+
+def test_importing_an_integration_patches_no_framework():
+    program = """
+import joblib.memory, optuna.study._optimize
+state = lambda: [dict(vars(each)) for each in (joblib.memory.MemorizedFunc, optuna.study._optimize)]
+before = state()
+import agi.core.dht.integrations.joblib, agi.core.dht.integrations.optuna
+assert state() == before
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
+
+
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("peer", [False, True], ids=["dht", "sqlite"])
 def test_a_preempted_trial_is_failed_and_retried_as_with_a_database(nodes, prefix, tmp_path, peer):

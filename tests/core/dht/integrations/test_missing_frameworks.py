@@ -6,11 +6,12 @@ import pkgutil
 import tomllib
 from importlib import import_module, metadata
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from agi.core.dht import integrations
-from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.frameworks import needs, private, wrap_once
 
 ROOT = Path(__file__).parents[4]
 SHARED = {
@@ -36,14 +37,34 @@ def test_missing_framework_gives_install_instructions(module: str) -> None:
         import_module(f"agi.core.dht.integrations.{module}")
 
 
-def test_outdated_framework_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_outdated_framework_is_reported(monkeypatch: pytest.MonkeyPatch, caplog) -> None:
     monkeypatch.setattr(
         metadata, "requires", lambda _: ["graphs<5,>=4.10; extra == 'graphs'", "other>=9; extra == 'x'"]
     )
     monkeypatch.setattr(metadata, "version", lambda _: "4.9.1")
     advice = r"needs graphs 4\.10 or newer, not 4\.9\.1: pip install 'agi-hpc\[graphs\]'"
     with pytest.raises(ImportError, match=advice), needs("graphs"):
-        pass
-    monkeypatch.setattr(metadata, "version", lambda _: "4.10")
-    with needs("graphs"):
-        pass
+        raise ImportError("cannot import name 'Edge'")
+    for version in ("4.9.1", "4.9.1", "4.10"):
+        monkeypatch.setattr(metadata, "version", lambda _, version=version: version)
+        with needs("graphs"):
+            pass
+    assert caplog.messages == [
+        "this integration is tested with graphs 4.10 or newer, not 4.9.1: pip install 'agi-hpc[graphs]'"
+    ]
+
+
+def test_a_function_is_wrapped_once_and_a_missing_one_causes_a_warning(caplog) -> None:
+    def doubled(original, number):
+        return 2 * original(number)
+
+    framework = SimpleNamespace(run=abs)
+    for _ in range(2):
+        wrap_once(framework, "run", doubled, "it is slow")
+    assert framework.run(-3) == 6 and not caplog.messages
+    wrap_once(framework, "walk", lambda: None, "it is slow")
+    assert private("os", "Base", "it is late").__name__ == "Base" and not hasattr(framework, "walk")
+    assert [message.rpartition("has no ")[2] for message in caplog.messages] == [
+        "`walk`, so it is slow",
+        "`Base`, so it is late",
+    ]

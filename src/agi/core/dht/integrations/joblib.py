@@ -19,14 +19,14 @@ import secrets
 import warnings
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, Self, cast
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.integrations.base import refuse_arguments
 from agi.core.dht.integrations.cache_base import CachesValues
 from agi.core.dht.integrations.fingerprint import fingerprint_of_helpers
-from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.frameworks import needs, wrap_once
 from agi.core.dht.parts.escaping import part
 
 with needs("joblib"):
@@ -103,6 +103,13 @@ def register(
 
 class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
     """The store backend behind `Memory(..., backend="dht")`."""
+
+    def __new__(cls) -> Self:
+        """Adapts joblib. A worker process only unpickles the backend, which runs no other method."""
+        stale = "a result is reused after a function that its own function calls has changed"
+        wrap_once(MemorizedFunc, "_get_args_id", _identify_call, stale)
+        wrap_once(MemorizedFunc, "_is_in_cache_and_valid", _is_cached_and_valid, "a call may fail during an outage")
+        return cast(Self, super().__new__(cls))
 
     def configure(self, location: str, verbose: int = 1, backend_options: dict[str, Any] | None = None) -> None:
         assert _registered is not None  # joblib finds this class only through `register`.
@@ -187,13 +194,10 @@ def _check_source(path: str, value: bytes) -> None:
         raise OSError(f"{path} is not valid function source: {error}") from error
 
 
-_hash_arguments = MemorizedFunc._get_args_id
-
-
-def _identify_call(self: Any, /, *args: Any, **kwargs: Any) -> str:
+def _identify_call(hash_arguments: Callable[..., str], self: Any, /, *args: Any, **kwargs: Any) -> str:
     """Replaces joblib's method that hashes a call's arguments, and appends a hash of the code if the cluster stores the
     result. A backend cannot do this itself, because joblib never passes it the function."""
-    arguments: str = _hash_arguments(self, *args, **kwargs)
+    arguments = hash_arguments(self, *args, **kwargs)
     if not isinstance(self.store_backend, DHTStoreBackend):
         return arguments
     source = hashlib.sha256(self.func_code_info[0].encode()).hexdigest()[:16]
@@ -207,23 +211,16 @@ def _identify_call(self: Any, /, *args: Any, **kwargs: Any) -> str:
     return f"{arguments}/{source}{helpers}"
 
 
-_is_cached = MemorizedFunc._is_in_cache_and_valid
-
-
-def _is_cached_and_valid(self: Any, call_id: Sequence[str]) -> bool:
+def _is_cached_and_valid(is_cached: Callable[..., object], self: Any, call_id: Sequence[str]) -> bool:
     """Wraps joblib's cache check, so that a failure to delete an outdated result only warns. A backend cannot do this
     itself, because it cannot distinguish that deletion from an explicit `clear()`, which must raise."""
     try:
-        return bool(_is_cached(self, call_id))
+        return bool(is_cached(self, call_id))
     except DHTError as error:
         if not isinstance(self.store_backend, DHTStoreBackend):
             raise
         warnings.warn(f"an outdated result was not deleted: {error}", CacheWarning, stacklevel=2)
         return False
-
-
-MemorizedFunc._get_args_id = _identify_call
-MemorizedFunc._is_in_cache_and_valid = _is_cached_and_valid
 
 
 class _File(io.BytesIO):

@@ -18,19 +18,20 @@ import json
 import logging
 import math
 import secrets
+import sys
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from multiprocessing import util
-from typing import Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self, TypeVar
 from weakref import WeakSet
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.integrations.base import Integration
-from agi.core.dht.integrations.frameworks import needs
+from agi.core.dht.integrations.frameworks import needs, private, wrap_once
 from agi.core.dht.integrations.journal import runs_since
 from agi.core.dht.parts.journals import JournalHead, opened
 from agi.core.dht.types import real_number
@@ -38,11 +39,18 @@ from agi.core.dht.types import real_number
 with needs("optuna"):
     from optuna.exceptions import StorageInternalError, UpdateFinishedTrialError
     from optuna.storages import JournalStorage
-    from optuna.storages._heartbeat import BaseHeartbeat
     from optuna.storages.journal import BaseJournalBackend
-    from optuna.storages.journal._base import BaseJournalSnapshot  # Optuna documents this class but does not export it.
-    from optuna.study import Study, _optimize
+    from optuna.study import Study
     from optuna.trial import FrozenTrial, TrialState
+
+if TYPE_CHECKING:
+    from optuna.storages._heartbeat import BaseHeartbeat
+    from optuna.storages.journal._base import BaseJournalSnapshot
+else:
+    BaseHeartbeat = private("optuna.storages._heartbeat", "BaseHeartbeat", "the trials of dead workers stay running")
+    BaseJournalSnapshot = private(
+        "optuna.storages.journal._base", "BaseJournalSnapshot", "workers replay the whole journal"
+    )
 
 T = TypeVar("T")
 
@@ -95,6 +103,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def __init__(self, client: DHTClient | SyncDHTClient | None = None, *, prefix: str | None = None) -> None:
         super().__init__(client, prefix=prefix)
+        wrap_once(sys.modules.get("optuna.study._optimize"), "_run_trial", _run_trial, "trials take more writes")
         self._name = b""
         """The journal's random id, which distinguishes it from one that is recreated under the same prefix."""
         self._reset()
@@ -353,15 +362,12 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
         return [trial_id for key, trial_id in keys.items() if alive.get(key) is None]
 
 
-_optunas_run_trial: Any = getattr(_optimize, "_run_trial", None)  # If Optuna renames it, nothing is buffered.
-
-
-def _run_trial(study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any) -> Any:
+def _run_trial(run_trial: Callable[..., Any], study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any) -> Any:
     """Wraps Optuna's function that runs one trial of `study.optimize`, to tell the backend which trial this thread is
     running. Optuna has no hook for that."""
     backend = getattr(study._storage, "_backend", None)
     if not isinstance(backend, DHTJournalBackend):
-        return _optunas_run_trial(study, func, *args, **kwargs)
+        return run_trial(study, func, *args, **kwargs)
     run = backend._trial_run
     outer = run.is_active, run.trial
 
@@ -371,12 +377,10 @@ def _run_trial(study: Any, func: Callable[[Any], Any], *args: Any, **kwargs: Any
 
     run.is_active, run.trial = True, None
     try:
-        return _optunas_run_trial(study, objective, *args, **kwargs)
+        return run_trial(study, objective, *args, **kwargs)
     finally:
         run.is_active, run.trial = outer
 
-
-_optimize._run_trial = _run_trial
 
 _open: WeakSet[DHTJournalBackend] = WeakSet()
 

@@ -7,7 +7,7 @@ import contextlib
 import errno
 import os
 import threading
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
@@ -34,11 +34,12 @@ from agi.core.dht.integrations.fsspec.store import (
 )
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.parts.large import size_of
+from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.types import Entry, seconds_of, ttl_to_ms
 
 with needs("fsspec"):
     from fsspec import register_implementation
-    from fsspec.asyn import AsyncFileSystem, _run_coros_in_chunks, get_loop, sync
+    from fsspec.asyn import AsyncFileSystem, get_loop, sync
     from fsspec.callbacks import DEFAULT_CALLBACK
     from fsspec.compression import compr
     from fsspec.core import get_compression
@@ -139,7 +140,7 @@ class DHTFileSystem(AsyncFileSystem):
         super().__init__(batch_size=batch_size, **options)
         addresses, certificate = addresses_of(connect), identity or self._environment[1]
         self._resolved: dict[str, Any] = {}
-        """The options that may mean something else in another working directory."""
+        """The options that may mean something else in another working directory, or that JSON cannot represent."""
         if any(address.startswith(SCHEME) for address in addresses):
             self._resolved["connect"] = addresses
         if certificate and not Path(certificate).is_absolute():
@@ -149,6 +150,16 @@ class DHTFileSystem(AsyncFileSystem):
         self._shared.open()
         shared: Any = self._shared  # An integration also accepts a SharedClient.
         self._store = FileStore(shared, prefix=prefix, ttl_seconds=ttl_seconds)
+        if isinstance(ttl_seconds, timedelta):
+            self._resolved["ttl_seconds"] = ttl_seconds.total_seconds()
+        self._identity = place, self._store.prefix, ttl_to_ms(ttl_seconds)
+
+    def __eq__(self, other: object) -> bool:
+        """Compares what the options mean. fsspec compares how, and in which process, they were written."""
+        return isinstance(other, DHTFileSystem) and self._identity == other._identity
+
+    def __hash__(self) -> int:
+        return hash(self._identity)
 
     def __reduce__(self) -> tuple[Any, ...]:
         arguments = () if "connect" in self._resolved else self.storage_args
@@ -156,11 +167,10 @@ class DHTFileSystem(AsyncFileSystem):
 
     def to_dict(self, *, include_password: bool = True) -> dict[str, Any]:
         """Returns the form that `to_json` encodes. Like a pickle, it is valid in any working directory."""
-        described: dict[str, Any] = super().to_dict(include_password=include_password) | self._resolved
-        if "connect" in self._resolved:
-            described["args"] = []
-        if isinstance(described.get("ttl_seconds"), timedelta):
-            described["ttl_seconds"] = seconds_of(described["ttl_seconds"])
+        arguments, options = self.__reduce__()[1][1:]
+        portable: Any = object.__new__(type(self))
+        vars(portable).update(vars(self), storage_args=arguments, storage_options=options)
+        described: dict[str, Any] = AsyncFileSystem.to_dict(portable, include_password=include_password)
         return described
 
     def disconnect(self) -> None:
@@ -399,9 +409,9 @@ class DHTFileSystem(AsyncFileSystem):
             await store.run(name, store.delete_version(name, copied[name]))
 
         _refuse_overlaps(pairs)
-        await _run_coros_in_chunks([check_directory(*pair) for pair in pairs if pair[0] in parents], self.batch_size)
-        await _run_coros_in_chunks([copy(*pair) for pair in pairs], self.batch_size)
-        await _run_coros_in_chunks([delete(name) for name in copied], self.batch_size)
+        await _run_all((check_directory(*pair) for pair in pairs if pair[0] in parents), self.batch_size)
+        await _run_all((copy(*pair) for pair in pairs), self.batch_size)
+        await _run_all((delete(name) for name in copied), self.batch_size)
 
     # --- whole files
 
@@ -631,6 +641,16 @@ class DHTFileSystem(AsyncFileSystem):
                 file.discard()
                 raise
         return file
+
+
+async def _run_all(calls: Iterator[Awaitable[object]], batch_size: int | None) -> None:
+    """Awaits `batch_size` calls at a time, and stops at the first error."""
+
+    async def work() -> None:
+        for call in calls:
+            await call
+
+    await all_of(work() for _ in range(batch_size if batch_size and batch_size > 0 else CONCURRENT_FILES))
 
 
 def _check_keywords(call: str, given: dict[str, Any], *harmless: str) -> None:
