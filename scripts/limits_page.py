@@ -286,9 +286,11 @@ fail until it has had room and a repair.
 
 A delete is itself a write, so each node keeps space for deletes in the file `reserve` of its data directory. When the disk
 or a quota is full, the node releases this space, and keeps at least half of it for writes that free space. It reclaims the deleted
-data, also after a restart, and accepts new data once there is room for the whole reserve and up to {size(reserve.SPARE_BYTES)} more.
+data, also after a restart, and accepts new data once there is room for the whole reserve and up to {size(reserve.SPARE_BYTES)} more. Its error says how much is missing.
 
-The reserve is the largest of these, and may be most of a small disk or quota:
+A local store that closes with {size(reserve.LOW_SPACE_BYTES)} free removes its reserve. The reserve never grows beyond half of the space that
+would be free without it, although it may take most of a quota. If the node needs more, it leaves that much free.
+It needs the largest of these:
 
 | room to | size |
 |---|---|

@@ -7,9 +7,11 @@ import contextlib
 import errno
 import os
 import random
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from contract.storage_harness import all_by_key, all_promises, inserts, many, promise, rec, token_of
@@ -22,6 +24,7 @@ from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files
 from agi.core.dht.storage.rocksdb import store as rocksdb
 from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 
 
 @pytest.fixture
@@ -489,8 +492,8 @@ def test_a_resize_that_the_full_disk_has_overtaken_leaves_the_reserve_in_use(dat
     assert held.in_use
 
 
-@pytest.mark.parametrize(("disk_mb", "removal_mb", "reserve_mb"), [(24, 0, 8), (24, 5, 13), (24, 99, 23), (999, 99, 0)])
-def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records(
+@pytest.mark.parametrize(("disk_mb", "removal_mb", "reserve_mb"), [(24, 0, 8), (32, 5, 13), (24, 99, 12), (999, 99, 0)])
+def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records_but_takes_at_most_half(
     disk_mb: int, removal_mb: int, reserve_mb: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def taken_mb() -> int:
@@ -498,7 +501,7 @@ def test_the_reserve_of_a_low_disk_has_room_to_remove_all_records(
 
     held = reserve.Reserve(tmp_path)
     monkeypatch.setattr(held, "free_bytes", lambda: (disk_mb - taken_mb()) << 20)
-    for _ in range(8):  # Each call takes at most half of the free space.
+    for _ in range(8):
         held.fit(1 << 20, removal_mb << 20)
     assert taken_mb() == reserve_mb
 
@@ -598,6 +601,47 @@ def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monke
     assert held.fit(30 << 20)
 
 
+@pytest.mark.linux
+@pytest.mark.parametrize("defect", ["no fallocate", "block counts lag"])
+def test_a_reserve_grows_once_on_any_file_system(defect: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    if defect == "no fallocate":
+        monkeypatch.setattr(os, "posix_fallocate", mock.Mock(side_effect=OSError(errno.EOPNOTSUPP, "unsupported")))
+    else:
+        monkeypatch.setattr(reserve.system, "allocated_bytes", lambda _: 0)
+    monkeypatch.setattr(reserve.system, "write_at", writes := mock.Mock(wraps=reserve.system.write_at))
+    held = reserve.Reserve(tmp_path)
+    assert held.fit(4 << 20) and held.fit(24 << 20) and held.fit(24 << 20)
+    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 8 << 20 and writes.call_count == 8
+
+
+@pytest.mark.parametrize("is_low", [False, True])
+async def test_a_closed_local_store_keeps_its_reserve_only_on_a_low_disk(
+    is_low: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: is_low)
+    await (store := UnreplicatedStore(tmp_path, token_of)).open()
+    store.write(inserts({b"k": rec(b"k", bytes(3 << 20))}))
+    await store._keeper.check()
+    assert (tmp_path / "reserve").exists()
+    await store.close()
+    assert (tmp_path / "reserve").exists() == is_low
+
+
+async def test_a_refusal_says_how_much_space_is_missing_now(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with opened(tmp_path):
+        pass
+    (tmp_path / "reserve").touch()
+    monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: free_mb << 20)
+    free_mb, missing = 4, []
+    async with opened(tmp_path) as store:
+        for free_mb in (4, 10):  # noqa: B007  # The patch reads it.
+            await store._keeper.check()
+            with pytest.raises(StorageFull, match="has used up its disk space") as caught:
+                store.check_room(1)
+            missing.append(int(re.search(r"(\d+) MiB more", str(caught.value))[1]))
+    assert missing[0] - missing[1] == 6
+
+
 async def test_a_store_with_a_few_records_keeps_no_reserve(tmp_path: Path) -> None:
     async with opened(tmp_path) as store:
         await store.apply(inserts(many(100)))
@@ -629,7 +673,7 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
     for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper._fitted >= 0, "the first check")
+        await until(lambda: store._keeper._state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7_000_000 // size)):
             store.write(inserts({key: rec(key, bytes(size))}))
         replay_bytes = wal_check.wal_bytes(tmp_path)
@@ -645,7 +689,7 @@ async def test_a_burst_wakes_the_task_that_grows_the_reserve_of_a_low_disk(
     monkeypatch.setattr(reserve, "STEP_BYTES", step)
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper._fitted >= 0, "the first check")
+        await until(lambda: store._keeper._state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7 * step // 4000)):
             store.write(inserts({key: rec(key, os.urandom(4000))}))
         assert not path.exists()

@@ -10,6 +10,7 @@ An empty file means that the reserve is in use, so this state survives a restart
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
@@ -39,8 +40,8 @@ TOMBSTONE_BYTES, KEY_COPIES = 128, 5
 """What removing a record takes: a tombstone of about this size, and this many copies of the key. A burst of conditional
 deletes logs each key three times and flushes it twice. Once the log is gone, purging needs two more copies."""
 SPARE_BYTES = 8 * MIB
-"""After the disk was full, the store accepts new values again once it can recreate its space-reserving file and still
-have this many bytes free, or the size of the file if that is less."""
+"""After the disk was full, the store accepts new values again once it has room for its reserve and this many bytes
+more, or twice the reserve if that is less."""
 RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
 """The free bytes and inodes required to reopen after a full disk, in addition to the unflushed part of the WAL."""
 
@@ -56,6 +57,7 @@ class Reserve:
         self.directory = directory
         self._path = directory / "reserve"
         self._lock = threading.RLock()
+        self._is_known_solid = False
 
     @property
     def in_use(self) -> bool:
@@ -69,6 +71,10 @@ class Reserve:
     @property
     def exists(self) -> bool:
         return self._path.exists()
+
+    @property
+    def size(self) -> int:
+        return self._path.stat().st_size if self._path.exists() else 0
 
     def free_bytes(self) -> int:
         """Returns the free space of the directory's file system. Raises OSError."""
@@ -95,8 +101,8 @@ class Reserve:
         return bool(logs)
 
     def fit(self, data_bytes: int, emptying_bytes: int = 0, *, may_shrink: bool = True) -> bool:
-        """Resizes the placeholder file that reserves disk space to `target_reserve_bytes`, but using at most half of
-        the free space, and no more than a quota allows. A file that has been emptied for a full disk is left to
+        """Resizes the placeholder file that reserves disk space to `next_size`, as far as a quota
+        allows. A file that has been emptied for a full disk is left to
         `restore`.
 
         Returns whether it reached the target size. May run in any thread. Raises OSError.
@@ -111,20 +117,34 @@ class Reserve:
                     self._path.unlink()
 
     def _resize(self, data_bytes: int, emptying_bytes: int, may_shrink: bool) -> bool:
-        size = self._path.stat().st_size if self._path.exists() else 0
-        free = self.free_bytes()
-        is_low, available = size + free < LOW_SPACE_BYTES, size + free // 2
-        target = target_reserve_bytes(data_bytes, emptying_bytes, is_low=is_low)
-        wanted = target if target <= available else available // MIB * MIB
-        if wanted < min(target, STEP_BYTES):  # The disk is too small to spare a useful reserve.
-            wanted = size
+        if not self._is_known_solid:  # Checked only once, because some file systems count new blocks late.
+            self._remove_if_sparse()
+            self._is_known_solid = True
+        size, free = self.size, self.free_bytes()
+        target = target_reserve_bytes(data_bytes, emptying_bytes, is_low=size + free < LOW_SPACE_BYTES)
+        wanted = next_size(size, target, free, may_shrink=may_shrink)
         if wanted > size:
             return self._grow(size, wanted) == target
-        if may_shrink and wanted == 0:
+        if wanted == 0:
             self._path.unlink(missing_ok=True)
-        elif may_shrink and wanted <= size // 2:
+        elif wanted < size:
             os.truncate(self._path, wanted)
-        return wanted == target
+        return wanted >= target
+
+    def _remove_if_sparse(self) -> None:
+        """Removes a file that reserves nothing, as after a copy of the directory."""
+        with contextlib.suppress(FileNotFoundError):
+            with self._path.open("rb") as file:
+                is_sparse = system.allocated_bytes(file.fileno()) < os.fstat(file.fileno()).st_size
+            if is_sparse:
+                self._path.unlink()
+
+    def remove_if_room(self) -> None:
+        """Removes the reserve of a closed store, unless it is in use or the disk is low, because the store may then
+        need it to reopen. Raises OSError."""
+        with self._lock:
+            if not self.in_use and not self.is_low():
+                self._path.unlink(missing_ok=True)
 
     def restore(self, wanted: int, needed: int) -> int:
         """Regrows the emptied placeholder file to `wanted` bytes, if the disk has room for `needed` bytes.
@@ -145,8 +165,6 @@ class Reserve:
         """Extends the file as far towards `wanted` as the disk allows, to within 1 MiB. Returns its new size."""
         handle = os.open(self._path, os.O_WRONLY | os.O_CREAT | system.O_PLAIN, 0o644)
         try:
-            if system.allocated_bytes(handle) < size:  # A copy of the directory may have made the file sparse.
-                size = 0
             piece = STEP_BYTES * 4
             while size < wanted:
                 piece = min(piece, wanted - size)
@@ -198,6 +216,15 @@ def target_reserve_bytes(data_bytes: int, emptying_bytes: int = 0, *, is_low: bo
     share = min(data_bytes // SHARE, BYTES_MAX) // STEP_BYTES * STEP_BYTES
     margin = STEP_BYTES if is_low else min(DATA_BYTES_MIN + data_bytes // MARGIN_SHARE // MIB * MIB, STEP_BYTES)
     return max(share, margin + emptying_bytes // MIB * MIB)
+
+
+def next_size(size: int, target: int, free_bytes: int, *, may_shrink: bool) -> int:
+    """Returns the size to give a reserve. It never grows beyond half of the space that would be free without it, but it
+    keeps what it has while the disk fills up."""
+    if target <= size:
+        return target if may_shrink and target <= size // 2 else size
+    wanted = min(target, (size + free_bytes) // 2 // MIB * MIB)
+    return max(size, wanted) if wanted >= min(target, STEP_BYTES) else size  # A smaller one would be useless.
 
 
 def has_room(directory: Path, log_bytes: int) -> bool:
