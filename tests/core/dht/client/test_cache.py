@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Sequence
 
 import pytest
 from cluster import LOST, Cluster, ThreadedCluster, until
+from queue_crashes import in_virtual_time
 
 from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.protocol.wire.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
@@ -251,3 +252,34 @@ async def test_write_burst_sends_a_cache_a_bounded_number_of_invalidations(
         since, feeds = client._core.clock.monotonic(), cache._listener._hearing.feeds.values()
         await until(lambda: all(feed.proven > since for feed in feeds))
     assert all(node.metrics.watch_records <= len(burst) for node in cluster.living())
+
+
+@pytest.mark.parametrize("size", [1, 10_000])
+def test_a_transaction_that_only_reads_a_key_does_not_change_it(size: int) -> None:
+    @in_virtual_time(3)
+    async def run(cluster: Cluster) -> None:
+        banks, reader = [await cluster.client(), await cluster.client()], await cluster.client()
+        await reader.update("config:fee", lambda _: bytes(size))
+
+        async def pay(tx) -> None:
+            found = await tx.get_many(["config:fee", "ada"])
+            tx.put("ada", b"%d" % (int(found["ada"] or 0) + 1))
+
+        async def raise_fee(tx) -> None:
+            await pay(tx)
+            tx.put("config:fee", b"2" * size)
+
+        async with reader.cache("config:") as cache, reader.copy("config:") as copy:
+            for _ in range(3):
+                await cache.get("config:fee")
+                await asyncio.sleep(0.5)
+            changes = copy.changes
+            for _ in range(20):
+                await asyncio.gather(*(bank.transact(pay) for bank in banks))  # After a conflict, it locks its keys.
+                await asyncio.sleep(0.1)
+                assert len(cache) == 1 and copy.changes == changes
+            await banks[0].transact(raise_fee)
+            await asyncio.sleep(0.1)
+            assert await cache.get("config:fee") == copy["config:fee"] == b"2" * size
+
+    run()

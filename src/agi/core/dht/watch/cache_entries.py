@@ -18,8 +18,8 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, expires_ms_of
-from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, stamp_of
+from agi.core.dht.protocol.formats.record import CUT, EXPIRES, FLAGS, HEADER, HELD, REGISTER, expires_ms_of
+from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, may_have_changed, stamp_of
 
 ENTRY_BYTES = 500
 """The memory overhead of one cache entry in bytes, in addition to its key and value."""
@@ -181,8 +181,7 @@ class CacheEntries:
     def on_change(self, key: bytes, record: bytes | None) -> None:
         """Invalidates a key's cached value if a replica reports a newer or unknown state. One replica's report is
         enough (C2). `record` is None if the replica has no record, and empty if it did not send it."""
-        # The transaction of a write intent may already have committed at its anchor (X2).
-        stamp = stamp_of(record) if record and not record[FLAGS] & HELD else UNKNOWN
+        stamp = _reported_stamp(record) if record else UNKNOWN
         found = self._entries.get(key)
         if found is not None and is_newer(stamp, found.stamp):
             self._drop(key)
@@ -210,6 +209,16 @@ class CacheEntries:
         found = self._entries.pop(key, None)
         if found is not None:
             self._bytes -= _size(key, found.value)
+
+
+def _reported_stamp(record: bytes) -> Stamp:
+    """Returns the state that a replica's report shows. A transaction rewrites the keys that it only reads, but with
+    their versions unchanged (X13, X19)."""
+    if record[FLAGS] & REGISTER and record[FLAGS] & CUT and len(record) > HEADER:
+        return record[HEADER:]
+    if record[FLAGS] & HELD and (record[FLAGS] & CUT or may_have_changed(record)):
+        return UNKNOWN
+    return stamp_of(record)
 
 
 def _size(key: bytes, value: bytes | None) -> int:

@@ -18,6 +18,7 @@ A feed outlives its link by `keep_s`, so a client that reconnects in time misses
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Coroutine, Iterable
@@ -26,9 +27,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, Protocol, TypeAlias
 
-from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, HELD
+from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, HELD, REGISTER
 from agi.core.dht.protocol.wire.messages import (
     BATCH_LEAST,
     Changes,
@@ -44,6 +45,7 @@ from agi.core.dht.storage.base import Page
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession, deliver
 from agi.core.dht.watch.ranges import Range, Ranges, is_range
+from agi.core.dht.watch.reconcile import may_have_changed, stamp_of
 
 FEEDS_MAX = 16_384
 BATCH_BYTES = 256 * 1024
@@ -621,4 +623,12 @@ def _wire_record(record: bytes | None) -> bytes | None:
 
 
 def _header_of(record: bytes) -> bytes:
-    return record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]
+    """Returns a record's header. That of a register has no version, so its stamp follows, by which a cache knows
+    whether the value has changed. Older clients ignore it."""
+    if record[FLAGS] & CUT:
+        return record
+    header = record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]
+    with contextlib.suppress(StorageCorrupt):
+        if record[FLAGS] & REGISTER and not may_have_changed(record):
+            return header + stamp_of(record)
+    return header
