@@ -220,7 +220,8 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
             assert await reader.readexactly(5 + len(queued)) == b"+OK\r\n" + queued
             writer.write(b"GET k\r\n" * 100 + b"EXEC\r\nQUIT\r\n")
             await started.wait()
-            heard = b"".join([await reader.read(len(queued)) for _ in range(4)])
+            heard = b"".join(parts := [await reader.read(len(queued)) for _ in range(4)])
+            assert len(parts[-1]) >= 9 or len(heard) > len(queued) - 64, "redis.asyncio times each whole reply"
             resumed.set()
             assert heard + await reader.read() == queued + b"*200\r\n" + b"$-1\r\n" * 200 + b"+OK\r\n"
             writer.close()
