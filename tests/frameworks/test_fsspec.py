@@ -367,7 +367,8 @@ threading.Thread(target=write_forever, daemon=True).start()
 has_begun.wait()
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert not done.stderr and fs.find("") == ["packed", "text", "url"]
+    assert done.stderr == "dht://half is unchanged, because a daemon thread was still writing it at exit\n"
+    assert fs.find("") == ["packed", "text", "url"]
     assert fs.cat("text") == gzip.decompress(fs.cat("packed")) == gzip.decompress(fs.cat("url")) == b"all"
 
 

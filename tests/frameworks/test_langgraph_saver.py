@@ -386,3 +386,18 @@ def test_a_program_for_the_postgres_saver_needs_only_other_classes(nodes, prefix
             return await builder.compile(checkpointer=saver, store=store).ainvoke(["b"], config)
 
     assert asyncio.run(resume()) == ["a", "step", "b", "step"]
+
+
+def test_a_program_for_the_postgres_store_may_tune_it_and_run_its_sweeper(nodes, prefix: str) -> None:
+    index = {"dims": 1, "embed": lambda texts: [[len(text)] for text in texts], "fields": "text", "distance_type": "l2"}
+    options = {"pool_config": {"max_size": 4}, "index": index | {"ann_index_config": {"kind": "hnsw"}}}
+    with DHTStore.from_conn_string(nodes, prefix=prefix, ttl={"sweep_interval_minutes": 1}, **options) as store:
+        store.put(("notes",), "a", {"text": "four"})
+        assert [item.score for item in store.search(("notes",), query="five")] == [0]
+        assert store.start_ttl_sweeper().result() is None and store.sweep_ttl() == 0 and store.stop_ttl_sweeper()
+
+        async def sweep() -> None:
+            await (await store.start_ttl_sweeper(sweep_interval_minutes=5))
+            assert await store.sweep_ttl() == 0 and await store.stop_ttl_sweeper(timeout=1)
+
+        asyncio.run(sweep())

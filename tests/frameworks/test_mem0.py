@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta, timezone
@@ -66,6 +67,21 @@ def test_memories_are_added_filtered_changed_and_deleted(memory: Any) -> None:
     assert listed(memory, "ada") == [] and listed(memory, "bob") == ["Drinks tea"]
     memory.reset()
     assert listed(memory, "bob") == [] and memory.add("hello", user_id="bob")["results"]
+
+
+def test_the_asynchronous_reset_leaves_a_working_store(memory: Any, nodes: Any, prefix: str) -> None:
+    from mem0 import AsyncMemory
+
+    async def run() -> list[str]:
+        twin = AsyncMemory(config)
+        await twin.reset()
+        await twin.add("hello", user_id="ada")
+        return [each["memory"] for each in (await twin.get_all(filters={"user_id": "ada"}))["results"]]
+
+    with DHTVectorStore.connect(nodes, embedding=DeterministicFakeEmbedding(size=32), prefix=prefix) as store:
+        config = memory.config
+        config.vector_store.config.client = store
+        assert asyncio.run(run()) == ["Drinks tea"]
 
 
 def test_user_with_more_than_a_page_of_memories_is_listed_and_deleted(memory: Any) -> None:

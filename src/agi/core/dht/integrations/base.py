@@ -399,3 +399,9 @@ def _again(
         _unpickled_clients[place] = shared
     positional, named = arguments
     return kind(shared, *positional, **named)  # type: ignore[arg-type]  # `__init__` also accepts a SharedClient
+
+
+def allow_reconnect(integration: Any) -> None:
+    """Lets a closed integration connect again on its next call, if it owns its client."""
+    if integration._shared_client.closed:
+        integration._shared_client.open()

@@ -11,6 +11,7 @@ from datetime import UTC, date, datetime
 from typing import Any, TypeAlias
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.base import allow_reconnect
 from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, OPERATORS, ORDER, Filter, value_at
 
 ANY_VALUE = "*"
@@ -28,7 +29,7 @@ def adapt_provider(store_type: type) -> None:
 
     A store could not make up for the provider by itself, because the provider makes identical calls for different
     purposes. mem0 always reads or adds a memory before it updates one or touches entities, so it is enough to call this
-    on those reads and additions.
+    on those reads and additions, and on a reset.
     """
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
     if provider is not None:
@@ -52,6 +53,16 @@ def _patch_provider(provider: Any, store_type: type) -> None:
     for name in ("insert", "search", "list"):
         override(name, getattr(provider, name))
     override("update", _update)
+    create = provider.__init__
+
+    @functools.wraps(create)
+    def reconnect(self: Any, *args: Any, **kwargs: Any) -> None:
+        """`AsyncMemory.reset` closes the store, and then gives it to a new provider."""
+        create(self, *args, **kwargs)
+        if isinstance(self.client, store_type):
+            allow_reconnect(self.client)
+
+    provider.__init__ = reconnect
 
 
 def _refuse_entities(collection: str) -> None:

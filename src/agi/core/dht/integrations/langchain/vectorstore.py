@@ -193,6 +193,7 @@ class DHTVectorStore(Integration, VectorStore):
 
     def delete_collection(self) -> None:
         """Deletes all documents and frees the nodes' memory. The prefix can then be used with another model."""
+        mem0.adapt_provider(DHTVectorStore)
         self._wait(self._items.drop())
 
     # --- reading

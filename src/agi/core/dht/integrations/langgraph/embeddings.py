@@ -81,7 +81,9 @@ class Meaning:
 
 
 def _paths(fields: Iterable[str]) -> list[Any]:
-    return [field if field == "$" else tokenize_path(field) for field in fields]
+    return [
+        field if field == "$" else tokenize_path(field) for field in ([fields] if isinstance(fields, str) else fields)
+    ]
 
 
 def _distinct(texts: Texts) -> list[str]:
