@@ -30,7 +30,9 @@ from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 from agi.core.dht.storage.files import file_checksum, is_system_file
 
-FORMAT = 1
+FORMAT, FORMAT_WITH_LINKS = 1, 2
+"""The formats differ only in that earlier versions refuse the second, instead of reporting damage."""
+FIRST_VERSIONS = {FORMAT: "0.8.0", FORMAT_WITH_LINKS: "0.10.4"}
 CLOCK_SKEW_S = 3600
 """A snapshot that is dated further than this in the future was taken with a wrong clock."""
 _PARTIAL = ".partial"
@@ -62,6 +64,8 @@ class _ManifestFile(msgspec.Struct):
     format: int
     checksum: str
     snapshot: msgspec.Raw
+    needs: str = ""
+    """The first version that reads this format."""
 
 
 @contextlib.contextmanager
@@ -116,7 +120,7 @@ class BackupDirectory:
                 raise FolderUnusable(f"{self.path} is not a backup: `agi-dht snapshot --to` creates one")
             if is_new:
                 self._created = [] if self.path.exists() else [self.path]
-                system.make_private_directory(self.path)  # A missing parent may be a volume that is not mounted.
+                system.make_private_directory(self.path, parents=True)
                 if other := other_file(self.path):
                     raise FolderUnusable(
                         f"{self.path} must be a backup or an empty directory, but has other files, such as {other!r}"
@@ -176,8 +180,12 @@ class BackupDirectory:
             text = path.read_bytes()
         try:
             stored = json_decoder(_ManifestFile)(text)
-            if stored.format != FORMAT:
-                raise FolderUnusable(f"{path} has format {stored.format}, but this version reads {FORMAT}: upgrade")
+            if stored.format not in FIRST_VERSIONS:
+                needs = f" to {stored.needs:.20} or later" if stored.needs else ""
+                reads = max(FIRST_VERSIONS)
+                raise FolderUnusable(
+                    f"{path} has format {stored.format}, but this version reads {reads}: upgrade{needs}"
+                )
             if stored.checksum != xxhash.xxh3_128_hexdigest(bytes(stored.snapshot)):
                 raise StorageCorrupt(f"the manifest {path} fails its checksum")
             manifest = json_decoder(BackupManifest)(stored.snapshot)
@@ -259,7 +267,8 @@ class BackupDirectory:
     def add_manifest(self, manifest: BackupManifest) -> None:
         """Completes a snapshot, once all of its files have been added."""
         body = msgspec.json.encode(manifest)
-        stored = _ManifestFile(FORMAT, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body))
+        number = FORMAT_WITH_LINKS if manifest.info.may_have_links else FORMAT
+        stored = _ManifestFile(number, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body), FIRST_VERSIONS[number])
         with self.writing():
             if not os.path.samestat(os.fstat(self._lock), (self.path / BACKUP_MARKER).stat()):
                 raise FolderUnusable(f"{self.path} was replaced during the backup")

@@ -87,6 +87,7 @@ GROUPS = {
         "compact": CommandEntry(
             "cli.commands.compact", "Do all background work now, and free the space of deleted keys."
         ),
+        "check-downgrade": CommandEntry("cli.commands.downgrade", "Confirm that the nodes can go back to a version."),
         "plan": CommandEntry("cli.commands.membership", "Preview the data movement for adding a node."),
         "leave": CommandEntry("cli.commands.membership", "Decommission a running node."),
         "remove": CommandEntry("cli.commands.membership", "Remove a dead node from the cluster."),

@@ -175,6 +175,11 @@ class ClusterState:
             hosts=self.hosts_tolerated if self._shares_hosts else None,
         )  # fmt: skip
 
+    @property
+    def is_fully_replicated(self) -> bool:
+        is_cluster = self.tolerated is not None and not self._is_healthy_local_store
+        return is_cluster and not self.lacking and not self.reasons and all(node["reachable"] for node in self.nodes)
+
     def cells(self, node: Mapping[str, Any], *, people: bool) -> dict[str, str]:
         """Returns a node's table cells by column, formatted for a terminal or in the stable format for scripts."""
         known = {name: str(node.get(name, "")) for name in ("node_id", "address", "storage", "boot", "data_folder")}
@@ -236,7 +241,7 @@ class ClusterState:
                 yield from self._host_advice()
             # Scripts match these words, so they stay as released.
             yield "replication is not whole:" if reasons else "replication is whole"
-            yield from reasons
+            yield from reasons or ["the cluster is fully replicated"]
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():

@@ -109,7 +109,8 @@ def show(state: ClusterState) -> None:
         for line in state.lines():
             output.line(line)
         return
-    output.styled(state.verdict.text, state.verdict.tone)
+    replicated = "The cluster is fully replicated. " if state.is_fully_replicated else ""
+    output.styled(replicated + state.verdict.text, state.verdict.tone)
     output.line("")
     tones = ["good" if node.get("ready") else "warn" if node["reachable"] else "bad" for node in state.nodes]
     output.table(list(columns), cells, tones)

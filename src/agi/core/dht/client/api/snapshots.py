@@ -174,7 +174,9 @@ class SnapshotRound:
         self._paused_s = max(reply["paused_s"] for reply in cut.values())
         taken_ms = max(reply["paused_at_ms"] for reply in cut.values())
         rank = max(taken_ms, after + 1, *(reply.get("rank", 0) + 1 for reply in prepared.values()))
-        self.info = SnapshotInfo(self.name, taken_ms, next(iter(prepared.values()))["topology"], sorted(cut), rank)
+        may_have_links = any(reply.get("links") != prepared[node].get("links") for node, reply in cut.items())
+        topology = next(iter(prepared.values()))["topology"]
+        self.info = SnapshotInfo(self.name, taken_ms, topology, sorted(cut), rank, may_have_links)
 
     async def step(
         self,

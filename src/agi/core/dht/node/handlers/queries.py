@@ -38,6 +38,7 @@ from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply, ReplicaRead, ReplicaReadReply, WireError
 from agi.core.dht.protocol.wire.snapshots import (
+    FORMATS,
     RELAY_SEPARATOR,
     RELAYED_QUERIES,
     RESTORE,
@@ -146,6 +147,9 @@ class Queries:
         assert isinstance(reply, QueryReply)
         return reply.body
 
+    async def _formats(self) -> dict[str, int]:
+        return {"links": await self._node.reclaimer.scan.count_links(), "is_full": self._node.store.short is not None}
+
     def _count(self, session: PeerSession, packed: bytes) -> int:
         """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients
         attach them to their topology queries.
@@ -194,6 +198,7 @@ class Queries:
             "surviving_keys": lambda: node.store.surviving_keys(*_key_range(key), SURVIVING_KEYS_PER_PAGE),
             "compact": lambda: node.compaction.order(key),
             "compact_state": node.compaction.state,
+            FORMATS: self._formats,
             SNAPSHOT: lambda: self._snapshots.order(key),
             SNAPSHOT_READ: lambda: self._snapshots.read(key),
             RESTORE: lambda: self._restore.order(key),

@@ -1,0 +1,101 @@
+"""`agi-dht check-downgrade`: confirms that an earlier version can read everything that the nodes store."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any, TypeAlias
+
+import click
+
+from agi.core.dht.cli import output
+from agi.core.dht.cli.commands.membership import wait_option
+from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.core.base import ClientCore
+from agi.core.dht.client.sync.bridge import runner_of, unwrap
+from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
+from agi.core.dht.protocol.wire.snapshots import FORMATS
+
+Version: TypeAlias = tuple[int, ...]
+
+OLDEST, READS_LINKS, OPENS_FULL_STORE = (0, 7, 0), (0, 10, 0), (0, 10, 1)
+POLL_S = 1.0
+QUERY_S = 10.0
+
+
+@click.command()
+@click.argument("version")
+@wait_option(60.0)
+@cluster_options(timeout=False)
+def check_downgrade(version: str, wait: float) -> None:
+    """Confirm that the nodes can go back to a version.
+
+    Stop the programs that run transactions or jobs first. The command then waits until every node has responded and
+    has finished the commits that VERSION cannot read, including those that a crash has left behind. The result holds
+    until the next transaction. Exit code 13: it is not safe yet, and the output says why.
+
+    --json prints {"safe", "obstacles": [messages]}.
+
+    Example:
+
+        agi-dht check-downgrade 0.9.1
+    """
+    target = _parse(version)
+    if not wait > 0:
+        raise InvalidRequest(f"--timeout must be greater than 0; got {wait:g}")
+    end, clear_polls = time.monotonic() + wait, 0
+    with connected() as client:
+        while True:
+            states = runner_of(client)(_ask_all(core_of(unwrap(client)), max(QUERY_S, end - time.monotonic())))
+            found = [*obstacles(target, states), *_changes(client.topology())]
+            clear_polls = 0 if found else clear_polls + 1  # Repair may have copied a record between two answers.
+            if clear_polls == 2 or (found and time.monotonic() + POLL_S > end):
+                break
+            threading.Event().wait(POLL_S if found else 0)
+    verdict = f"it is {'not ' if found else ''}safe to go back to {version}"
+    output.result({"safe": not found, "obstacles": found}, "\n".join([verdict, *found]))
+    if found:
+        raise click.exceptions.Exit(NotReady.exit_code)
+
+
+def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
+    """Yields what keeps each node from going back, given its answer or error."""
+    for name, state in states.items():
+        if isinstance(state, InvalidRequest) and "unknown query" in state.message:
+            yield f"{name} runs a version that cannot check its data: run this before any node goes back"
+        elif isinstance(state, DHTError):
+            yield f"{name} cannot be checked, so start it or remove it: {state}"
+        else:
+            if state["links"] and target < READS_LINKS:
+                yield f"{name} has {output.keys_text(state['links'])} of unfinished commits: stop all transactions"
+            if state["is_full"] and target < OPENS_FULL_STORE:
+                yield f"{name} is full: make room, and run `agi-dht compact`"
+
+
+def _changes(topology: Any) -> list[str]:
+    return ["a membership change is in progress"] if topology["in_transition"] else []
+
+
+def _parse(version: str) -> Version:
+    if not re.fullmatch(r"\d{1,4}\.\d{1,4}(\.\d{1,4})?", version):
+        raise InvalidRequest(f"VERSION must look like 0.9.1; got {version!r:.40}")
+    if (numbers := (*map(int, version.split(".")), 0)[:3]) < OLDEST:
+        raise InvalidRequest(f"going back needs version 0.7.0 or later, or a copy of the old data; got {version}")
+    return numbers
+
+
+async def _ask_all(core: ClientCore, timeout_s: float) -> dict[str, Any]:
+    session = core.live()
+
+    async def ask(name: str) -> Any:
+        try:
+            return await session.query(name, FORMATS, timeout_s=timeout_s)
+        except DHTError as error:
+            return error
+
+    names = sorted(session.cluster.nodes)
+    return dict(zip(names, await asyncio.gather(*map(ask, names)), strict=True))
