@@ -251,11 +251,12 @@ bench-tls: $(STAMP)  ## throughput with and without TLS, and the cost of authori
 	@$(BIN)/python -m bench.tls $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(JSON),--json $(JSON))
 
-bench-growth: $(STAMP)  ## scalability: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, PLOTS=folder
+bench-growth: $(STAMP)  ## scalability, also of a batch of jobs: DIMENSIONS=nodes,keys, KEYS_MAX=10000000, QUICK=1, JSON=file, PLOTS=folder
 	@$(BIN)/python -m bench.growth $(if $(QUICK),--quick) $(if $(DIMENSIONS),--dimensions $(call list,$(DIMENSIONS))) \
 	  $(if $(KEYS_MAX),--keys-max $(KEYS_MAX)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \
 	  $(if $(FOLDER),--folder $(FOLDER)) $(if $(JSON),--json $(JSON)) $(if $(PLOTS),--plots $(PLOTS)) \
 	  $(if $(READ),--read $(READ))
+	@$(if $(READ)$(DIMENSIONS),true,$(BIN)/python -m bench.jobs --callers= --peers= --nodes 1 --batches $(if $(QUICK),$(call list,100 1000),$(call list,1000 10000 100000)))
 
 bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON
 	@scripts/bench_peers "$(VENV)" dist/peers

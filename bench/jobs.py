@@ -1,10 +1,11 @@
 """Measures the time from submitting a job to having its result, beside RQ and Celery on a real Redis.
 
-    python -m bench.jobs [--callers 1,32] [--seconds 5] [--nodes 1,3] [--json FILE]
+    python -m bench.jobs [--callers 1,32] [--batches 5000] [--seconds 5] [--nodes 1,3] [--peers RQ] [--json FILE]
 
-Each caller submits a job of 100 bytes, waits for its result, and repeats. The job returns its body. The CPU time is
-that of the callers, workers and servers together. Redis and the nodes sync each write. Each peer gets its cheapest
-worker: RQ's does not fork, and Celery's uses threads. `make bench-jobs` installs them.
+Each caller submits a job of 100 bytes, waits for its result, and repeats. A batch is submitted at once, and
+its results are gathered. The job returns its body. The CPU time is that of the callers, workers and servers together.
+Redis and the nodes sync each write. Each peer gets its cheapest worker: RQ's does not fork, and Celery's uses threads.
+`make bench-jobs` installs them.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +34,7 @@ from bench.queues import JOB, PROCESSES, WARM_S, redis_server
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
 
-RESULT_TIMEOUT_S = 60
+RESULT_TIMEOUT_S, BATCH_WORKERS = 60, 32
 Call = Callable[[], object]
 
 
@@ -131,15 +133,50 @@ def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, 
     }
 
 
-async def of_nodes(nodes: int, callers: int, seconds: float) -> dict[str, float]:
+def measure_batch(kind: str, address: str, count: int) -> dict[str, float]:
+    """Submits `count` jobs at once, and gathers their results."""
+    with ExitStack() as stack:
+        for _ in range(PROCESSES if kind == "rq" else 1):
+            command = [sys.executable, "-m", "bench.jobs", "--as", kind, address, str(BATCH_WORKERS)]
+            stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
+        with caller_of(kind, address) as call:
+            call()
+        began, before = time.monotonic(), cpu_s()
+        if gather(kind, address, count) != [JOB] * count:
+            raise RuntimeError("every job must return its body")
+        seconds, spent_s = time.monotonic() - began, cpu_s() - before
+    return {"jobs per second": round(count / seconds), "CPU ms per job": round(1000 * spent_s / count, 2)}
+
+
+def gather(kind: str, address: str, count: int) -> list[object]:
+    if kind == "dht":
+        with SyncDHTClient.open(address) as client:
+            queue = client.queue("bench")
+            return [job.result() for job in queue.as_completed(queue.submit_many([JOB] * count))]
+    if kind == "rq":
+        from redis import Redis
+        from rq import Queue
+
+        jobs = Queue(connection=Redis.from_url(address))
+        enqueued = jobs.enqueue_many([Queue.prepare_data("bench.jobs.echo", (JOB,)) for _ in range(count)])
+        return [job.latest_result(RESULT_TIMEOUT_S).return_value for job in enqueued]
+    from celery import group
+
+    signature = celery_app(address).signature
+    return list(group(signature("echo", (JOB,)) for _ in range(count))().get())
+
+
+async def of_nodes(nodes: int, run: Callable[[str, str], dict[str, float]]) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as directory:
         async with LocalCluster(nodes, Path(directory)) as cluster:
-            return await asyncio.to_thread(measure, "dht", ",".join(cluster.addresses), callers, seconds)
+            return await asyncio.to_thread(run, "dht", ",".join(cluster.addresses))
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--callers", default="1,32")
+    parser.add_argument("--batches", default="5000")
+    parser.add_argument("--peers", default="RQ,Celery")
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--nodes", default="1,3")
     parser.add_argument("--json", type=Path)
@@ -148,24 +185,30 @@ def main() -> None:
     given = parser.parse_args()
     if given.worker:
         return work(given.worker[0], given.worker[1], int(given.worker[2]))
+    runs: dict[str, Callable[[str, str], dict[str, float]]] = {}
+    for callers in map(int, filter(None, given.callers.split(","))):
+        runs[pages.callers(callers)] = partial(measure, callers=callers, seconds=given.seconds)
+    for count in map(int, filter(None, given.batches.split(","))):
+        runs[f"{count:,} at once"] = partial(measure_batch, count=count)
     found = {}
-    for callers in map(int, given.callers.split(",")):
+    for name, run in runs.items():
         for nodes in map(int, given.nodes.split(",")):
-            found[f"{pages.callers(callers)}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(
-                of_nodes(nodes, callers, given.seconds)
-            )
-        for peer in ("RQ", "Celery"):
+            found[f"{name}, {nodes} node{'s' * (nodes > 1)}"] = asyncio.run(of_nodes(nodes, run))
+        for peer in filter(None, given.peers.split(",")):
             with redis_server() as port:
-                address = f"redis://127.0.0.1:{port}"
-                found[f"{pages.callers(callers)}, {peer}"] = measure(peer.lower(), address, callers, given.seconds)
+                found[f"{name}, {peer}"] = run(peer.lower(), f"redis://127.0.0.1:{port}")
     print(provenance())
     for name, figures in found.items():
         print(f"{name:24}", ", ".join(f"{value} {what}" for what, value in figures.items()))
     if given.json:
         given.json.write_text(json.dumps(found, indent=1), "utf-8")
     if given.docs:
-        rows = [[name, *map(pages.rounded, figures.values())] for name, figures in found.items()]
-        pages.write(given.docs, "jobs", pages.table(["", *next(iter(found.values()))], rows))
+        columns = ["jobs per second", "median ms", "CPU ms per job"]
+        rows = [
+            [name, *(pages.rounded(row[each]) if each in row else "" for each in columns)]
+            for name, row in found.items()
+        ]
+        pages.write(given.docs, "jobs", pages.table(["", *columns], rows))
     return None
 
 

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.api.transactions import UNCOMMITTED, Transaction, read_committed
+from agi.core.dht.client.api.transactions import UNCOMMITTED, Transaction, begin_bulk, read_committed
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.wire.messages import Op, OpResult
@@ -24,6 +24,7 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.process import context_of
 from agi.core.dht.testing.scenario import Profile, Scenario
 from agi.core.dht.testing.simulation import Simulation
+from agi.core.dht.transactions.attempt import BULK_WINDOW
 from lab.fences import FencedHolders
 from lab.harness import ProgramsRun
 from lab.report import Report
@@ -75,6 +76,8 @@ class TransactionRun(ProgramsRun):
         self.crash_share = 0.05
         self.callers = sim.stream("callers").choice((2, 2, 6))
         self.pairs = sim.stream("pairs").random() < 0.4
+        self.bulk = sim.stream("bulk")
+        self.bulk_share = self.bulk.choice((0, 0, 0, 0.3))
         self.fenced = sim.stream("fences").random() < 0.3
         self.holders = FencedHolders(
             lambda text: report.findings.append(Finding("fence", text)), self.counts, lambda: self.stop
@@ -193,9 +196,17 @@ class TransactionRun(ProgramsRun):
         for name in written + blind:
             self.element += 1
             txn.appends[name] = self.element
+        is_bulk = self.bulk.random() < self.bulk_share
+        locked, padding = (
+            self.bulk.sample(names, self.bulk.randint(0, len(names))),
+            self.bulk.choice((0, 0, BULK_WINDOW)),
+        )
+        self.counts["bulk"] += is_bulk
 
         async def change(tx: Transaction) -> None:
             txn.reads = {}
+            if is_bulk:  # As at the Redis port. The padding spreads the lists over two windows of requests.
+                await begin_bulk(tx, locked)
             for name in names + blind:
                 found = await read_committed(tx, name)
                 txn.reads[name] = (
@@ -203,6 +214,8 @@ class TransactionRun(ProgramsRun):
                 )
             for name, element in txn.appends.items():
                 tx.put(name, shown((*txn.reads[name], element)))
+                for number in range(padding if is_bulk else 0):
+                    tx.put(f"padding:{number}", b"")
 
         await self._record(txn, lambda: client.transact(change, timeout=self.timeout_s))
 
