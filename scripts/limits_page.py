@@ -305,7 +305,7 @@ Values of up to 8 KiB are stored in tables, whose space returns only when a comp
 under 200 MiB may therefore have to lose most of its data first.
 
 A node has no reserve if its disk never had {size(2 * reserve.STEP_BYTES)} free, or if it has less than {size(reserve.DATA_BYTES_MIN)} of data and the disk filled up without
-warning. Other programs may also take the released space. The node then refuses deletes, too, until there is room for its
+warning. A closed local store has none if the disk filled up meanwhile. Other programs may also take the released space. The node then refuses deletes, too, until there is room for its
 log and {size(reserve.RESUME_SPARE_BYTES)} more.
 
 Network file systems and some quotas report a full disk late, and may drop writes that they had accepted. The node therefore keeps

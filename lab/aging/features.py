@@ -120,7 +120,10 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
     await queue.set_limits(running=2, per_second=100)
     await queue.schedule("tick", b"0", every=0.1)
     cancelled = await queue.submit(b"0", priority="low", key=f"k{n}")
-    await cancelled.cancel()
+    await queue.pause()
+    assert await cancelled.cancel() and await cancelled.retry() and await queue.is_paused()
+    await queue.cancel_many([cancelled])
+    await queue.resume()
     handles = [await queue.submit(b"70000", priority="high"), *await queue.submit_many([b"1", b"fails"])]
     await asyncio.sleep(0.1)
     job = await queue.take(timeout=WAIT_S)

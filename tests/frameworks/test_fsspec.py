@@ -245,6 +245,16 @@ def test_a_failure_of_another_block_does_not_drop_a_file(fs, caplog):
     assert caplog.messages == ["dht://deferred is unchanged, because its transaction was not committed"]
 
 
+def test_a_failed_parquet_write_keeps_the_old_file(root):
+    import pandas as pd
+
+    frame, url = pd.DataFrame({"at": pd.to_datetime([1], unit="ns")}), f"{root}/table.parquet"
+    frame.to_parquet(url)
+    with pytest.raises(ValueError, match="would lose data"):
+        frame.to_parquet(url, coerce_timestamps="ms")
+    assert len(pd.read_parquet(url)) == 1
+
+
 def test_large_reads_fill_the_cache_that_was_asked_for(fs):
     fs.pipe("f", LARGE)
     with fs.open("f", cache_type="blockcache") as file:

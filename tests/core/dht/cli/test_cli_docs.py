@@ -99,7 +99,7 @@ def test_the_api_page_shows_docstrings(name, expected, capfdbinary):
 
 
 def test_the_api_page_lists_each_client_call_under_one_task():
-    tasks = pages()["api"].read_text("utf-8").partition("## Public import paths")[0]
+    tasks = pages()["api"].read_text("utf-8").partition("## Effects on your process")[0]
     listed = re.findall(r"`(\w+)`", " ".join(re.findall(r"^\|[^|]+\|([^|]+)\|", tasks, re.M)))
     calls = {name for kind in (DHTClient, SyncDHTClient) for name, _ in inspect.getmembers(kind, inspect.isroutine)}
     assert sorted(listed) == sorted(name for name in calls if not name.startswith("_")), "update docs/api.md"

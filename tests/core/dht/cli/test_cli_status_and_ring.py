@@ -58,7 +58,11 @@ def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
     ]
     assert lines[0].split() == columns
     assert all("ready" in line and line.endswith("2/2") for line in lines[1:4])
-    assert lines[4:] == ["failures tolerated now: 1 (quorums are 2 of 3 replicas)", "replication is whole"]
+    assert lines[4:] == [
+        "failures tolerated now: 1 (quorums are 2 of 3 replicas)",
+        "the cluster is fully replicated",
+        "replication is whole",
+    ]
     one = dht("status", "--connect", f"127.0.0.1:1,{cluster.cluster.addresses[2]}")
     assert one.code == 0 and one.text.splitlines()[1].startswith("n0")
     assert one.err.startswith("no response from 127.0.0.1:1: ") and one.err.count("\n") == 1

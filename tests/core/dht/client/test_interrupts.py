@@ -18,6 +18,7 @@ from cluster import ThreadedCluster
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.sync import loop_thread
+from agi.core.dht.integrations.cache_base import harmless
 
 pytestmark = pytest.mark.posix
 
@@ -159,6 +160,20 @@ def test_a_transaction_with_stale_reads_does_not_run_again(client, error_type) -
     with handler_that_raises(error_type), pytest.raises(error_type):
         client.transact(change, timeout=WAIT_S)
     assert len(runs) == 1
+
+
+def test_a_watch_keeps_the_event_of_an_interrupted_call(client) -> None:
+    with client.watch("stored") as watch:
+        with client.watch("stored") as other:
+            other.next(WAIT_S)  # By now the first one has its event too.
+        with pytest.raises(TimeoutError), interrupted_by(client, TimeoutError()):
+            watch.next()
+        assert watch.next(WAIT_S).value == b"1"
+
+
+def test_a_cache_does_not_take_the_exception_for_its_own_failure(client) -> None:
+    with pytest.raises(TimeoutError), interrupted_by(client, TimeoutError()), harmless("it is a miss"):
+        client.get_entry("stored")
 
 
 def test_a_job_that_never_reached_the_caller_goes_back(client, monkeypatch) -> None:

@@ -65,7 +65,7 @@ class _ManifestFile(msgspec.Struct):
     checksum: str
     snapshot: msgspec.Raw
     needs: str = ""
-    """The first version that reads this format."""
+    """The first version that reads the snapshot, if that is known."""
 
 
 @contextlib.contextmanager
@@ -268,7 +268,8 @@ class BackupDirectory:
         """Completes a snapshot, once all of its files have been added."""
         body = msgspec.json.encode(manifest)
         number = FORMAT_WITH_LINKS if manifest.info.may_have_links else FORMAT
-        stored = _ManifestFile(number, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body), FIRST_VERSIONS[number])
+        needs = "" if manifest.info.may_have_links is None else FIRST_VERSIONS[number]
+        stored = _ManifestFile(number, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body), needs)
         with self.writing():
             if not os.path.samestat(os.fstat(self._lock), (self.path / BACKUP_MARKER).stat()):
                 raise FolderUnusable(f"{self.path} was replaced during the backup")

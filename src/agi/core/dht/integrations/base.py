@@ -100,7 +100,7 @@ class SharedClient:
         return unwrap(client) if isinstance(client, SyncDHTClient) else client
 
     def _connected(self) -> DHTClient | SyncDHTClient:
-        with greenlets.holding(self._lock):
+        with greenlets.once_free(self._lock):
             if self._closed:
                 raise ClientClosed(self._closed)
             if self._client is None:
@@ -146,7 +146,7 @@ class SharedClient:
         self._failed, self.store = None, self.store if self.connected else ""
 
     def close(self) -> None:
-        with greenlets.holding(self._lock):
+        with greenlets.once_free(self._lock):
             client, self._client = self._client, None
             self._closed = self._closed or "the client is closed"
         if isinstance(client, SyncDHTClient):

@@ -13,6 +13,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import DHTError, Unavailable
 from agi.core.dht.integrations.base import RECONNECT_S, Integration
 from agi.core.dht.runtime.retry import is_retryable
+from agi.core.dht.runtime.signal_handlers import is_from_handler
 from agi.core.dht.types import seconds_of
 
 T = TypeVar("T")
@@ -77,5 +78,7 @@ def harmless(result: str) -> Iterator[None]:
     the log."""
     try:
         yield
-    except Exception as error:  # noqa: BLE001  # The application can always do without the cache.
+    except Exception as error:  # The application can always do without the cache.
+        if is_from_handler(error):
+            raise
         log.warning("%s: %s", result, error or repr(error))

@@ -28,6 +28,7 @@ from agi.core.dht.integrations.cache_base import CachesValues
 from agi.core.dht.integrations.fingerprint import fingerprint_of_helpers
 from agi.core.dht.integrations.frameworks import needs, wrap_once
 from agi.core.dht.parts.escaping import part
+from agi.core.dht.runtime.signal_handlers import is_from_handler
 
 with needs("joblib"):
     from joblib import numpy_pickle, register_store_backend
@@ -126,7 +127,9 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
         try:
             numpy_pickle.dump(item, data := io.BytesIO(), compress=self.compress)
             self._results.write("/".join((self.location, *call_id, "output.pkl")), data.getvalue())
-        except Exception as error:  # noqa: BLE001  # A cache error must not lose the computed result.
+        except Exception as error:  # A cache error must not lose the computed result.
+            if is_from_handler(error):
+                raise
             warnings.warn(f"a result was not stored: {error}", CacheWarning, stacklevel=2)
 
     def clear_location(self, location: str) -> None:

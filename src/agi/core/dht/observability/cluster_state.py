@@ -239,9 +239,11 @@ class ClusterState:
             if self._shares_hosts:
                 yield f"hosts that may fail now: {self.hosts_tolerated}"
                 yield from self._host_advice()
+            if self.is_fully_replicated:
+                yield "the cluster is fully replicated"
             # Scripts match these words, so they stay as released.
             yield "replication is not whole:" if reasons else "replication is whole"
-            yield from reasons or ["the cluster is fully replicated"]
+            yield from reasons
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():

@@ -67,9 +67,9 @@ def result_of(future: Future[T]) -> T:
 
 
 def is_from_handler(error: BaseException) -> bool:
-    """Returns whether a signal handler raised the error. Requires `wrap_handlers`."""
-    code = _WrappedHandler.__call__.__code__
-    return any(frame.f_code is code for frame, _ in traceback.walk_tb(error.__traceback__))
+    """Returns whether a signal handler raised the error, either during a wait or after `wrap_handlers`."""
+    codes = Wakeup.wait.__code__, _WrappedHandler.__call__.__code__
+    return any(frame.f_code in codes for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def hide_from_handlers(variable: ContextVar[T | None]) -> None:

@@ -72,8 +72,8 @@ def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
         else:
             if state["links"] and target < READS_LINKS:
                 yield f"{name} has {output.keys_text(state['links'])} of unfinished commits: stop all transactions"
-            if state["is_full"] and target < OPENS_FULL_STORE:
-                yield f"{name} is full: make room, and run `agi-dht compact`"
+            if state["was_full"] and target < OPENS_FULL_STORE:
+                yield f"{name} has been full: make sure that it has room, and run `agi-dht compact`"
 
 
 def _changes(topology: Any) -> list[str]:

@@ -175,8 +175,9 @@ class SnapshotRound:
         taken_ms = max(reply["paused_at_ms"] for reply in cut.values())
         rank = max(taken_ms, after + 1, *(reply.get("rank", 0) + 1 for reply in prepared.values()))
         may_have_links = any(reply.get("links") != prepared[node].get("links") for node, reply in cut.items())
+        is_known = may_have_links or all("links" in reply for reply in cut.values())
         topology = next(iter(prepared.values()))["topology"]
-        self.info = SnapshotInfo(self.name, taken_ms, topology, sorted(cut), rank, may_have_links)
+        self.info = SnapshotInfo(self.name, taken_ms, topology, sorted(cut), rank, may_have_links if is_known else None)
 
     async def step(
         self,

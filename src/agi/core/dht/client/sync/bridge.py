@@ -84,7 +84,7 @@ class ReopenedAfterFork(SyncWrapper[S_co]):
         if (pid := os.getpid()) == self._pid or self._reopen is None:
             return self._original
         if pid not in self._reopened:
-            with greenlets.holding(self._reopening.setdefault(pid, threading.Lock())):
+            with greenlets.once_free(self._reopening.setdefault(pid, threading.Lock())):
                 if pid not in self._reopened:
                     self._reopened[pid] = self._resume(self._reopen())
         return self._reopened[pid]

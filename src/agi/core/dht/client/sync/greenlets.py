@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -48,14 +47,12 @@ class Wakeup:
         wait(self._ended)
 
 
-@contextmanager
-def holding(lock: threading.Lock) -> Iterator[None]:
-    """Holds a lock during a block that may switch greenlets. A lock that was made before gevent's patches, as under
-    `gunicorn --preload`, would block the whole thread, and so the greenlet that has to release it."""
+def once_free(lock: threading.Lock) -> threading.Lock:
+    """Returns a lock for a `with` block that may switch greenlets. A lock that was made before gevent's patches, as
+    under `gunicorn --preload`, would block the whole thread, and so the greenlet that has to release it."""
     while are_threads() and lock.locked():
         sys.modules["gevent"].sleep(LOCK_POLL_S)
-    with lock:
-        yield
+    return lock
 
 
 def wait(future: Future[Any], timeout_s: float | None = None) -> None:

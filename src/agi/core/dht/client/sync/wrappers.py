@@ -12,6 +12,7 @@ import math
 import os
 import threading
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
@@ -694,9 +695,23 @@ class _Subscription(ReopenedAfterFork[Subscribed]):
 class SyncWatch(_Subscription[Watch], Iterator[WatchEvent]):
     """An iterator over the latest state of each key that changes. Returned by `SyncDHTClient.watch`."""
 
+    def __init__(self, inner: Watch, call: CoroutineRunner, reopen: Callable[[], Watch] | None = None) -> None:
+        super().__init__(inner, call, reopen)
+        self._received: dict[int, deque[WatchEvent]] = {}
+        """By process. An event waits here for the next call if its own was interrupted."""
+
     def next(self, timeout: float | None = None) -> WatchEvent:
         """Returns the next event. Raises TimedOut after `timeout` seconds, and the errors of `SyncDHTClient.watch`."""
-        return self._call(self._inner.next(timeout))
+
+        async def receive() -> None:
+            if not received:
+                received.append(await inner.next(timeout))
+
+        inner, received = self._inner, self._received.setdefault(os.getpid(), deque())
+        while True:
+            self._call(receive())
+            with contextlib.suppress(IndexError):  # Another thread has taken it.
+                return received.popleft()
 
     def close(self) -> None:
         """Ends the watch. Closing twice is harmless."""

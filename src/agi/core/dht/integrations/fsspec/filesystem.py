@@ -564,7 +564,7 @@ class DHTFileSystem(AsyncFileSystem):
         expiry time, unless `ttl_seconds` is set. A writer that is suspended, for however long, stores the whole file or
         gets an error, provided that `expiry.parts_interval_ms` is at least an hour.
 
-        A file is discarded if its `with` block raises, or that of a context manager whose `__exit__` closes it. In
+        A file is discarded if its `with` block raises, or that of the fsspec, pandas or PyArrow object that owns it. In
         the following cases the file cannot detect the exception, and stores what was written:
 
         - It was opened through `simplecache::`.

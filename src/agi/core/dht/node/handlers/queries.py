@@ -148,7 +148,9 @@ class Queries:
         return reply.body
 
     async def _formats(self) -> dict[str, int]:
-        return {"links": await self._node.reclaimer.scan.count_links(), "is_full": self._node.store.short is not None}
+        node = self._node
+        was_full = any(marks.closed < marks.reclaimed for _, _, marks in node.replica.watermarks.spans)  # (G6)
+        return {"links": await node.reclaimer.scan.count_links(), "was_full": was_full or node.store.short is not None}
 
     def _count(self, session: PeerSession, packed: bytes) -> int:
         """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients
