@@ -244,8 +244,8 @@ bench-jobs: dist/redis/.installed system-packages  ## submit-to-result against R
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
 	@$(BIN)/python -m bench.watching --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)
 
-bench-search: $(STAMP)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS
-	@$(BIN)/python -m bench.search --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS))
+bench-search: $(STAMP) $(if $(DATA),dist/frameworks/.installed)  ## vector search against Chroma, pgvector and Redis: SERVERS=directory of their binaries, ITEMS. Keyword search: DATA=file
+	@$(if $(DATA),dist/frameworks/bin/python -m bench.keywords $(DATA),$(BIN)/python -m bench.search --items $(or $(ITEMS),8000) $(if $(SERVERS),--servers $(SERVERS)))
 
 bench-tls: $(STAMP)  ## throughput with and without TLS, and the cost of authorization: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.tls $(if $(ROUNDS),--rounds $(ROUNDS)) $(if $(SECONDS),--seconds $(SECONDS)) \

@@ -1,7 +1,7 @@
-"""Answers questions from this project's documentation with semantic search, through a node failure.
+"""Answers questions from this project's documentation with hybrid search, through a node failure.
 
 Run `python examples/answer_from_docs.py`. It starts a three-node cluster and kills one node. It requires `pip install
-'agi-hpc[search]' onnxruntime 'tokenizers<1' huggingface_hub`, and downloads a small public model (23 MB).
+'agi-hpc[keywords]' onnxruntime 'tokenizers<1' huggingface_hub`, and downloads a small public model (23 MB).
 """
 
 import asyncio
@@ -57,18 +57,20 @@ async def main() -> None:
     embed, texts = Embedder(), paragraphs()
     with tempfile.TemporaryDirectory() as folder:
         async with LocalCluster(3, Path(folder)) as cluster, DHTClient.open(",".join(cluster.addresses)) as client:
-            docs = await client.collection("docs:", dims=384, model=MODEL)
+            docs = await client.collection("docs:", dims=384, model=MODEL, language="english")
             for at in range(0, len(texts), 32):
                 some = dict([*texts.items()][at : at + 32])
                 vectors = embed([text for _, text in some.values()])
                 items = zip(some.items(), vectors, strict=True)
-                await docs.put_many({k: NewItem(v, text.encode(), {"page": page}) for (k, (page, text)), v in items})
+                await docs.put_many(
+                    {k: NewItem(v, text.encode(), {"page": page}, text) for (k, (page, text)), v in items}
+                )
             print(f"{len(texts)} paragraphs are stored")
             for number, question in enumerate(QUESTIONS):
                 if number == 1:
                     await cluster.kill(0)
                     print("(a node was killed, and the others keep serving)")
-                best = (await docs.search(embed([question])[0], 1))[0]
+                best = (await docs.search(embed([question])[0], 1, text=question))[0]
                 print(f"\n{question}\n  docs/{best.fields['page']}.md: {best.value.decode()[:160]} ...")
 
 

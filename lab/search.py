@@ -1,7 +1,8 @@
-"""Simulates vector search under a seed's faults.
+"""Simulates vector and keyword search under a seed's faults.
 
 Each client writes its own items sequentially and searches those of all clients, so the items that a search must find
 are known. An item whose last write has an unknown outcome may be missing, or found in any of its states.
+With a language, an item's text is one of a few words.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from unittest import mock
 from agi.core.dht.client import Collection, DHTClient, Hit
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, NotReady, Unavailable
 from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, Definition, pack_item, vectors_of
+from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, SIMPLE, Definition, pack_item, vectors_of
 from agi.core.dht.protocol.wire.search_messages import ReplicaNearest
 from agi.core.dht.search import loading
 from agi.core.dht.search.index import Index, vector_of
@@ -28,7 +29,7 @@ from agi.core.dht.testing.simulation import Simulation
 from lab.harness import ProgramsRun
 from lab.report import Report
 
-DIMS = 3
+DIMS, WORDS = 3, 3
 EQUAL = 1e-4
 """Tolerance for comparing scores."""
 SAME_S = 5.0
@@ -69,6 +70,8 @@ class SearchRun(ProgramsRun):
         self.keys: dict[str, OwnKey] = {}
         self.number = 0
         self.models: set[str] = set()
+        self.texts = sim.stream("texts")
+        self.language = self.texts.choice(("", SIMPLE))
         self.short_of_memory = sim.stream("memory").choice((0.0, 0.0, 0.01))
         """The probability that an index update runs out of memory."""
         hosts = [self.cluster.client_host(f"c{number}") for number in range(rng.choice((2, 3)))]
@@ -103,7 +106,7 @@ class SearchRun(ProgramsRun):
     async def _defined(self, client: DHTClient, model: str) -> Collection:
         """Opens the collection. Each client proposes its own model, but all must end up with the first one's (M10)."""
         try:
-            items = await client.collection("item:", dims=DIMS, model=model)
+            items = await client.collection("item:", dims=DIMS, model=model, language=self.language)
         except InvalidRequest:
             return await client.collection("item:")
         self.models.add(model)
@@ -140,17 +143,17 @@ class SearchRun(ProgramsRun):
     async def _store(
         self, client: DHTClient, items: Collection, name: str, key: OwnKey, written: ItemWrite, what: float
     ) -> None:
-        value = b"%d" % written.number
+        value, text = b"%d" % written.number, _word(written.number) if self.language else None
         call: Callable[[], Awaitable[object]]
         if written.vector is None:
             call = partial(items.delete, name, timeout=self.timeout_s)
         elif what < 0.1:  # From then on the key is under consensus.
-            call = partial(client.compare_and_set, f"item:{name}", None, items.packed(written.vector, value))
+            call = partial(client.compare_and_set, f"item:{name}", None, items.packed(written.vector, value, text=text))
         elif what < 0.15:
             await self._store_broken(client, name)
             return
         else:
-            call = partial(items.put, name, written.vector, value, timeout=self.timeout_s)
+            call = partial(items.put, name, written.vector, value, text=text, timeout=self.timeout_s)
         if key.writes:
             key.writes[-1].until = self.sim.now
         key.writes.append(written)
@@ -178,19 +181,33 @@ class SearchRun(ProgramsRun):
             await self._find(items, _vector(rng), rng.choice((1, 2, 5, 100)), self.timeout_s)
 
     async def _find(self, items: Collection, query: Vector, k: int, timeout_s: float) -> DHTError | None:
-        began = self.sim.now
+        began, word = self.sim.now, _word(self.texts.randrange(WORDS))
+        kind = self.texts.choice(("vector", "hybrid", "keywords")) if self.language else "vector"
+
+        def score_of(written: ItemWrite) -> float:
+            assert written.vector is not None
+            if kind != "keywords":
+                return _cosine(written.vector, query)
+            return -math.inf if _word(written.number) != word else hits[0].score if hits else 1  # All matches tie.
+
         try:
-            hits = await items.search(query, k, timeout=timeout_s)
+            if kind == "keywords":
+                hits = await items.search(k=k, text=word, timeout=timeout_s)
+            elif kind == "hybrid":  # Without a weight, the score does not depend on which replica has counted.
+                hits = await items.search(query, k, text=word, keyword_weight=0, timeout=timeout_s)
+            else:
+                hits = await items.search(query, k, timeout=timeout_s)
         except (Unavailable, ClockSkew) as error:
             self.counts[f"search {type(error).__name__}"] += 1
             return error
         self.counts["searches"] += 1
-        wrong = self._judged(hits, query, k, began)
+        self.counts[f"{kind} searches"] += 1
+        wrong = self._judged(hits, score_of, k, began)
         if wrong:
             self.report.findings.append(Finding("search", f"{began:.4f} to {self.sim.now:.4f}, {k} items: {wrong}"))
         return None
 
-    def _judged(self, hits: list[Hit], query: Vector, k: int, began: float) -> str:
+    def _judged(self, hits: list[Hit], score_of: Callable[[ItemWrite], float], k: int, began: float) -> str:
         """Returns what is wrong with a search result, or ""."""
         if [hit.score for hit in hits] != sorted((hit.score for hit in hits), reverse=True) or len(hits) > k:
             return "the hits are not sorted by score"
@@ -200,8 +217,8 @@ class SearchRun(ProgramsRun):
             written = next((each for each in key.writes if b"%d" % each.number == hit.value), None) if key else None
             if key is None or written is None or written.vector is None:
                 return f"{name} has never had {hit.value!r}"
-            if abs(_cosine(written.vector, query) - hit.score) > EQUAL:
-                return f"{name} has the text {hit.value!r}, but another vector"
+            if abs(score_of(written) - hit.score) > EQUAL:
+                return f"{name} has the text {hit.value!r}, but the score {hit.score}"
             later = key.writes[key.writes.index(written) + 1 :]
             if any(each.since < began for each in later):
                 return f"{name} shows {hit.value!r}, which was replaced"
@@ -210,7 +227,7 @@ class SearchRun(ProgramsRun):
             if key.unsure or name in found or not key.writes:
                 continue
             last = next((each for each in key.writes if each.since < began and each.until > self.sim.now), None)
-            if last is not None and last.vector is not None and _cosine(last.vector, query) > least + EQUAL:
+            if last is not None and last.vector is not None and score_of(last) > least + EQUAL:
                 return f"{name} is missing, which has had {last.number} since {last.since:.4f}"
         return ""
 
@@ -248,6 +265,10 @@ class SearchRun(ProgramsRun):
         fresh.take({key: record for key, record in records if record is not None})
         held = set(fresh.compare(fresh.begin(b"item:", b"item;", now_ms), vector_of(query), HITS_MAX)[0])
         return "" if named == held else f"{sorted(named - held)} too many, and not {sorted(held - named)}"
+
+
+def _word(number: int) -> str:
+    return f"word{number % WORDS}"
 
 
 def _vector(rng: random.Random) -> Vector:

@@ -45,7 +45,7 @@ from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
-from agi.core.dht.search import filters, manager
+from agi.core.dht.search import analysis, filters, manager
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.rocksdb import engine, key_filter
 from agi.core.dht.transactions import attempt
@@ -91,7 +91,8 @@ described in [configuration.md](configuration.md).
 | Results of a vector search | 1 to {vectors.HITS_MAX:,} per page | `InvalidRequest` |
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB | `InvalidRequest` |
 | Vectors per item | {vectors.VECTORS_MAX:,}, of up to {vectors.DIMS_MAX:,} dimensions each | `InvalidRequest` |
-| Metadata and vectors of an item | {size(types.VALUE_BYTES_MAX)}. Inside lists and dicts, numbers and non-ASCII text may take twice their size | searches omit the item, and the client logs a warning |
+| Text of an item or a query | {analysis.TEXT_CHARACTERS_MAX:,} characters, and {analysis.TERMS_MAX:,} different terms | `InvalidRequest` |
+| Metadata, vectors and terms of an item | {size(types.VALUE_BYTES_MAX)}. Inside lists and dicts, numbers and non-ASCII text may take twice their size | searches omit the item, and the client logs a warning |
 | Hits of one page of a search | what fits in one reply | `InvalidRequest`; request smaller pages |
 | Timeout of a call | above 0, at most {types.TIMEOUT_S_MAX:g} s | `InvalidRequest` |
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |

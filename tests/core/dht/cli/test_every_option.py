@@ -117,7 +117,8 @@ VALUES = {
     "--per-host": "3", "--port": "7", "--prefix": "other:", "--rack": "r", "--range": "0-7", "--read": "x",
     "--remove": "h", "--replace": "n7", "--rounds": "7", "--rsh": "rsh", "--seconds": "7", "--set": "node.rack=r",
     "--snapshot": "name", "--sort": "keys", "--start": "l", "--storage": "memory", "--to": "new.json", "--ttl": "700",
-    "--redis-socket": "redis.sock", "--cancel": "7" * 24, "--job": "7" * 24, "--state": "done", "--retry": "7" * 24,
+    "--redis-socket": "redis.sock", "--cancel": "7" * 24, "--job": "7" * 24, "--state": "done",
+    "--text": "tea", "--keyword-weight": "0.7", "--text-field": "f", "--language": "english", "--retry": "7" * 24,
     "--under": "z", "--update": "a", "--value-bytes": "7", "--value-field": "id", "--vector": "vector.json",
     "--wait": "7", "--weight": "7", "--where": '{"f": 7}', "--workload": "c", "--write": "x", "--zone": "z",
 }  # fmt: skip

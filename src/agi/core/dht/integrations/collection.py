@@ -9,6 +9,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
+from msgspec import structs
+
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
 from agi.core.dht.client.api.search import (
     check_dims,
@@ -24,7 +26,7 @@ from agi.core.dht.client.api.search import (
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.protocol.formats.vectors import HITS_MAX, REPLY_TOO_LARGE, Definition, Vector, item_of
+from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, REPLY_TOO_LARGE, Definition, Vector, item_of
 from agi.core.dht.search.filters import Filter
 
 log = logging.getLogger("agi.core.dht.integrations")
@@ -76,6 +78,20 @@ class OwnCollection:
             for name in hidden_by_older_nodes(collection, some):
                 log.warning("%r exceeds 8 MiB, so searches may miss it until no node runs version 0.7", name)
 
+    async def index_texts(self, language: str, text_of: Callable[[CollectionItem], str]) -> int:
+        """Gives the collection a language, indexes the integration's items, and returns how many it has changed."""
+        start, keys = await self._keys.start(), self._keys
+
+        async def index(client: DHTClient, timeout: float | None) -> int:
+            await open_collection(client, start, timeout=timeout, nests=True)  # A language alone would create it.
+            collection = await open_collection(client, start, timeout=timeout, language=language, nests=True)
+            return await collection.index_texts(lambda item: text_of(item) if keys.owns_key(start + item.key) else None)
+
+        self._opened = None
+        with suppress(NotFound):
+            return await keys.call_with_retries(index)
+        return 0
+
     async def check_prefix(self) -> None:
         """Raises InvalidRequest if another collection's items could be mistaken for the integration's."""
         start = await self._keys.start()
@@ -84,18 +100,20 @@ class OwnCollection:
     async def search(
         self,
         definition: Definition,
-        vector: Vector,
+        vector: Vector | None,
         k: int,
         where: Mapping[str, Any],
         fits: Callable[[Hit], bool],
         under: str = "",
+        text: str | None = None,
+        keyword_weight: float | None = None,
     ) -> list[Hit]:
-        """Returns the `k` nearest items that fit."""
+        """Returns the `k` best items that fit."""
         where = _filter_for_nodes(where)
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
             collection = await self._open_to_read(definition, client, timeout, under)
-            search = partial(collection.search, under=under, timeout=timeout)
+            search = partial(collection.search, under=under, timeout=timeout, text=text, keyword_weight=keyword_weight)
             try:
                 return await search(vector, size, where=where, after=last)
             except ProtocolMismatch:  # Nodes of version 0.7 know only basic filters, and a search's first page.
@@ -131,7 +149,7 @@ class OwnCollection:
             return await self._collect(page, limit, fits)
         async for entry in self._keys.iterate_entries(page_size=1):
             if (item := item_of(entry.value)) is not None:
-                sampled = Definition(item.dims)
+                sampled = Definition.of_index(item.dims, COSINE)
                 return await self._collect(page, limit, fits)
         return []
 
@@ -173,10 +191,16 @@ class OwnCollection:
         self, wanted: Definition | None, client: DHTClient, timeout: float | None, under: str = ""
     ) -> Collection:
         try:
-            return await self._open(wanted, client, timeout, writes=False)
+            collection = await self._open(wanted, client, timeout, writes=False)
+            if wanted is None or collection.definition.language or not wanted.language:
+                return collection  # Otherwise no writer has recorded the language yet.
         except NotFound:
             if wanted is None:
                 raise
+        if not wanted.dims:  # A search for keywords alone suits items with any dimensions.
+            async for entry in self._keys.iterate_entries(page_size=1):
+                wanted = structs.replace(wanted, dims=item.dims) if (item := item_of(entry.value)) else wanted
+                break
         return await open_without_definition(
             client, await self._keys.start(), wanted, timeout, self._keys.owns_key, under
         )
@@ -184,7 +208,8 @@ class OwnCollection:
     async def _open_to_write(self, wanted: Definition, client: DHTClient, timeout: float | None) -> Collection:
         try:
             collection = await self._open(wanted, client, timeout, writes=False)
-            if collection.definition.model or not wanted.model:
+            known = collection.definition
+            if (known.model or not wanted.model) and (known.language or not wanted.language):
                 return collection
         except NotFound:  # Check the items of a loaded dump, which a definition with other dimensions would hide.
             with suppress(AccessDenied):
@@ -198,7 +223,11 @@ class OwnCollection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
             known = expected_definition(collection)
-            if wanted is None or (known.fits(wanted) and (known.model or not wanted.model)):
+            if wanted is None or (
+                known.fits(structs.replace(wanted, dims=wanted.dims or known.dims))
+                and (known.model or not wanted.model)
+                and wanted.language in ("", known.language)
+            ):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await verify(collection, timeout)
                     return collection
@@ -206,6 +235,8 @@ class OwnCollection:
         if wanted is None:
             collection = await opening()
         else:
-            collection = await opening(dims=wanted.dims, metric=wanted.metric, model=wanted.model)
+            collection = await opening(
+                dims=wanted.dims, metric=wanted.metric, model=wanted.model, language=wanted.language
+            )
         self._opened = client, collection
         return collection

@@ -955,14 +955,17 @@ class CollectionRequest(_message.Message):
     DIMS_FIELD_NUMBER: _builtins.int
     METRIC_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
     collection: _builtins.str
     """The key prefix of all items in the collection."""
     dims: _builtins.int
-    """The number of dimensions of each vector. 0 returns the definition of an existing collection."""
+    """The number of dimensions of each vector. With 0 and no language, the collection must exist."""
     metric: _builtins.str
     """The similarity metric: `cosine`, `dot` or `euclid`. Empty means `cosine`."""
     model: _builtins.str
     """The name of the embedding model. Callers that specify a different one are then rejected."""
+    language: _builtins.str
+    """Enables keyword search: a stemmer's name, such as `english`, or `simple`, which only splits words."""
     def __init__(
         self,
         *,
@@ -970,10 +973,11 @@ class CollectionRequest(_message.Message):
         dims: _builtins.int = ...,
         metric: _builtins.str = ...,
         model: _builtins.str = ...,
+        language: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "dims", b"dims", "metric", b"metric", "model", b"model"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["collection", b"collection", "dims", b"dims", "language", b"language", "metric", b"metric", "model", b"model"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -986,19 +990,22 @@ class CollectionResponse(_message.Message):
     DIMS_FIELD_NUMBER: _builtins.int
     METRIC_FIELD_NUMBER: _builtins.int
     MODEL_FIELD_NUMBER: _builtins.int
+    LANGUAGE_FIELD_NUMBER: _builtins.int
     dims: _builtins.int
     metric: _builtins.str
     model: _builtins.str
+    language: _builtins.str
     def __init__(
         self,
         *,
         dims: _builtins.int = ...,
         metric: _builtins.str = ...,
         model: _builtins.str = ...,
+        language: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dims", b"dims", "metric", b"metric", "model", b"model"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dims", b"dims", "language", b"language", "metric", b"metric", "model", b"model"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1016,11 +1023,14 @@ class PutItemsRequest(_message.Message):
         VECTOR_FIELD_NUMBER: _builtins.int
         VALUE_FIELD_NUMBER: _builtins.int
         FIELDS_FIELD_NUMBER: _builtins.int
+        TEXT_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         """The item's key, without the collection's prefix."""
         value: _builtins.bytes
         fields: _builtins.str
         """Metadata for filtering: a JSON object. A date is written as {"$date": "2026-03-01"}, here and in filters."""
+        text: _builtins.str
+        """A text to index for keyword search. It is not stored."""
         @_builtins.property
         def vector(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
             """Its vector, or several concatenated vectors, in which case the nearest one is scored."""
@@ -1032,10 +1042,11 @@ class PutItemsRequest(_message.Message):
             vector: _abc.Iterable[_builtins.float] | None = ...,
             value: _builtins.bytes = ...,
             fields: _builtins.str = ...,
+            text: _builtins.str = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "key", b"key", "value", b"value", "vector", b"vector"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "key", b"key", "text", b"text", "value", b"value", "vector", b"vector"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1088,6 +1099,8 @@ class SearchRequest(_message.Message):
     UNDER_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    KEYWORD_WEIGHT_FIELD_NUMBER: _builtins.int
     collection: _builtins.str
     limit: _builtins.int
     """The maximum number of hits, 1 to 1000, or 0 for 10."""
@@ -1096,11 +1109,15 @@ class SearchRequest(_message.Message):
     under: _builtins.str
     """Search only items whose keys have this prefix."""
     consistency: Global___Consistency.ValueType
+    text: _builtins.str
+    """Finds the items that have any of its words, ranked by BM25. With a vector too, the search is hybrid."""
+    keyword_weight: _builtins.float
+    """The text's share of a hybrid score, from 0 to 1. The default is 0.5."""
     @_builtins.property
     def vector(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]: ...
     @_builtins.property
     def after(self) -> Global___SearchResponse.Hit:
-        """The last hit of the same search's previous page. Only its key and score are read."""
+        """The last hit of the same search's previous page. Only its key, score and weights are read."""
 
     def __init__(
         self,
@@ -1112,12 +1129,21 @@ class SearchRequest(_message.Message):
         under: _builtins.str = ...,
         consistency: Global___Consistency.ValueType = ...,
         after: Global___SearchResponse.Hit | None = ...,
+        text: _builtins.str | None = ...,
+        keyword_weight: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_keyword_weight", b"_keyword_weight", "_text", b"_text", "after", b"after", "keyword_weight", b"keyword_weight", "text", b"text"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "collection", b"collection", "consistency", b"consistency", "limit", b"limit", "under", b"under", "vector", b"vector", "where", b"where"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_keyword_weight", b"_keyword_weight", "_text", b"_text", "after", b"after", "collection", b"collection", "consistency", b"consistency", "keyword_weight", b"keyword_weight", "limit", b"limit", "text", b"text", "under", b"under", "vector", b"vector", "where", b"where"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__keyword_weight: _TypeAlias = _typing.Literal["keyword_weight"]  # noqa: Y015
+    _WhichOneofArgType__keyword_weight: _TypeAlias = _typing.Literal["_keyword_weight", b"_keyword_weight"]  # noqa: Y015
+    _WhichOneofReturnType__text: _TypeAlias = _typing.Literal["text"]  # noqa: Y015
+    _WhichOneofArgType__text: _TypeAlias = _typing.Literal["_text", b"_text"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__keyword_weight) -> _WhichOneofReturnType__keyword_weight | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__text) -> _WhichOneofReturnType__text | None: ...
 
 Global___SearchRequest: _TypeAlias = SearchRequest  # noqa: Y015
 
@@ -1134,6 +1160,7 @@ class SearchResponse(_message.Message):
         FIELDS_FIELD_NUMBER: _builtins.int
         RECORD_FIELD_NUMBER: _builtins.int
         LARGE_FIELD_NUMBER: _builtins.int
+        WEIGHTS_FIELD_NUMBER: _builtins.int
         key: _builtins.str
         score: _builtins.float
         """A higher score means more similar."""
@@ -1141,6 +1168,8 @@ class SearchResponse(_message.Message):
         """The item's metadata as a JSON object."""
         large: _builtins.bool
         """The item is stored in chunks, so its value is omitted."""
+        weights: _builtins.bytes
+        """In the last hit of a keyword search: the weights of its terms, which keep the next page's scores consistent."""
         @_builtins.property
         def record(self) -> Global___Record: ...
         def __init__(
@@ -1151,10 +1180,11 @@ class SearchResponse(_message.Message):
             fields: _builtins.str = ...,
             record: Global___Record | None = ...,
             large: _builtins.bool = ...,
+            weights: _builtins.bytes = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "key", b"key", "large", b"large", "record", b"record", "score", b"score"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["fields", b"fields", "key", b"key", "large", b"large", "record", b"record", "score", b"score", "weights", b"weights"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

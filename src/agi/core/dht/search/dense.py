@@ -95,6 +95,15 @@ class DenseVectors:
             limit += int(np.count_nonzero(scores >= ceiling - error))
         return self._rank(query, found[scores >= self._threshold(query, scores, limit)], limit)
 
+    def estimate_cosines(self, query: Array, rows: int, fitting: Array) -> tuple[Array, Array, float]:
+        """Returns the eligible rows in ascending order, their estimated scores, and by how much those can be wrong."""
+        query = unit(query[None])[0]
+        return *self._estimate(query, rows, rows, fitting), self._error(query, 1)
+
+    def cosines(self, query: Array, rows: Array) -> Array:
+        """Returns the exact scores of these rows, which must be sorted."""
+        return self._exact(unit(query[None])[0], rows)
+
     def _estimate(self, query: Array, limit: int, rows: int, fitting: Array | None) -> tuple[Array, Array]:
         """Returns the eligible rows that may be among the best `limit`, in ascending order, and their estimates."""
         found, scores, least = [np.zeros(0, int)], [np.zeros(0, np.float32)], -inf
@@ -134,13 +143,17 @@ class DenseVectors:
 
     def _rank(self, query: Array, rows: Array, limit: int) -> tuple[Array, Array]:
         """Scores these rows, which must be sorted. Returns the best `limit` and any that tie with the last."""
-        scores, size = np.empty(len(rows), np.float32), self._slice_rows
-        for at in range(0, len(rows), size):
-            scores[at : at + size] = _scores(self._metric, self._vectors(rows[at : at + size]), query)
+        scores = self._exact(query, rows)
         order = np.argsort(-scores, kind="stable")
         if limit < len(order):
             order = order[: np.count_nonzero(scores >= scores[order[limit - 1]])]
         return rows[order], scores[order]
+
+    def _exact(self, query: Array, rows: Array) -> Array:
+        scores, size = np.empty(len(rows), np.float32), self._slice_rows
+        for at in range(0, len(rows), size):
+            scores[at : at + size] = _scores(self._metric, self._vectors(rows[at : at + size]), query)
+        return scores
 
     def _vectors(self, rows: Array) -> Array:
         """Returns the vectors of these rows, which must be sorted."""

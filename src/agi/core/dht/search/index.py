@@ -1,17 +1,17 @@
 """The in-memory index of one collection at one node.
 
-Each vector has a row. A search runs on a snapshot of the rows, partly in a thread, so rows that are freed in the
-meantime are reused only after it ends.
+Each vector has a row, and so does an item without one. A search runs on a snapshot of the rows, partly in a
+thread, so rows that are freed in the meantime are reused only after it ends.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import compress, groupby, islice
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import numpy as np
 from numpy.typing import ArrayLike
@@ -21,11 +21,13 @@ from agi.core.dht.parts.large import inline_part
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, expires_ms_of
 from agi.core.dht.protocol.formats.vectors import Definition, Rank, sections_of, single_head
 from agi.core.dht.protocol.registers.consensus import is_register, state_of
+from agi.core.dht.search.bm25 import KeywordQuery
 from agi.core.dht.search.columns import Array, Metadata, grown
 from agi.core.dht.search.dense import is_comparable, matrix_of
 from agi.core.dht.search.faiss_index import FaissVectors
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.search.key_order import KeyOrder
+from agi.core.dht.search.postings import Postings, PostingsSnapshot
 
 KEY_BYTES = 210
 """Approximate Python overhead per key, in addition to the arrays."""
@@ -49,8 +51,22 @@ _HEADS = np.dtype(
 )
 """The start of a plain record (protocol/formats/record.py) that holds an item (protocol/formats/vectors.py)."""
 
-_Item: TypeAlias = tuple[bytes, bytes, int, bytes, bytes]
-"""An item on its way into the index: key, version, expiry time, encoded metadata and vectors."""
+_NO_VECTOR = bytes(4)
+"""Stands in for the vector in a collection without dimensions."""
+FUSION_ERROR = 2.0**-22
+"""By how much the rounding of a hybrid score can add to the error of its estimate."""
+
+
+class _Item(NamedTuple):
+    """An item on its way into the index. It is not `current` if a transaction is writing or may restore it."""
+
+    key: bytes
+    version: bytes
+    expires_ms: int
+    fields: bytes
+    terms: bytes
+    is_current: bool
+    vectors: bytes
 
 
 class IndexSnapshot(NamedTuple):
@@ -94,15 +110,20 @@ class Index:
     Args:
         horizon_ms: items under consensus are omitted if they have expired by then. Unlike plain ones, they keep their
             value in the store until they are garbage-collected.
+        token_of: returns a key's position on the hash ring.
     """
 
-    def __init__(self, definition: Definition, horizon_ms: int = 0) -> None:
+    def __init__(
+        self, definition: Definition, horizon_ms: int = 0, token_of: Callable[[bytes], int] = lambda key: 0
+    ) -> None:
+        self.postings = Postings()
+        self._token_of = token_of
         self._horizon_ms = horizon_ms
         self.complete_from_ms = 0
-        self._dims = definition.dims
+        self._item_dims, self._dims = definition.dims, definition.dims or 1
         self.skipped = 0
         self.metadata = Metadata()
-        self._dense = FaissVectors(definition)
+        self._dense = FaissVectors(Definition(self._dims, definition.metric))
         self._keys: list[bytes] = []
         self._rows: dict[bytes, tuple[int, ...]] = {}
         self._order = KeyOrder(self._keys)
@@ -125,7 +146,7 @@ class Index:
     @property
     def size_bytes(self) -> int:
         """The approximate memory usage."""
-        arrays = self._versions.nbytes + self._expires.nbytes + self._used.nbytes
+        arrays = self._versions.nbytes + self._expires.nbytes + self._used.nbytes + self.postings.size_bytes
         return self._dense.size_bytes + self.metadata.size_bytes + arrays + KEY_BYTES * len(self._rows)
 
     @property
@@ -170,7 +191,7 @@ class Index:
                         if 0 < each.expires_ms <= self._horizon_ms:
                             self.complete_from_ms = max(self.complete_from_ms, each.expires_ms)
                         else:
-                            self._decode(items, key, record, each.value, 0, each.expires_ms)
+                            self._decode(items, key, record, each.value, 0, each.expires_ms, is_current=each is state)
             except StorageCorrupt:
                 self.skipped += 1
         if items and not self._add(items):
@@ -184,7 +205,7 @@ class Index:
         keys, values, size = [*records], [*records.values()], 4 * self._dims
         heads = np.array(values, f"S{_HEADS.itemsize}").view(_HEADS)
         starts = heads["fields_size"].astype(int) + _HEADS.itemsize
-        usual = (heads["head"] == single_head(self._dims)) & ((heads["flags"] | EXPIRES) == EXPIRES)
+        usual = (heads["head"] == single_head(self._item_dims)) & ((heads["flags"] | EXPIRES) == EXPIRES)
         usual &= starts + size <= np.fromiter(map(len, values), int)
         usual &= ~np.fromiter(map(self._rows.__contains__, keys), bool)
         others = dict(compress(records.items(), (~usual).tolist()))
@@ -201,17 +222,30 @@ class Index:
         fields = [each[first:at] for each, at in zip(values, offsets, strict=True)]
         rows = self._fill(keys, heads["version"], np.where(heads["flags"], heads["expires"], 0), fields, vectors)
         self._rows.update(zip(keys, zip(rows), strict=True))
+        for row in rows if self.postings.size_bytes else ():
+            self.postings.put(row, b"", row, None)
         return others
 
-    def _decode(self, items: list[_Item], key: bytes, record: bytes, value: bytes, at: int, expires_ms: int) -> None:
+    def _decode(
+        self,
+        items: list[_Item],
+        key: bytes,
+        record: bytes,
+        value: bytes,
+        at: int,
+        expires_ms: int,
+        *,
+        is_current: bool = True,
+    ) -> None:
         """Appends the item that starts at offset `at` of a value, if there is one. Raises StorageCorrupt."""
         sections = sections_of(value, at)
         if sections is None and (inline := inline_part(value, at)):
             sections = sections_of(value := inline)
         if sections is not None:
-            dims, fields, vectors, end = sections
-            if dims == self._dims:
-                items.append((key, record[:VERSION], expires_ms, value[fields:vectors], value[vectors:end]))
+            dims, fields, vectors, terms, end = sections
+            if dims == self._item_dims:
+                parts = value[fields:vectors], value[terms + 4 : end], is_current, value[vectors:terms] or _NO_VECTOR
+                items.append(_Item(key, record[:VERSION], expires_ms, *parts))
             else:
                 self.skipped += 1
 
@@ -222,15 +256,26 @@ class Index:
             return False
         if len(vectors) > len(items):
             items = [item for item in items for _ in range(len(item[-1]) // (4 * self._dims))]
-        keys, versions, expiries, fields, _ = zip(*items, strict=True)
-        held = self._rows
-        for row, key in zip(self._fill(keys, versions, expiries, fields, vectors), keys, strict=True):
+        keys, versions, expiries, fields, terms, *_ = zip(*items, strict=True)
+        held, rows = self._rows, self._fill(keys, versions, expiries, fields, vectors)
+        if self.postings.size_bytes or any(terms):
+            self._add_terms(rows, items)
+        for row, key in zip(rows, keys, strict=True):
             if key in held:
                 held[key] += (row,)
                 self._vectors_max = max(self._vectors_max, len(held[key]))
             else:
                 held[key] = (row,)
         return True
+
+    def _add_terms(self, rows: list[int], items: list[_Item]) -> None:
+        text_row, previous = 0, None
+        for row, item in zip(rows, items, strict=True):
+            if item is previous and item.terms:
+                self.postings.put(row, b"", text_row, None)
+            else:
+                text_row, previous = row, item
+                self.postings.put(row, item.terms, row, self._token_of(item.key) if item.is_current else None)
 
     def _fill(
         self, keys: Sequence[bytes], versions: ArrayLike, expiries: ArrayLike, fields: Sequence[bytes], vectors: Array
@@ -310,6 +355,35 @@ class Index:
         most = min(limit * self._vectors_max, limit + moment.extra) + 1
         ceiling = inf if after is None else -after[0]
         rows, scores = self._dense.search(query, most, moment.rows, moment.fitting, ceiling)
+        return self._best(rows, scores, limit, after)
+
+    def compare_texts(
+        self,
+        moment: IndexSnapshot,
+        postings: PostingsSnapshot,
+        query: KeywordQuery,
+        vector: Array | None,
+        limit: int,
+        after: Rank | None,
+    ) -> Candidates:
+        """Like `compare`, for a keyword search, which with a vector is hybrid."""
+        bm25 = postings.scores(query, moment.fitting)
+        if vector is None:
+            rows, cosines, error = np.flatnonzero(bm25 > 0), None, 0.0
+        else:
+            rows, cosines, error = self._dense.estimate_cosines(vector, moment.rows, moment.fitting)
+            error += FUSION_ERROR
+        scores, most = query.final(bm25[rows], cosines), min(limit * self._vectors_max, limit + moment.extra) + 1
+        if after is not None:
+            is_later = scores <= error - after[0]
+            rows, scores = rows[is_later], scores[is_later]
+            most += int(np.count_nonzero(scores >= -after[0] - error))
+        if most < len(rows):
+            rows = rows[scores >= np.partition(scores, -most)[-most] - 2 * error]
+        exact = query.final(bm25[rows], None if vector is None else self._dense.cosines(vector, rows))
+        return self._best(rows, exact, limit, after)
+
+    def _best(self, rows: Array, scores: Array, limit: int, after: Rank | None) -> Candidates:
         best: dict[bytes, float] = {}
         for rank in sorted(zip((-scores).tolist(), map(self._keys.__getitem__, rows.tolist()), strict=True)):
             if rank[1] not in best and (after is None or rank > after):

@@ -9,7 +9,7 @@ import signal
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from agi.core.dht.client import DHTClient
     from agi.core.dht.protocol.access import Principal
     from agi.core.dht.protocol.wire.messages import Scan, ScanReply
+    from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
     from agi.core.dht.queues.lanes import Lanes
     from agi.core.dht.queues.submitted import JobRecords
     from agi.core.dht.watch.inbox import Inbox
@@ -114,6 +115,13 @@ class ClientBackend:
         from agi.core.dht.client.api.scan import scan_page
 
         return await scan_page(core_of(self._client).live(), request, QUERY_TIMEOUT_S)
+
+    async def search(self, request: Nearest) -> NearestReply:
+        from agi.core.dht.client.core.failover import request_with_failover
+
+        session = core_of(self._client).live()
+        reply = await request_with_failover(session, "search", request, QUERY_TIMEOUT_S, lambda node: node.keywords)
+        return cast("NearestReply", reply)
 
     def jobs(self, queue: str) -> JobRecords:
         from agi.core.dht.client.queues.queue import records_of

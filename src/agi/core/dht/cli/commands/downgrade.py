@@ -14,15 +14,18 @@ import click
 from agi.core.dht.cli import output
 from agi.core.dht.cli.commands.membership import wait_option
 from agi.core.dht.cli.connection import cluster_options, connected
+from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
+from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.wire.snapshots import FORMATS
+from agi.core.dht.search.definitions import is_definition
 
 Version: TypeAlias = tuple[int, ...]
 
-OLDEST, READS_LINKS, OPENS_FULL_STORE = (0, 7, 0), (0, 10, 0), (0, 10, 1)
+OLDEST, READS_LINKS, OPENS_FULL_STORE, READS_TERMS = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 10, 4)
 POLL_S = 1.0
 QUERY_S = 10.0
 
@@ -52,6 +55,8 @@ def check_downgrade(version: str, wait: float) -> None:
         while True:
             states = runner_of(client)(_ask_all(core_of(unwrap(client)), max(QUERY_S, end - time.monotonic())))
             found = [*obstacles(target, states), *_changes(client.topology())]
+            if target < READS_TERMS and not found and (found := _keyword_collections(client)):
+                break  # Waiting would not help.
             clear_polls = 0 if found else clear_polls + 1  # Repair may have copied a record between two answers.
             if clear_polls == 2 or (found and time.monotonic() + POLL_S > end):
                 break
@@ -74,6 +79,15 @@ def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
                 yield f"{name} has {output.keys_text(state['links'])} of unfinished commits: stop all transactions"
             if state["was_full"] and target < OPENS_FULL_STORE:
                 yield f"{name} has been full: make sure that it has room, and run `agi-dht compact`"
+
+
+def _keyword_collections(client: SyncDHTClient) -> list[str]:
+    prefix = DEFINITIONS.decode()
+    return [
+        f"the collection {key.removeprefix(prefix)!r:.80} has a language, so that version cannot read its items"
+        for key, value in client.iterate(prefix)
+        if is_definition(value) and definition_of(value).language
+    ]
 
 
 def _changes(topology: Any) -> list[str]:

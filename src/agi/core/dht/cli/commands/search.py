@@ -1,4 +1,4 @@
-"""`agi-dht search`: vector search from the shell."""
+"""`agi-dht search`: vector and keyword search from the shell."""
 
 from __future__ import annotations
 
@@ -19,21 +19,25 @@ if TYPE_CHECKING:
     from agi.core.dht.protocol.formats.vectors import Definition
 
 SHOWN_BYTES = 60
-FINDING = ("--like", "--vector", "--list")
+FINDING = ("--text", "--like", "--vector", "--list")
 FILTERING = (*FINDING, "--count", "--delete")
 NEEDS = {
+    "text": ("--text", "--like", "--vector"),
     "where": FILTERING,
     "under": FILTERING,
     "limit": FINDING,
     "after": ("--list",),
     "fields": ("--update",),
     "remove": ("--update",),
+    "text-field": ("--index",),
 }
 """For each option, the actions that use it."""
 
 
 @click.command()
 @click.argument("collection", default="")
+@click.option("--text", metavar="WORDS", help="Find these keywords. With --like or --vector, the search is hybrid.")
+@click.option("--keyword-weight", type=float, metavar="0..1", help="The share of --text in a hybrid score.")
 @click.option("--like", metavar="KEY", help="Find the nearest neighbours of this item.")
 @click.option("--vector", type=click.File("rb"), metavar="FILE", help="Find the nearest neighbours of this JSON array.")
 @click.option("--limit", default=10, show_default=True, metavar="N", help="How many items to find.")
@@ -44,12 +48,15 @@ NEEDS = {
 @click.option("--update", metavar="KEY", help="Change this item's metadata with --fields or --remove.")
 @click.option("--fields", metavar="JSON", help="""With --update: the fields to set, such as '{"year": 2026}'.""")
 @click.option("--remove", multiple=True, metavar="FIELD", help="With --update: a field to remove. Can be repeated.")
+@click.option("--index", is_flag=True, help="Index the values of the stored items for keyword search.")
+@click.option("--text-field", metavar="FIELD", help="With --index: index this field instead of the value.")
 @click.option("--drop", is_flag=True, help="Delete the collection with all of its items.")
 @click.option("--where", metavar="JSON", help="""A metadata filter, such as '{"year": {"$gte": 2025}}'.""")
 @click.option("--under", default="", metavar="PREFIX", help="Only items whose keys have this prefix.")
 @click.option("--dims", type=int, metavar="N", help="Define the collection, with this many dimensions.")
 @click.option("--metric", default="cosine", show_default=True, help="Distance metric: cosine, dot or euclid.")
 @click.option("--model", default="", metavar="NAME", help="The name of the embedding model.")
+@click.option("--language", default="", metavar="NAME", help="Enable keyword search in this language, such as english.")
 @cluster_options()
 def search(
     collection: str,
@@ -69,14 +76,15 @@ def search(
     update: str | None = None,
     fields: str | None = None,
     remove: tuple[str, ...] = (),
+    **keywords: Any,
 ) -> None:
-    """Run a vector search, or manage collections.
+    """Run a vector or keyword search, or manage collections.
 
     Applications store items through client.collection(COLLECTION). Without an argument, this lists the collections.
 
-    --json prints {"collection", "dims", "metric", "model"} per collection, {"key", "score", "value", "fields"} per
-    item, and {"count"}, {"deleted"}, {"updated": key} or {"dropped": collection}. A date is written as {"$date":
-    "2026-03-01"}, also in --where and --fields.
+    --json prints {"collection", "dims", "metric", "model", and any "language"} per collection, {"key", "score",
+    "value", "fields"} per item, and {"count"}, {"deleted"}, {"indexed"}, {"updated": key} or {"dropped": collection}. A
+    date is written as {"$date": "2026-03-01"}, also in --where and --fields.
 
     Examples:
 
@@ -84,26 +92,37 @@ def search(
 
         agi-dht search notes: --like ada:1 --under ada:
 
+        agi-dht search notes: --language english --index
+
+        agi-dht search notes: --text 'ERR_4031 login'
+
         agi-dht search notes: --count --where '{"tags": {"$contains": "tea"}}'
 
         agi-dht search notes: --update ada:1 --fields '{"year": 2026}'
     """
     finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
+    finding |= {
+        "--text": keywords["text"] is not None and like is None and vector is None,
+        "--index": keywords["index"],
+    }
+    if keywords["keyword_weight"] is not None and (keywords["text"] is None or finding["--text"]):
+        raise click.UsageError("--keyword-weight requires --text with --like or --vector")
+    language = keywords["language"]
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
-    defining = dims is not None or options.given_options("--metric") or model
+    defining = dims is not None or options.given_options("--metric") or model or language
     _check_options(collection, action, is_defining=bool(defining), has_changes=fields is not None or bool(remove))
     conditions, changes = _object(where, "--where"), _object(fields, "--fields")
     near = None if vector is None else _numbers(files.blocking(vector).read())
-    request = _Request(action, conditions, under, limit, after, like, near, update or "", changes, remove)
+    request = _Request(action, conditions, under, limit, after, like, near, update or "", changes, remove, keywords)
     with connected() as client:
         if not collection:
             _list(client)
         elif drop:
             _drop(client, collection)
         else:
-            if dims is not None:
+            if dims is not None or language:
                 request.check(dims)
-            request.run(collection, _open(client, collection, dims, metric, model))
+            request.run(collection, _open(client, collection, dims, metric, model, language))
 
 
 def _action(requested: dict[str, bool]) -> str:
@@ -121,7 +140,7 @@ def _check_options(collection: str, action: str, *, is_defining: bool, has_chang
         if action not in actions and options.given_options(f"--{name}"):
             raise click.UsageError(f"--{name} requires {' or '.join(actions)}")
     if action == "--drop" and is_defining:
-        raise click.UsageError("--drop cannot be combined with --dims, --metric or --model")
+        raise click.UsageError("--drop cannot be combined with --dims, --metric, --model or --language")
     if action == "--update" and not has_changes:
         raise click.UsageError("--update requires --fields or --remove")
 
@@ -140,9 +159,10 @@ class _Request:
     updated: str
     changes: dict[str, Any]
     remove: tuple[str, ...]
+    keywords: dict[str, Any]
 
-    def check(self, dims: int) -> None:
-        """Validates the arguments, so that an invalid request fails before --dims creates the collection. Raises
+    def check(self, dims: int | None) -> None:
+        """Validates the arguments, so that an invalid request fails before it creates the collection. Raises
         InvalidRequest."""
         from agi.core.dht.protocol.formats.metadata import pack_fields
         from agi.core.dht.protocol.formats.vectors import HITS_MAX, vectors_of
@@ -150,7 +170,7 @@ class _Request:
 
         Filter(self.where)
         pack_fields(self.changes)
-        if self.action == "--vector":
+        if self.action == "--vector" and dims is not None:
             vectors_of(self.near, dims)
         if self.action == "--delete" and not (self.where or self.under):
             raise InvalidRequest("--delete requires a condition in --where, or --under; got neither")
@@ -166,6 +186,8 @@ class _Request:
                 raise NotFound(f"{items.prefix}{self.updated} does not exist")
             if output.as_json():
                 output.document({"updated": self.updated})
+        elif action == "--index":
+            _number("indexed", _index(items, self.keywords["text_field"]))
         elif action == "--count":
             _number("count", items.count(where=where, under=under))
         elif action == "--delete":
@@ -176,16 +198,46 @@ class _Request:
                 _show(item, None)
         else:
             near = self.near if self.like is None else _vector_of(items, self.like)
-            for hit in output.listed(items.search(near, self.limit, where=where, under=under), "no items"):
+            text, weight = self.keywords["text"], self.keywords["keyword_weight"]
+            hits = items.search(near, self.limit, text=text, keyword_weight=weight, where=where, under=under)
+            for hit in output.listed(hits, "no items"):
                 _show(hit, hit.score)
 
 
-def _open(client: SyncDHTClient, collection: str, dims: int | None, metric: str, model: str) -> SyncCollection:
-    items = client.collection(collection, dims=dims, metric=metric, model=model)
+def _open(
+    client: SyncDHTClient, collection: str, dims: int | None, metric: str, model: str, language: str
+) -> SyncCollection:
+    items = client.collection(collection, dims=dims, metric=metric, model=model, language=language)
     # The client does not check this if the metric is cosine, its default.
     if options.given_options("--metric") and items.definition.metric != metric:
         raise InvalidRequest(f"{collection!r:.80} has the metric {items.definition.metric}; got --metric {metric}")
     return items
+
+
+def _index(items: SyncCollection, field: str | None) -> int:
+    """Indexes the items, with a progress bar on a terminal. Returns how many it has changed."""
+    from rich.console import Console
+    from rich.progress import Progress
+
+    from agi.core.dht.search.filters import MISSING, value_at
+
+    def text_of(item: CollectionItem) -> str | None:
+        if (text := value_at(item.fields, (field or "",))) is MISSING:
+            lacking.append(item.key)
+        elif not isinstance(text, str):
+            raise InvalidRequest(f"the field {field!r:.40} of {item.key!r:.80} must be a string; got {text!r:.40}")
+        return text if isinstance(text, str) else None
+
+    lacking: list[str] = []
+    console = Console(stderr=True)
+    with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
+        task = bar.add_task("indexing", total=items.count() if console.is_terminal else None)
+        changed = items.index_texts(
+            None if field is None else text_of, progress=lambda done: bar.update(task, completed=done)
+        )
+    if lacking:
+        output.note(f"{output.keys_text(len(lacking))} lack the field {field!r:.40}, such as {lacking[0]!r:.80}")
+    return changed
 
 
 def _drop(client: SyncDHTClient, collection: str) -> None:
@@ -227,9 +279,10 @@ def _list(client: SyncDHTClient) -> None:
 def _describe(collection: str, definition: Definition) -> None:
     dims, metric, model = definition.dims, definition.metric, definition.model
     if output.as_json():
-        output.document({"collection": collection, "dims": dims, "metric": metric, "model": model})
+        language = {"language": definition.language} if definition.language else {}
+        output.document({"collection": collection, "dims": dims, "metric": metric, "model": model, **language})
     else:
-        output.row(collection, f"{dims} dimensions", metric, model)
+        output.row(collection, f"{dims} dimensions", metric, model, *filter(None, [definition.language]))
 
 
 def _vector_of(items: SyncCollection, key: str) -> Any:

@@ -57,6 +57,7 @@ class Remote:
         searches: whether the node supports vector search.
         filters: whether it supports the whole filter language, listing and paging.
         filters_match_lists: whether its equality and membership filters look at the elements of a list.
+        keywords: whether it supports keyword search.
         heard: the approximate time at which the node last sent or received part of a message.
         transfers: how long its links have been busy with slow messages.
         silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
@@ -71,7 +72,7 @@ class Remote:
         self.disk_id = self.run_id = self.host_table = ""
         self.heard = self._asked = 0.0
         self.transfers = TransferTime()
-        self.silent = self.searches = self.filters = self.filters_match_lists = False
+        self.silent = self.searches = self.filters = self.filters_match_lists = self.keywords = False
         self.hlc = self._boottime_us = 0
         self._boottime_read_at = 0.0
         self._version = self._wall = (0, 0.0)

@@ -813,10 +813,15 @@ class SyncCollection(ReopenedAfterFork[Collection], CollectionForwarders):
         return self._inner.definition
 
     def packed(
-        self, vector: Vector | Sequence[Vector], value: bytes = b"", fields: Mapping[str, Field] | None = None
+        self,
+        vector: Vector | Sequence[Vector] | None = None,
+        value: bytes = b"",
+        fields: Mapping[str, Field] | None = None,
+        *,
+        text: str | None = None,
     ) -> bytes:
         """Serializes an item, for client methods such as `put(..., if_absent=True)` and `put_large`."""
-        return self._inner.packed(vector, value, fields)
+        return self._inner.packed(vector, value, fields, text=text)
 
 
 class SyncCache(_Subscription[Cache]):

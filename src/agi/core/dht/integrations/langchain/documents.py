@@ -30,7 +30,7 @@ FIELD_CHARS = 1 << 16
 """The longest string, list or dict that new items have in their fields."""
 
 
-def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: int) -> bytes:
+def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: int, terms: bytes = b"") -> bytes:
     """Encodes a document as an item. Raises InvalidRequest, naming the field, for metadata that cannot be stored."""
     fields: dict[str, Field] = {}
     plain, complete = {}, True
@@ -49,7 +49,7 @@ def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: 
     if complete:
         fields[COMPLETE] = True
     payload = json.dumps([text, plain], default=lambda day: day.isoformat(), ensure_ascii=False)
-    return pack_item(fields, vectors_of(vector, dims), dims, payload.encode(errors="surrogatepass"))
+    return pack_item(fields, vectors_of(vector, dims), dims, payload.encode(errors="surrogatepass"), terms)
 
 
 def _is_too_long(field: Field) -> bool:

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from datetime import UTC, date, datetime
+from types import SimpleNamespace
 from typing import Any, TypeAlias
 
 from agi.core.dht.errors import InvalidRequest
@@ -53,6 +54,8 @@ def _patch_provider(provider: Any, store_type: type) -> None:
     for name in ("insert", "search", "list"):
         override(name, getattr(provider, name))
     override("update", _update)
+    if hasattr(provider, "keyword_search"):
+        override("keyword_search", _keyword_search)
     create = provider.__init__
 
     @functools.wraps(create)
@@ -80,6 +83,11 @@ def _update(provider: Any, vector_id: str, vector: object = None, payload: objec
     """Replaces a memory in one write. The provider's own method deletes the memory first, and so loses it if the write
     fails."""
     provider.insert([vector], [payload], [vector_id])
+
+
+def _keyword_search(provider: Any, query: str, top_k: int = 5, filters: Mapping[str, Any] | None = None) -> Any:
+    hits = provider.client._keyword_hits(query, top_k, filters)
+    return hits and [SimpleNamespace(id=found.id, score=score, payload=found.metadata) for found, score in hits]
 
 
 def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, MetadataTest | None]:

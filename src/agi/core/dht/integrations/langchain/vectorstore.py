@@ -16,7 +16,9 @@ from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langchain import mem0
 from agi.core.dht.integrations.langchain.documents import document_of, pack_document, where_of
 from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, dims_of, item_of
+from agi.core.dht.search.analysis import analyzer_of
 from agi.core.dht.search.filters import Filter
+from agi.core.dht.search.queries import encode_text, encode_texts
 from agi.core.dht.types import VALUE_BYTES_MAX, whole_number
 
 with needs("langchain"):
@@ -33,11 +35,12 @@ class DHTVectorStore(Integration, VectorStore):
 
         store = DHTVectorStore.connect("localhost:7000", embedding=embeddings)
 
-    Searches take a metadata `filter` (docs/search.md), also spelled `where`, and a `score_threshold`. Arguments that a
-    method does not know raise InvalidRequest.
+    Searches take a metadata `filter` (docs/search.md), also spelled `where`, and a `score_threshold`. With a
+    `language`, a search for a text is hybrid, and takes a `keyword_weight`. Arguments that a method does not know raise
+    InvalidRequest.
 
-    A relevance score is the cosine similarity, but at least 0. Documents may have any size, but metadata of a type such
-    as `Path` raises InvalidRequest.
+    A relevance score is the cosine similarity or the hybrid score, but at least 0. Documents may have any size, but
+    metadata of a type such as `Path` raises InvalidRequest.
 
     For mem0, the store also supports its filter syntax, `get_all`, `delete_all`, `reset` and an atomic `update`. As in
     Qdrant, `eq` and `in` match a list that has such an element, and `ne` and `nin` exclude that list. A range of ISO
@@ -49,6 +52,7 @@ class DHTVectorStore(Integration, VectorStore):
         client, prefix: as for all integrations (docs/integrations.md).
         embedding: the embedding model. All processes that share a prefix must use the same one.
         model: the name under which the model is recorded and compared. Defaults to the name that `embedding` reports.
+        language: enables keyword search, such as "english". Call `index_texts` once for the documents stored before.
     """
 
     default_prefix = "langchain-vectors:"
@@ -60,7 +64,12 @@ class DHTVectorStore(Integration, VectorStore):
         embedding: Embeddings,
         prefix: str | None = None,
         model: str | None = None,
+        language: str = "",
     ) -> None:
+        if language:
+            analyzer_of(language)
+            mem0.adapt_provider(DHTVectorStore)
+        self._language = language
         super().__init__(client, prefix=prefix)
         self._embedding = embedding
         self._model = model_of(embedding) if model is None else model
@@ -152,11 +161,24 @@ class DHTVectorStore(Integration, VectorStore):
             raise InvalidRequest("texts, embeddings, ids and metadatas must have the same length")
         if not names:
             return names
-        dims, items = dims_of(vectors[0]), {}
-        for name, text, metadata, vector in zip(names, texts, metadatas or [{}] * len(texts), vectors, strict=True):
-            items[name] = pack_document(text, metadata, vector, dims)
-        await self._items.put_many(Definition(dims, model=self._model), items)
+        definition = self._definition(dims_of(vectors[0]))
+
+        def pack(text: str, metadata: dict[str, Any], vector: Sequence[float]) -> bytes:
+            terms = encode_text(definition, text if self._language else None)
+            return pack_document(text, metadata, vector, definition.dims, terms)
+
+        values = map(pack, texts, metadatas or [{}] * len(texts), vectors)
+        items = await encode_texts(texts if self._language else (), lambda: dict(zip(names, values, strict=True)))
+        await self._items.put_many(definition, items)
         return names
+
+    def _definition(self, dims: int) -> Definition:
+        return Definition(dims, model=self._model, language=self._language)
+
+    def index_texts(self) -> int:
+        """Indexes the documents that were stored without a `language`, and returns their number."""
+        encode_text(self._definition(0), "")
+        return self._wait(self._items.index_texts(self._language, lambda item: _document(item).page_content))
 
     def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
         """Deletes the documents that have one of these `ids` and match `filter`, or all documents if given neither.
@@ -249,15 +271,15 @@ class DHTVectorStore(Integration, VectorStore):
     def similarity_search_with_score(
         self, query: str, k: int = 4, *, filter: Where = None, **kwargs: Any
     ) -> list[tuple[Document, float]]:
-        """Like `similarity_search`, but also returns each document's cosine similarity."""
-        vector = self._embedding.embed_query(query)
-        return self.similarity_search_with_score_by_vector(vector, k, filter=filter, **kwargs)
+        """Like `similarity_search`, but also returns each document's cosine similarity or hybrid score."""
+        hits = self._wait(self._search(self._embedding.embed_query(query), k, filter, kwargs, text=query))
+        return [(_document(hit), hit.score) for hit in hits]
 
     async def asimilarity_search_with_score(
         self, query: str, k: int = 4, *, filter: Where = None, **kwargs: Any
     ) -> list[tuple[Document, float]]:
         """Async version of `similarity_search_with_score`."""
-        hits = await self._run(self._search(await self._embedding.aembed_query(query), k, filter, kwargs))
+        hits = await self._run(self._search(await self._embedding.aembed_query(query), k, filter, kwargs, text=query))
         return [(_document(hit), hit.score) for hit in hits]
 
     def similarity_search_by_vector(
@@ -280,6 +302,13 @@ class DHTVectorStore(Integration, VectorStore):
         plain, in_range = mem0.parse(filter)
         hits = self._wait(self._search(embedding, k, plain, kwargs, in_range))
         return [(_document(hit), _relevance(hit.score)) for hit in hits]
+
+    def _keyword_hits(self, text: str, k: int, filter: Where) -> list[tuple[Document, float]] | None:
+        """The keyword search that mem0 calls. It returns BM25 scores, or None without a language."""
+        if not self._language:
+            return None
+        plain, in_range = mem0.parse(filter)
+        return [(_document(hit), hit.score) for hit in self._wait(self._search(None, k, plain, {}, in_range, text))]
 
     def max_marginal_relevance_search(
         self,
@@ -318,18 +347,26 @@ class DHTVectorStore(Integration, VectorStore):
 
     async def _search(
         self,
-        vector: Sequence[float],
+        vector: Sequence[float] | None,
         k: int,
         filter: Where,
         arguments: dict[str, Any],
         test: mem0.MetadataTest | None = None,
+        text: str | None = None,
     ) -> list[Hit]:
+        weight = None if text is None else arguments.pop("keyword_weight", None)
+        if weight is not None and not self._language:
+            raise InvalidRequest('keyword_weight needs a store with a language, such as language="english"')
+        keywords: dict[str, Any] = {"text": text, "keyword_weight": weight} if self._language else {}
         threshold = arguments.pop("score_threshold", None)
         if threshold is not None and (not isinstance(threshold, SupportsFloat) or math.isnan(threshold)):
             raise InvalidRequest(f"score_threshold must be a number; got {threshold!r:.40}")
-        wanted, definition = _filter(filter, arguments, "a search"), Definition(len(vector), model=self._model)
+        wanted, definition = (
+            _filter(filter, arguments, "a search"),
+            self._definition(0 if vector is None else len(vector)),
+        )
         where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
-        hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted, test))
+        hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted, test), **keywords)
         return [hit for hit in hits if threshold is None or _relevance(hit.score) >= float(threshold)]
 
 

@@ -1,8 +1,10 @@
-"""Embeds the texts of LangGraph store items."""
+"""Extracts and embeds the texts of LangGraph store items."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from agi.core.dht.errors import InvalidRequest
@@ -26,7 +28,7 @@ METRICS = {"cosine": COSINE, "inner_product": DOT, "l2": EUCLID}
 
 
 class Texts(NamedTuple):
-    """The texts of a batch to embed: item texts by namespace and key, and search queries."""
+    """The texts of a batch to index: item texts by namespace and key, and search queries."""
 
     items: dict[tuple[tuple[str, ...], str], list[str]]
     queries: list[str]
@@ -39,6 +41,41 @@ class Vectors(NamedTuple):
     queries: dict[str, Any]
 
 
+def texts_of(ops: Iterable[Op], fields: Iterable[str] | None) -> Texts:
+    """Returns the texts of a batch. `fields` are the paths to index unless a put names its own."""
+    found = Texts({}, [])
+    for op in ops:
+        if isinstance(op, PutOp):
+            found.items.pop((op.namespace, op.key), None)  # Only a batch's last write of an item counts.
+            if op.value is None or op.index is False:
+                continue
+            paths = _paths((fields or ["$"]) if op.index is None else op.index)
+            if texts := [text for path in paths for text in get_text_at_path(op.value, path)]:
+                found.items[op.namespace, op.key] = texts
+        elif isinstance(op, SearchOp) and op.query:
+            found.queries.append(op.query)
+    return found
+
+
+def words_of(texts: Iterable[str]) -> str:
+    """Returns what keyword search indexes of an item's texts. A path to a dict or list gives JSON, whose escapes would
+    hide words, and whose names are in every item."""
+
+    def leaves(value: Any) -> Iterator[str]:
+        if isinstance(value, dict | list):
+            for each in value.values() if isinstance(value, dict) else value:
+                yield from leaves(each)
+        elif value is not None:
+            yield str(value)
+
+    def parsed(text: str) -> Any:
+        with suppress(ValueError):
+            return json.loads(text) if text.startswith(("{", "[")) else text
+        return text
+
+    return "\n".join(leaves([*map(parsed, texts)]))
+
+
 class Meaning:
     """Embeds texts according to an index config, such as `{"dims": 384, "embed": embeddings, "fields": ["text"]}`."""
 
@@ -49,22 +86,6 @@ class Meaning:
             raise InvalidRequest(f"distance_type must be one of {', '.join(METRICS)}; got {distance!r:.40}")
         self.definition = Definition(index["dims"], METRICS[distance], name)
         self.definition.check()
-        self._paths = _paths(index.get("fields") or ["$"])
-
-    def texts(self, ops: Iterable[Op]) -> Texts:
-        found = Texts({}, [])
-        for op in ops:
-            if isinstance(op, PutOp):
-                found.items.pop((op.namespace, op.key), None)  # Only a batch's last write of an item counts.
-                if op.value is None or op.index is False:
-                    continue
-                paths = self._paths if op.index is None else _paths(op.index)
-                texts = [text for path in paths for text in get_text_at_path(op.value, path)]
-                if texts:
-                    found.items[op.namespace, op.key] = texts
-            elif isinstance(op, SearchOp) and op.query:
-                found.queries.append(op.query)
-        return found
 
     def embed(self, texts: Texts) -> Vectors:
         """Calls the embedding model, once per distinct text."""

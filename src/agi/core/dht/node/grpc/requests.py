@@ -92,7 +92,7 @@ def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get
     The result is used only to check permissions. node/grpc/search.py executes the request.
     """
     write = grpc_search.definition_write(request, call)
-    if request.dims and (call.permissions is None or call.permissions.writes(write.keys[0])):
+    if (request.dims or request.language) and (call.permissions is None or call.permissions.writes(write.keys[0])):
         return write
     return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, write.keys)
 

@@ -1,4 +1,4 @@
-"""Vector search over gRPC. The node performs the client-side steps on the caller's behalf."""
+"""Vector and keyword search over gRPC. The node performs the client-side steps on the caller's behalf."""
 
 from __future__ import annotations
 
@@ -30,13 +30,13 @@ from agi.core.dht.protocol.formats.vectors import (
     Definition,
     item_of,
     pack_item,
-    vectors_of,
 )
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_EQUALS, IF_VERSION, NAME_BYTES, PUT, REMOVE
 from agi.core.dht.protocol.wire.messages import Delete, Get, GetReply, Op, Put, Scan, ScanReply
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
-from agi.core.dht.search.definitions import DefinitionStore, check_named
+from agi.core.dht.search.definitions import DefinitionStore, check_named, older_node_error
 from agi.core.dht.search.filters import Filter
+from agi.core.dht.search.queries import encode_text, encode_texts, encode_vectors, set_query
 from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 
 Filtered: TypeAlias = "pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsRequest | pb.DeleteItemsRequest"
@@ -95,7 +95,11 @@ async def define(gateway: Gateway, message: Get | Put, call: ServiceCall) -> pb.
     """Creates or reads a vector collection's definition: its dimensions, distance metric and embedding model. Raises
     InvalidRequest, NotFound, Unavailable, OutcomeUnknown."""
     request: pb.CollectionRequest = call.request
-    wanted = Definition(request.dims, request.metric or COSINE, request.model) if request.dims else None
+    wanted = None
+    if request.dims or request.language:
+        wanted = Definition(request.dims, request.metric or COSINE, request.model, language=request.language)
+        encode_text(wanted, "" if request.language else None)
+        _check_nodes(gateway.node, wanted)
     try:
         found = await Definitions(gateway, call).open(request.collection, wanted, writes=isinstance(message, Put))
     except NotFound:
@@ -103,30 +107,46 @@ async def define(gateway: Gateway, message: Get | Put, call: ServiceCall) -> pb.
             authorize(gateway.node, definition_write(request, call), call)
         raise
     check_named(request.collection, found, request.metric or COSINE, request.model)
-    return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model)
+    return pb.CollectionResponse(dims=found.dims, metric=found.metric, model=found.model, language=found.language)
+
+
+def _check_nodes(node: ClusterNode, definition: Definition) -> None:
+    for name, peer in node.peers.usable.items() if definition.language else ():
+        if not peer.keywords:
+            raise older_node_error(name)
 
 
 async def put_items(gateway: Gateway, message: Put, call: ServiceCall) -> pb.BatchPutResponse:
     """Encodes each item's vector, metadata and value, and stores the items as a batch. Raises InvalidRequest before
     anything is written."""
     request: pb.PutItemsRequest = call.request
-    dims = (await Definitions(gateway, call).open(call.request.collection, None)).dims
-    packed = [
-        pack_item(_object(item.fields, "fields"), _vectors(item.vector, dims), dims, check_value(item.value))
-        for item in request.items
-    ]
+    definition = await Definitions(gateway, call).open(call.request.collection, None)
+    _check_nodes(gateway.node, definition)
+
+    def pack(item: pb.PutItemsRequest.Item) -> bytes:
+        fields, vectors = _object(item.fields, "fields"), _vectors(item.vector, definition)
+        terms = encode_text(definition, item.text or None)
+        return pack_item(fields, vectors, definition.dims, check_value(item.value), terms)
+
+    packed = await encode_texts((item.text for item in request.items), lambda: [*map(pack, request.items)])
     message.values = [check_value(packed[place]) for place in call.batch.places]
     return await batch_put(gateway, message, call)
 
 
 async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.SearchResponse:
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
-    await _set_definition(gateway, message, call)
-    message.vector = vectors_of(call.request.vector, message.dims)
+    request: pb.SearchRequest = call.request
+    text = request.text if request.HasField("text") else None
+    vector = request.vector if request.vector or text is None else None
+    weight = request.keyword_weight if request.HasField("keyword_weight") else None
+    await set_query(message, await _set_definition(gateway, message, call), vector, text, weight)
+    message.weights = request.after.weights
     answer = await _search_once_loaded(gateway, message, call)
     hits = _hits(answer, message.collection)
     if len(hits) < len(answer.keys):
         raise InvalidRequest("the search results do not fit in one gRPC response: lower the request's `limit`")
+    if hits:
+        hits[-1].weights = answer.weights
     return pb.SearchResponse(hits=hits)
 
 
@@ -200,9 +220,11 @@ async def _matching_pages(gateway: Gateway, message: Nearest, call: ServiceCall)
         page.advance(message)
 
 
-async def _set_definition(gateway: Gateway, message: Nearest, call: ServiceCall) -> None:
+async def _set_definition(gateway: Gateway, message: Nearest, call: ServiceCall) -> Definition:
     found = await Definitions(gateway, call).open(call.request.collection, None)
     message.dims, message.metric = found.dims, found.metric
+    _check_nodes(gateway.node, found)
+    return found
 
 
 def _hits(answer: NearestReply, collection: bytes) -> list[pb.SearchResponse.Hit]:
@@ -246,12 +268,14 @@ def nearest_of(request: Filtered, call: ServiceCall, level: int, limit: int = HI
     )
 
 
-def _vectors(numbers: Iterable[float], dims: int) -> bytes:
+def _vectors(numbers: Iterable[float], definition: Definition) -> bytes:
     """Encodes one vector, or several that were concatenated. Raises InvalidRequest."""
-    given = list(numbers)
+    given, dims = list(numbers), definition.dims
+    if not dims:
+        return encode_vectors(definition, given or None)
     if not given or len(given) % dims:
         raise InvalidRequest(f"vectors in this collection must have {dims} dimensions; got {len(given)}")
-    return vectors_of([given[at : at + dims] for at in range(0, len(given), dims)], dims)
+    return encode_vectors(definition, [given[at : at + dims] for at in range(0, len(given), dims)])
 
 
 def _object(text: str, name: str) -> dict[str, Any]:

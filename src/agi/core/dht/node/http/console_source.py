@@ -16,6 +16,7 @@ from agi.core.dht.protocol.access import EVERY, Principal
 from agi.core.dht.protocol.catalog import ALL, WRITES, refused
 from agi.core.dht.protocol.registers.consensus import QUEUE
 from agi.core.dht.protocol.wire.messages import Op, Query, QueryReply, Scan, ScanReply, Update
+from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import QueueSteps
@@ -55,6 +56,9 @@ class Source(Protocol):
 
     async def scan(self, request: Scan) -> ScanReply:
         """Returns a page of keys. Raises DHTError."""
+
+    async def search(self, request: Nearest) -> NearestReply:
+        """Runs a search. Raises DHTError."""
 
     def jobs(self, queue: str) -> JobRecords:
         """Returns the records of a queue's submitted jobs."""
@@ -115,6 +119,10 @@ class NodeSource:
     async def scan(self, request: Scan) -> ScanReply:
         page: ScanReply = await replied(self._node.ready_coordinator().scan, request, "console")
         return page
+
+    async def search(self, request: Nearest) -> NearestReply:
+        hits: NearestReply = await replied(self._node.ready_coordinator().search, request, "console")
+        return hits
 
     def jobs(self, queue: str) -> JobRecords:
         return JobRecords(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue))

@@ -10,8 +10,8 @@ class Nearest(Request):
     among keys with start <= key < end.
 
     `vector` is encoded as in an item. `where` is an encoded metadata filter (search/filters.py), or empty. A limit of 0
-    only warms up the nodes' indexes, and returns immediately. Without a vector all scores are 0, which lists the items
-    in key order.
+    only warms up the nodes' indexes, and returns immediately. Without a vector or terms all scores are 0, which lists
+    the items in key order.
 
     Attributes:
         after_score, after_key: the last hit of the previous page, if `after_key` is not empty.
@@ -19,6 +19,9 @@ class Nearest(Request):
         waits: the sender understands a reply with `loading`.
         large: the sender understands records that are manifests of large items (parts/large.py).
         follows_cursor: the sender continues a listing at the reply's `cursor`, so a page may be empty.
+        terms: the terms of a keyword search (search/analysis.py), or None. With a vector, the search is hybrid.
+        keyword_weight: the share of the keywords in a hybrid score.
+        weights: those of the previous page, if any (search/bm25.py).
     """
 
     consistency: int
@@ -38,6 +41,13 @@ class Nearest(Request):
     waits: bool = False
     large: bool = False
     follows_cursor: bool = False
+    terms: bytes | None = None
+    keyword_weight: float = 0.0
+    weights: bytes = b""
+
+    @property
+    def is_listing(self) -> bool:
+        return not self.vector and self.terms is None
 
 
 class NearestReply(Message):
@@ -56,6 +66,8 @@ class NearestReply(Message):
     """There is no result yet because nodes are loading their indexes. The sender should repeat the request."""
     cursor: bytes = b""
     """The `start` of a listing's next page. Version 0.8.0 sends none, and that page follows the last key."""
+    weights: bytes = b""
+    """The weights of a keyword search's terms."""
 
     def advance(self, request: Nearest) -> None:
         """Changes a listing's request to ask for the page after this one."""
@@ -66,7 +78,10 @@ class NearestReply(Message):
 
 
 class ReplicaNearest(Request):
-    """A vector search on one replica, with the fields of `Nearest`. Expiry is evaluated at `now_ms`."""
+    """A vector search on one replica, with the fields of `Nearest`. Expiry is evaluated at `now_ms`.
+
+    With terms but no weights, it asks for the `totals` of the items in `arcs` instead (search/postings.py).
+    """
 
     epoch: int
     trace: str
@@ -82,6 +97,14 @@ class ReplicaNearest(Request):
     after_score: float = 0.0
     after_key: bytes = b""
     waits: bool = False
+    terms: bytes | None = None
+    keyword_weight: float = 0.0
+    weights: bytes = b""
+    arcs: bytes = b""
+
+    @property
+    def is_listing(self) -> bool:
+        return not self.vector and self.terms is None
 
 
 class ReplicaNearestReply(Reply):
@@ -98,3 +121,4 @@ class ReplicaNearestReply(Reply):
     """The scores are final and ties are in key order, so no other item that scores `floor` is below `floor_key`."""
     loading: bool = False
     """There is no result yet because the index is loading."""
+    totals: bytes = b""

@@ -312,11 +312,33 @@ function Locks() {
       ]} />`} /></section>`;
 }
 
+/** A keyword search in one of these collections. */
+function Find({ collections }) {
+  const [chosen, setChosen] = useState(""), [text, setText] = useState(""), [path, setPath] = useState("");
+  const known = useAnswers(path, HOUR_MS), collection = collections.includes(chosen) ? chosen : collections[0];
+  const find = (event) => {
+    event.preventDefault();
+    setPath(`console/find?collection=${encodeURIComponent(collection)}&text=${encodeURIComponent(text)}`);
+  };
+  return html`<form role="search" onSubmit=${find}>
+      <label>Collection<select value=${collection} onChange=${(event) => setChosen(event.target.value)}>
+        ${collections.map((name) => html`<option>${name}</option>`)}</select></label>
+      <label>Keywords<input type="search" value=${text} required maxlength="500" autocomplete="off"
+        onInput=${(event) => setText(event.target.value)} /></label><button>Search</button></form>
+    <div aria-live="polite">${path && html`<${Answer} known=${known} rows=${(found) => found.hits} none="No item has any of these words."
+      show=${(found) => html`<${Table} caption="The best matches, at most 20." rows=${found.hits} name=${(hit) => hit.key} columns=${[
+        ["key", (hit) => hit.key, (hit) => html`<a href=${`#key/${encodeURIComponent(hit.key)}`}>${hit.key}</a>`, "wrap"],
+        ["score", (hit) => hit.score, (hit) => hit.score.toFixed(2), "n"],
+        ["value", (hit) => hit.value, null, "wrap"],
+      ]} />`} />`}</div>`;
+}
+
 function Search() {
   const known = useAnswers("console/search", ASK_MS);
   const state = (row) => row.refused ? "out of memory" : row.ready ? "ready" : row.node_id ? "loading" : known.found.unanswered ? UNKNOWN : "not loaded";
   return html`<section><h2>Search</h2><${Answer} known=${known} rows=${(found) => found.indexes} none="No collections."
-    show=${(found) => html`<${Table} sorts caption="Each node keeps a collection's vectors in memory while it is being searched."
+    show=${(found) => html`<${Find} collections=${[...new Set(found.indexes.map((row) => row.collection))].sort()} />
+      <${Table} sorts caption="Each node keeps a collection's index in memory while it is being searched."
       rows=${found.indexes} name=${(row) => `${row.collection} ${row.dims} ${row.node_id}`} columns=${[
         ["collection", (row) => row.collection, null, "wrap"],
         ["node", (row) => row.node_id],

@@ -1,0 +1,66 @@
+"""Collects the statistics by which a keyword search weighs its terms. Each arc of the ring counts once (M14)."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import Awaitable, Callable, Sequence
+from functools import lru_cache
+from itertools import chain
+from typing import TypeAlias
+
+from agi.core.dht.coordinator.ring_coverage import FINAL, TIMEOUT_MIN_S, RingCoverage, RingView
+from agi.core.dht.errors import DHTError, StaleEpoch, Unavailable
+from agi.core.dht.ring.consistent import TOKENS
+from agi.core.dht.ring.transition import JointRing
+from agi.core.dht.runtime.tasks import all_of
+
+ReplicaSet: TypeAlias = tuple[str, ...]
+CountAt: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
+"""Asks the named node for its totals in the encoded arcs."""
+
+
+async def collect_totals(covering: RingCoverage, view: RingView, timeout_s: float, ask: CountAt) -> list[bytes]:
+    """Returns totals that together cover the ring once. It asks few nodes, this one first, and replaces any that fail
+    or are late. Raises Unavailable, StaleEpoch, or a node's own error if retrying would not help."""
+    peers = covering.node.peers
+    others = sorted((name for name in view.everyone if name in peers.usable), key=peers.is_tried_last)
+
+    async def count(sets: Sequence[ReplicaSet], able: list[str], error: DHTError) -> list[bytes]:
+        ranks, shares = {name: rank for rank, name in enumerate(able)}, dict[str, list[ReplicaSet]]()
+        for replicas in sets:
+            if not (choices := [name for name in replicas if name in ranks]):
+                raise error if isinstance(error, FINAL) else Unavailable(f"some keys cannot be searched: {error}")
+            shares.setdefault(min(choices, key=ranks.__getitem__), []).append(replicas)
+        return [*chain.from_iterable(await all_of(count_at(name, share, able) for name, share in shares.items()))]
+
+    async def count_at(name: str, sets: list[ReplicaSet], able: list[str]) -> list[bytes]:
+        rest = [each for each in able if each != name]
+        has_substitutes = all(any(each in rest for each in replicas) for replicas in sets)
+        try:
+            async with asyncio.timeout(max(TIMEOUT_MIN_S, timeout_s / 4) if has_substitutes else None):
+                return [await ask(name, b"" if view.everywhere else _encoded_arcs(view, sets))]
+        except StaleEpoch:
+            raise
+        except TimeoutError:
+            return await count(sets, rest, Unavailable(f"{name} has not answered"))
+        except DHTError as error:
+            return await count(sets, rest, error)
+
+    return await count(view.old, [covering.me, *others], Unavailable("no replica is connected"))
+
+
+def _encoded_arcs(view: RingView, sets: list[ReplicaSet]) -> bytes:
+    arcs = _arcs_by_replicas(view)
+    bounds = [*chain.from_iterable(sorted(chain.from_iterable(arcs[replicas] for replicas in sets)))]
+    return struct.pack(f"<{len(bounds)}Q", *bounds)
+
+
+@lru_cache(1)
+def _arcs_by_replicas(view: RingView) -> dict[ReplicaSet, list[tuple[int, int]]]:
+    """During a membership change these are the arcs of the old ring, because new replicas may still lack items."""
+    arcs: dict[ReplicaSet, list[tuple[int, int]]] = {}
+    for part in (view.ring.before if isinstance(view.ring, JointRing) else view.ring).partitions():
+        spans = [(part.first, part.last)] if part.first <= part.last else [(part.first, TOKENS - 1), (0, part.last)]
+        arcs.setdefault(part.replicas, []).extend(spans)
+    return arcs

@@ -1,0 +1,102 @@
+"""BM25 scores, from weights that the coordinator computes once, so that every node gives an item the same one (M14)."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.search.analysis import FREQUENCY_MAX, HASH_SHIFT
+from agi.core.dht.search.columns import Array
+
+K1, B = 1.2, 0.75
+LOW_BITS, FREQUENCY = np.uint64((1 << HASH_SHIFT) - 1), np.uint64(FREQUENCY_MAX)
+_HEAD = struct.Struct("<dd")
+
+
+class Matches(NamedTuple):
+    """One entry for each row and query term that it has. A row's entries are in the order of the terms, so that their
+    sum rounds alike everywhere."""
+
+    rows: Array
+    terms: Array
+    frequencies: Array
+
+
+class KeywordQuery(NamedTuple):
+    """All that a score depends on, apart from the item.
+
+    Attributes:
+        terms: the hashes of the query's terms, ascending.
+        ceiling: an upper bound on the BM25 scores, which scales them for a hybrid search.
+        share: the weight of the keywords in a hybrid search.
+    """
+
+    terms: Array
+    idf: Array
+    mean_length: float
+    ceiling: float
+    share: float
+
+    @classmethod
+    def of(cls, terms: bytes, weights: bytes, share: float) -> KeywordQuery:
+        """Decodes the fields of a request. Raises InvalidRequest."""
+        if len(weights) == _HEAD.size + len(terms) // 2:
+            (mean_length, ceiling), idf = _HEAD.unpack_from(weights), np.frombuffer(weights, "<f4", offset=_HEAD.size)
+            if all(1e-12 < number < 1e12 for number in (mean_length, ceiling, idf.min(initial=1), idf.max(initial=1))):
+                return cls(hashes_of(terms), idf.astype(float), mean_length, ceiling, share)
+        raise InvalidRequest("`after` must be a hit of the same search's previous page; got one of another text")
+
+    def scores(self, found: Matches, lengths: Array) -> Array:
+        """Returns the score of each of the rows with these lengths, which is 0 without a match."""
+        damping = K1 * (1 - B) + K1 * B / self.mean_length * lengths[found.rows]
+        parts = self.idf[found.terms] * (K1 + 1) * found.frequencies / (found.frequencies + damping)
+        return np.bincount(found.rows, parts, len(lengths))
+
+    def scores_of(self, texts: Sequence[bytes]) -> Array:
+        """Returns the scores of items, given their encoded terms."""
+        lengths = np.array([*map(length_of, texts)], np.uint32)
+        return self.scores(find_directly(self.terms, np.arange(len(texts)), texts), lengths)
+
+    def final(self, scores: Array, cosines: Array | None) -> Array:
+        """Returns the scores that a search reports. A hybrid one depends on no other item, so paging is exact."""
+        if cosines is not None:
+            scores = self.share / self.ceiling * scores + (1 - self.share) * cosines.astype(float)
+        return scores.astype(np.float32)
+
+
+def hashes_of(terms: bytes) -> Array:
+    """Raises InvalidRequest unless these are the encoded terms of a query."""
+    hashes: Array = np.frombuffer(terms, "<u8", len(terms) // 8) & ~LOW_BITS
+    if len(terms) % 8 or (hashes[1:] <= hashes[:-1]).any():
+        raise InvalidRequest("the terms of a query must be ascending numbers of 64 bits")
+    return hashes
+
+
+def length_of(terms: bytes) -> int:
+    return sum(terms[::8])
+
+
+def weights_of(totals: Sequence[bytes]) -> bytes:
+    """Returns the encoded weights of a query. Each of the `totals` covers other items, and has their number, their
+    total length, and the number of them with each term.
+
+    Every weight is positive, so that an item is found even if the statistics lack it.
+    """
+    summed = np.sum([np.frombuffer(each, "<i8") for each in totals], axis=0)
+    items, length, having = int(summed[0]), int(summed[1]), summed[2:]
+    idf = np.log1p((items - having + 0.5) / (having + 0.5)).astype("<f4")
+    ceiling = (K1 + 1) * float(idf[having > 0].sum(dtype=float) or idf.sum(dtype=float) or 1)
+    return _HEAD.pack(length / items if length else 1, ceiling) + bytes(idf)
+
+
+def find_directly(terms: Array, rows: Array, texts: Sequence[bytes]) -> Matches:
+    """Finds a query's terms among the encoded terms of these rows."""
+    entries = np.frombuffer(b"".join(texts) if len(terms) else b"", "<u8")
+    places = terms.searchsorted(hashes := entries & ~LOW_BITS).clip(max=len(terms) - 1)
+    found = np.flatnonzero(terms[places] == hashes)
+    ends = np.cumsum(np.fromiter(map(len, texts), int, len(texts)) // 8)
+    return Matches(rows[ends.searchsorted(found, "right")], places[found], (entries[found] & FREQUENCY).astype(float))

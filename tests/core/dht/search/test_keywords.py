@@ -1,0 +1,214 @@
+"""Keyword and hybrid search, compared with plain BM25 over a dict."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import pickle
+import random
+import unicodedata
+from collections import Counter
+from unittest import mock
+
+import pytest
+from cluster import Cluster
+from queue_crashes import cut_off, in_virtual_time
+
+from agi.core.dht import InvalidRequest, InvalidValue, NewItem
+from agi.core.dht.errors import OlderNode
+from agi.core.dht.protocol.formats.vectors import MARK
+from agi.core.dht.search import analysis, postings
+from agi.core.dht.search.analysis import analyzer_of
+
+WORDS = [f"w{number}" for number in range(30)]
+
+
+def cosine(one, other) -> float:
+    return sum(a * b for a, b in zip(one, other, strict=True)) / math.hypot(*one) / math.hypot(*other)
+
+
+def expected(items: dict[str, NewItem], text: str, vector, share: float) -> dict[str, float]:
+    counts = {key: Counter((item.text or "").split()) for key, item in items.items()}
+    texts = [each for each in counts.values() if each]
+    mean = sum(each.total() for each in texts) / len(texts) if texts else 1
+    having = {word: sum(word in each for each in texts) for word in set(text.split())}
+    idf = {word: math.log(1 + (len(texts) - n + 0.5) / (n + 0.5)) for word, n in having.items() if n}
+    bm25 = {
+        key: sum(idf[word] * 2.2 * own[word] / (own[word] + 1.2 * (0.25 + 0.75 * own.total() / mean)) for word in idf)
+        for key, own in counts.items()
+    }
+    if vector is None:
+        return {key: score for key, score in bm25.items() if score}
+    ceiling = 2.2 * sum(idf.values()) or 1
+    return {
+        key: share * bm25[key] / ceiling + (1 - share) * max(cosine(each, vector) for each in item.vector)
+        for key, item in items.items()
+    }
+
+
+async def compare(notes, model: dict[str, NewItem], rng: random.Random) -> None:
+    under, year, share = rng.choice(("", "", "a:")), rng.choice((None, None, 1)), rng.choice((0, 0.3, 1))
+    text = " ".join(rng.choices([*WORDS, "unknown"], k=rng.choice((0, 1, 3, 40))))
+    vector = [rng.gauss(0, 1) for _ in range(3)] if notes.definition.dims and rng.random() < 0.5 else None
+    visible = {
+        key: item for key, item in model.items() if key.startswith(under) and year in (None, item.fields["year"])
+    }
+    options = {"text": text, "under": under, "where": year and {"year": year}, "keyword_weight": vector and share}
+    hits, size = [], rng.choice((3, 20, 1000))
+    while page := await notes.search(vector, size, after=hits[-1] if hits else None, **options):
+        hits += page
+    assert {hit.key: hit.score for hit in hits} == pytest.approx(expected(visible, text, vector, share), abs=1e-5)
+    assert [(-hit.score, hit.key) for hit in hits] == sorted({(-hit.score, hit.key) for hit in hits})
+
+
+@pytest.mark.parametrize(("nodes", "dims"), [(1, None), (1, 3), (2, None), (3, 3), (4, 3), (5, None)])
+def test_a_cluster_of_any_size_ranks_like_plain_bm25(nodes: int, dims: int | None, monkeypatch) -> None:
+    monkeypatch.setattr(postings, "BLOCK_ROWS", 16)
+    monkeypatch.setattr(postings, "FRESH_MAX", 3)
+
+    @in_virtual_time(nodes)
+    async def run(cluster: Cluster) -> None:
+        client, rng, model = await cluster.client(), random.Random(nodes), {}
+        notes = await client.collection("notes:", dims=dims, language="simple")
+
+        def new_item() -> NewItem:
+            vectors = dims and [[rng.gauss(0, 1) for _ in range(dims)] for _ in range(rng.choice((1, 1, 3)))]
+            text = " ".join(rng.choices(WORDS, range(30, 0, -1), k=rng.randrange(12))) if rng.random() < 0.9 else None
+            return NewItem(vectors, b"", {"year": rng.randrange(2)}, text)
+
+        for step in range(12):
+            keys = [f"{rng.choice('ab')}:{rng.randrange(30)}" for _ in range(20)]
+            await notes.put_many(new := {key: new_item() for key in keys[:14]})
+            await notes.put_many({keys[14]: new_item()}, ttl_seconds=0.5)
+            await notes.delete_many(keys[15:19])
+            model = {key: item for key, item in (model | new).items() if key not in keys[14:19]}
+            if keys[19] in model:
+                await notes.update_fields(keys[19], {"touched": step})
+            if step == 8 and nodes > 2:
+                await asyncio.sleep(1)
+                cut_off(cluster, "n1")
+            await asyncio.sleep(1)
+            for _ in range(3):
+                await compare(notes, model, rng)
+
+    run()
+
+
+@in_virtual_time(3)
+async def test_a_replica_that_lacks_an_item_hides_nothing_and_writes_do_not_shift_pages(cluster: Cluster) -> None:
+    notes = await (await cluster.client()).collection("notes:", language="english")
+    await notes.put_many({f"{number:02}": NewItem(text="tea " + "x " * number) for number in range(10)})
+    cluster.rule(lambda source, target, message: () if target == "n0" and "Put" in type(message).__name__ else None)
+    await notes.put("rare", text="ERR_4031")
+    for _ in range(6):  # Each node coordinates.
+        assert [hit.key for hit in await notes.search(text="err_4031")] == ["rare"]
+    first = await notes.search(text="tea", k=5)
+    await notes.put_many({f"other{number}": NewItem(text="coffee") for number in range(50)})
+    rest = await notes.search(text="tea", after=pickle.loads(pickle.dumps(first[-1])))
+    assert [hit.key for hit in first + rest] == [f"{number:02}" for number in range(10)]
+    with pytest.raises(InvalidRequest, match="same search's previous page"):
+        await notes.search(text="tea coffee", after=first[-1])
+
+
+TEXTS = {
+    "error": "Login fails with ERR_4031 in auth/session.py",
+    "parts": "The err count was 4031",
+    "chinese": "我们在北京吃烤鸭",
+    "japanese": "東京でラーメンを食べた",
+    "french": unicodedata.normalize("NFD", "Un café à l'Hôtel de la Straße"),
+    "emoji": "shipped 🚀",
+}
+
+
+@in_virtual_time()
+async def test_any_text_is_a_valid_query(cluster: Cluster) -> None:
+    notes = await (await cluster.client()).collection("notes:", language="english")
+    await notes.put_many({key: NewItem(text=text) for key, text in TEXTS.items()})
+    for query, keys in {
+        "err_4031": ["error", "parts"],
+        "failed LOGINS": ["error"],
+        '"session.py" AND NOT (x* -': ["error"],
+        "北京": ["chinese"],
+        "ﾗｰﾒﾝ": ["japanese"],
+        "CAFÉ": ["french"],
+        "hotel STRASSE": ["french"],
+        "🚀": ["emoji"],
+        "the of and": [],
+        "": [],
+        "\ud800\0": [],
+        " ".join(f"w{number}" for number in range(2000)) + " shipping": ["emoji"],
+    }.items():
+        assert [hit.key for hit in await notes.search(text=query)][: len(keys) or 9] == keys, query
+
+
+@pytest.mark.parametrize(
+    ("language", "forms", "terms"),
+    [
+        ("english", "running runs", "0100c07862b5c3af"),
+        ("german", "Häuser Haus", "010010d2eac39acf"),
+        ("russian", "книги книга", "01002032ca6eb0e4"),
+        ("spanish", "canciones canción", "0100204e070bceea"),
+        ("simple", "Word word", "010060f69c36cee3"),
+    ],
+)
+def test_stored_terms_never_change(language: str, forms: str, terms: str) -> None:
+    assert [analyzer_of(language).terms(form).hex() for form in forms.split()] == [terms, terms]
+
+
+@in_virtual_time()
+async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster) -> None:
+    client = await cluster.client()
+    plain, texts = await client.collection("plain:", dims=1), await client.collection("texts:", language="simple")
+    dots = await client.collection("dots:", dims=1, metric="dot", language="simple")
+    too_long = NewItem(text="x" * (analysis.TEXT_CHARACTERS_MAX + 1))
+    for call, message in (
+        (plain.put("k", [1], text="a"), "has no language"),
+        (plain.search(text="a"), "has no language"),
+        (plain.index_texts(), "has no language"),
+        (texts.put("k", [1], text="a"), "has no `dims`"),
+        (texts.put("k", text=b"a"), "must be a str"),
+        (texts.put_many({"j": NewItem(text="a"), "k": too_long}), "at most 1,000,000 characters"),
+        (texts.search(), "got neither"),
+        (texts.search("a"), "pass it as `text=`"),
+        (texts.search(text="a", keyword_weight=1), "both a vector and a text"),
+        (dots.put("k", text="a"), "needs a vector"),
+        (dots.search([1], text="a"), "cosine"),
+        (dots.search([1], text="a", keyword_weight=2), "from 0 to 1"),
+        (client.collection("texts:", language="german"), "has the language simple"),
+        (client.collection("texts:", dims=3), "cannot gain any"),
+        (client.collection("new:", language="klingon"), "one of simple, arabic"),
+    ):
+        with pytest.raises(InvalidRequest, match=message):
+            await call
+    with mock.patch.object(client._core.session.cluster.up[0], "keywords", False):
+        for call in (texts.put("k", text="a"), texts.search(text="a"), client.collection("plain:", language="simple")):
+            with pytest.raises(OlderNode, match=r"0\.10\.4 or later on every node, but n0 is older"):
+                await call
+    assert [key async for key in client.iterate_keys()] == ["vectors:dots:", "vectors:plain:", "vectors:texts:"]
+    assert await client.get("vectors:plain:") == b'{"dims":1,"exclusive":true}'
+    assert plain.packed([1]) == MARK + bytes.fromhex("0000 0100 01000000 01000000 80 0000803f")
+
+
+@in_virtual_time()
+async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Cluster) -> None:
+    client, seen = await cluster.client(), []
+    old = await client.collection("notes:", dims=1, metric="dot")
+    await old.put_many({f"{n:03}": NewItem([1], b"tea %d" % n, {"title": "green"}) for n in range(99)}, ttl_seconds=500)
+    await old.put("large", [1], b"oolong" + b" " * 900_000)
+    notes = await client.collection("notes:", language="english")
+    assert await notes.search(text="tea") == [] and notes.definition.dims == 1
+    assert await notes.index_texts(progress=seen.append) == seen[-1] == 100 and await notes.index_texts() == 0
+    (hit,) = await notes.search(text="7")
+    assert hit.entry.expires_at and (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
+    await old.put("binary", [1], b"\xff")
+    with pytest.raises(InvalidValue, match="'binary' must be UTF-8"):
+        await notes.index_texts()
+    assert await notes.index_texts(lambda item: item.fields.get("title")) == 99
+    assert len(await notes.search(text="green oolong", k=200)) == 100 and len(await old.search([1], 200)) == 101
+
+
+@in_virtual_time()
+async def test_an_item_in_chunks_is_found_whole(cluster: Cluster) -> None:
+    notes = await (await cluster.client()).collection("notes:", language="simple")
+    await notes.put("large", value=(value := bytes(9 << 20)), text="needle")
+    assert [hit.value for hit in await notes.search(text="needle")] == [value] and await notes.count() == 1

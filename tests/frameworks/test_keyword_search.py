@@ -1,0 +1,77 @@
+"""Keyword and hybrid search through LangGraph's store, LangChain's vector store and mem0."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from langchain_core.embeddings import DeterministicFakeEmbedding
+from langchain_core.language_models import FakeListChatModel
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.langchain import DHTVectorStore
+from agi.core.dht.integrations.langgraph import DHTStore
+
+TEXTS = ["Login fails with ERR_4031", "Ada drinks tea", "Bob likes chess", "我们在北京"]
+EMBEDDING = DeterministicFakeEmbedding(size=512)
+
+
+@pytest.mark.parametrize("index", [None, {"fields": ["text"]}, {"dims": 512, "embed": EMBEDDING}])
+def test_the_langgraph_store_answers_a_query_with_or_without_embeddings(client, prefix, index) -> None:
+    store = DHTStore(client, prefix=prefix, index=index, language="english")
+    assert store.search(("notes",), query="tea") == []
+    for number, text in enumerate(TEXTS):
+        store.put(("notes", "ada"), str(number), {"text": text, "odd": number % 2})
+    store.put(("notes", "ada"), "hidden", {"text": "tea"}, index=False)
+    store.put(("notes", "bob"), "other", {"text": "tea tea"})
+    for query, key in (("err_4031", "0"), ("drinking", "1"), ("北京", "3")):
+        assert store.search(("notes", "ada"), query=query)[0].key == key
+    found = asyncio.run(store.asearch(("notes", "ada"), query="tea chess text", filter={"odd": 1}, limit=1))
+    assert [item.value["text"] for item in found] == [TEXTS[1]] and found[0].score > 0
+    assert len(store.search(("notes",))) == 6
+
+
+def test_the_langchain_store_gains_a_language_and_searches_hybrid(client, prefix) -> None:
+    old = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix)
+    old.add_texts(TEXTS[:2])
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+    assert len(store.similarity_search("tea")) == 2
+    store.add_texts(TEXTS[2:])
+    assert store.index_texts() == 2
+    retriever = store.as_retriever(search_kwargs={"k": 1, "keyword_weight": 0.9})
+    assert [retriever.invoke(query)[0].page_content for query in ("err_4031", "tea", "chess")] == TEXTS[:3]
+    assert asyncio.run(store.asimilarity_search("北京", 1))[0].page_content == TEXTS[3]
+    with pytest.raises(InvalidRequest, match="keyword_weight needs a store with a language"):
+        old.similarity_search("tea", keyword_weight=0.5)
+
+
+def test_mem0_boosts_memories_by_their_keywords(client, prefix, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("MEM0_TELEMETRY", "False")
+    monkeypatch.setenv("MEM0_DIR", str(tmp_path))
+    from mem0 import Memory  # It reads the environment when it is imported.
+
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+    memory = Memory.from_config(
+        {
+            "vector_store": {"provider": "langchain", "config": {"client": store}},
+            "embedder": {"provider": "langchain", "config": {"model": Constant(size=2)}},
+            "llm": {"provider": "langchain", "config": {"model": FakeListChatModel(responses=[""])}},
+            "history_db_path": ":memory:",
+        }
+    )
+    for text in TEXTS:
+        memory.add(text, user_id="ada", infer=False)
+    memory.add("chess chess", user_id="bob", infer=False)
+    assert [hit.payload["data"] for hit in memory.vector_store.keyword_search("chess", 5, {"user_id": "ada"})] == [
+        TEXTS[2]
+    ]
+    for query, text in (("err_4031", TEXTS[0]), ("chess", TEXTS[2])):
+        assert memory.search(query, filters={"user_id": "ada"})["results"][0]["memory"] == text
+    memory.close()
+
+
+class Constant(DeterministicFakeEmbedding):
+    """Makes all memories equally similar, so that only their keywords tell them apart."""
+
+    def _get_embedding(self, seed: int) -> list[float]:
+        return [1.0, 0.0]
