@@ -57,7 +57,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         for marker, systems in SYSTEMS.items():
             if system.NAME not in systems and item.get_closest_marker(marker) is not None:
                 item.add_marker(pytest.mark.skip(reason=f"needs {' or '.join(systems)}"))
-        if {"integration", "local_mode"} & set(item.path.parts) or item.get_closest_marker("long") is not None:
+        if {"end_to_end", "local_mode"} & set(item.path.parts) or item.get_closest_marker("long") is not None:
             item.add_marker("heavy")
         if "simulation" in item.path.parts and "mutant" in item.name.partition("[")[0]:
             item.add_marker("mutation")

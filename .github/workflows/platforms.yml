@@ -46,7 +46,7 @@ jobs:
       - name: Install the test tools
         run: python -m pip install --require-hashes --no-deps -r requirements.lock
       - name: Run the README's programs and the everyday steps
-        run: python -m pytest -n 0 --timeout 600 tests/core/dht/integration/test_laptop*.py tests/core/dht/system
+        run: python -m pytest -n 0 --timeout 600 tests/core/dht/end_to_end/test_laptop*.py tests/core/dht/system
       - name: Run the quick tests
         run: |
           python -m pytest -n auto -m "not heavy" @tests/quick.txt tests/core/dht/integrations \

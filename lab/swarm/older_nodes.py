@@ -1,7 +1,7 @@
 """Makes some nodes behave as version 0.7.1 does, since the simulator cannot run released code.
 
 Such a node refuses a batch with a one-phase commit, aborts a transaction without checking its anchor for heartbeats,
-and does not stream. tests/core/dht/released runs the real version.
+and does not stream. tests/core/dht/upgrades runs the real version.
 """
 
 from __future__ import annotations

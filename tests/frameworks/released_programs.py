@@ -1,11 +1,11 @@
 """Writes and reads the same data through integrations and Redis clients, with a released version or the current one.
 
-Run as a script, it writes one node's data directory. `released/VERSION/programs.tar.xz` holds the one from a released
+Run as a script, it writes one node's data directory. `upgrades/VERSION/programs.tar.xz` holds the one from a released
 package, created in the environment of `make test-frameworks`:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
         env PYTHONPATH=PACKAGE python tests/frameworks/released_programs.py DIRECTORY
-    tar -C DIRECTORY --exclude=LOG -c n0 | xz -9e > tests/core/dht/released/VERSION/programs.tar.xz
+    tar -C DIRECTORY --exclude=LOG -c n0 | xz -9e > tests/core/dht/upgrades/VERSION/programs.tar.xz
 """
 
 from __future__ import annotations

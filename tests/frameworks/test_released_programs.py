@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import redis
 from integration_cases import CASES
-from released.unpacked import programs
 from released_programs import PREFIXES, SETTINGS, SKIPPED, read_by_redis
+from upgrades.unpacked import programs
 
 from agi.core.dht.local import LocalCluster
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 import yaml
-from released import describe
-from released.lost import lost
-from released.unpacked import HERE
+from upgrades import describe
+from upgrades.lost import lost
+from upgrades.unpacked import HERE
 
 MEANT = {
     "agi.core.dht.integrations.joblib: Results: key is gone",

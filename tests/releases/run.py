@@ -40,10 +40,23 @@ PROGRAMS = {
 """These do so if the release has a program in these files that today's lack."""
 
 ABOUT_THE_REPOSITORY = {
-    *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "released", "simulation", "site"),
+    *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "simulation", "site", "upgrades"),
     *("test_adding_messages.py", "test_editor_support.py", "test_metadata.py", "test_prose.py", "test_tidy.py"),
 }
 """Directories and files that test the project's tools and conventions rather than the product."""
+
+RENAMED = {"integration": "end_to_end", "released": "upgrades"}
+"""Today's name of each directory in `tests/core/dht` that a release has under another one."""
+
+
+def rename_directories(folder: Path) -> None:
+    """Gives a release's test directories today's names, by which the harness imports and marks them."""
+    for old, new in RENAMED.items():
+        if (directory := folder / "tests/core/dht" / old).is_dir():
+            directory.rename(directory.with_name(new))
+    imports = re.compile(rf"^( *from )({'|'.join(RENAMED)})\b(?=[\w.]* import )", re.M)
+    for path in (folder / "tests").rglob("*.py"):
+        path.write_text(imports.sub(lambda found: found[1] + RENAMED[found[2]], path.read_text("utf-8")), "utf-8")
 
 
 def copy_harness(folder: Path) -> None:
@@ -125,6 +138,7 @@ def main() -> int:
     for release in RELEASES:
         with tempfile.TemporaryDirectory() as name:
             export(release, folder := Path(name))
+            rename_directories(folder)
             copy_harness(folder)
             tests = select(folder, public, covered)
             check_racy(release, tests, today)

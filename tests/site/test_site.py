@@ -21,7 +21,7 @@ import yaml
 
 ROOT = Path(__file__).parents[2]
 SITE = ROOT / "dist/site"
-RELEASED = ROOT / "tests/core/dht/released"
+RELEASED = ROOT / "tests/core/dht/upgrades"
 DESCRIBE = runpy.run_path(str(RELEASED / "describe.py"))
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 FLAGS = (

@@ -41,5 +41,5 @@ def pytest_asyncio_loop_factories(
     """Uses a loop with virtual time, which does not advance while code runs. Tests of real processes use real
     clocks."""
     parts = item.path.relative_to(config.rootpath).parts  # The checkout's own path may contain these names.
-    whole = {"benchmarks", "cli", "integration", "integrations", "local_mode", "released"} & set(parts)
+    whole = {"benchmarks", "cli", "end_to_end", "integrations", "local_mode", "upgrades"} & set(parts)
     return {"asyncio": asyncio.new_event_loop} if whole else {"still": StillLoop}

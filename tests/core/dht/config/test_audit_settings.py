@@ -9,7 +9,7 @@ from typing import Any
 import grpc
 import pytest
 from effects import effect_of, failure, get, put
-from integration.process_harness import asking, node, refused
+from end_to_end.process_harness import asking, node, refused
 
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import FolderUnusable

@@ -12,7 +12,7 @@ import pytest
 import xxhash
 from cluster import CLOCK, LOST, Cluster, until
 from effects import ALL, KEYS, effect_of, store_of_config
-from integration.process_harness import ANY_PORTS, WAIT_S, asking, command, environment, held_ports, node, refused
+from end_to_end.process_harness import ANY_PORTS, WAIT_S, asking, command, environment, held_ports, node, refused
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config

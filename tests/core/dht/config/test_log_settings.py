@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cluster import Cluster
 from effects import effect_of, failure, get, put
-from integration.process_harness import ANY_PORTS, NodeProcess, asking, node
+from end_to_end.process_harness import ANY_PORTS, NodeProcess, asking, node
 from structlog.testing import capture_logs
 
 from agi.core.dht.protocol.wire.messages import ReplicaRead, ReplicaWrite

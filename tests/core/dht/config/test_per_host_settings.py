@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 from effects import effect_of
-from integration.process_harness import WAIT_S, environment
+from end_to_end.process_harness import WAIT_S, environment
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import Config, load_config

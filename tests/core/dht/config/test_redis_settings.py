@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 from effects import effect_of
-from integration.process_harness import node
+from end_to_end.process_harness import node
 
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.security.authority import authority_for_users

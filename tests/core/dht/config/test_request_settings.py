@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from cluster import CLOCK, LOST, Cluster, until
 from effects import ALL, ONE, QUORUM, effect_of, failure, get, is_whole, put, slow_replies
-from integration.process_harness import Asker, asking, held_ports, node, refused
+from end_to_end.process_harness import Asker, asking, held_ports, node, refused
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX

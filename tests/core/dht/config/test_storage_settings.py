@@ -12,7 +12,7 @@ import pytest
 from cluster import Cluster, until
 from contract.storage_harness import redis_server
 from effects import effect_of, failure, get, put, store_of_config
-from integration.process_harness import ANY_PORTS, asking, node, refused
+from end_to_end.process_harness import ANY_PORTS, asking, node, refused
 from redis.asyncio import Redis
 
 from agi.core.dht.client import DHTClient

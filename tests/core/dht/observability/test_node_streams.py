@@ -11,7 +11,7 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from integration.process_harness import (
+from end_to_end.process_harness import (
     ANY_PORTS,
     WAIT_S,
     asking,

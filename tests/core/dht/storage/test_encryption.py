@@ -26,7 +26,7 @@ from contract.storage_harness import (
     redis_server,
     token_of,
 )
-from integration.process_harness import until
+from end_to_end.process_harness import until
 from structlog.testing import capture_logs
 from test_damaged_tables import ALONE, damage, is_readable
 

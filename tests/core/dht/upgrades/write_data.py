@@ -5,8 +5,8 @@ It was run with each released package (`packages.tar.xz`). The clocks showed the
 for the future's:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
-        env PYTHONPATH=PACKAGE python tests/core/dht/released/write_data.py FOLDER
-    tar -C FOLDER --exclude=LOG -c n0 n1 n2 expected.json | xz -9e > tests/core/dht/released/VERSION/data.tar.xz
+        env PYTHONPATH=PACKAGE python tests/core/dht/upgrades/write_data.py FOLDER
+    tar -C FOLDER --exclude=LOG -c n0 n1 n2 expected.json | xz -9e > tests/core/dht/upgrades/VERSION/data.tar.xz
 
 One node is killed before the last writes, for which the others keep hints. Another one is killed at the end, so it has
 a log to replay. The folder must exist.

@@ -3,7 +3,7 @@ settings, gRPC messages, errors and log events. From running nodes it adds metri
 
 `VERSION/offered.yaml` is its output for a released version. PACKAGE is the `src` directory of that version's commit:
 
-    PYTHONPATH=PACKAGE python tests/core/dht/released/describe.py > tests/core/dht/released/VERSION/offered.yaml
+    PYTHONPATH=PACKAGE python tests/core/dht/upgrades/describe.py > tests/core/dht/upgrades/VERSION/offered.yaml
 
 With the argument `drop-ins`, it describes only the integrations, for `VERSION/drop_ins.yaml`.
 

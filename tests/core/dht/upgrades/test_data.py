@@ -9,8 +9,8 @@ import json
 from pathlib import Path
 
 import pytest
-from released import records
-from released.unpacked import VERSIONS, data
+from upgrades import records
+from upgrades.unpacked import VERSIONS, data
 
 from agi.core.dht import ConnectFailed, DHTClient, Fence, FenceRejected, NotReady, WrongFence
 from agi.core.dht.local import LocalCluster

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from filter_model import holds, random_fields, random_filter
-from released.test_matched_text import run_released
-from released.test_upgrade import Mixed, run_python
-from released.unpacked import package
+from upgrades.test_matched_text import run_released
+from upgrades.test_upgrade import Mixed, run_python
+from upgrades.unpacked import package
 
 from agi.core.dht import DHTClient, Hit, NewItem, OlderNode
 

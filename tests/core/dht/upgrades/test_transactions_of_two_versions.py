@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from released.test_matched_text import run_released
-from released.test_upgrade import Mixed
-from released.unpacked import package
+from upgrades.test_matched_text import run_released
+from upgrades.test_upgrade import Mixed
+from upgrades.unpacked import package
 
 from agi.core.dht import DHTClient, OutcomeUnknown, Transaction
 

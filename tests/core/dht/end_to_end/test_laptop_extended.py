@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy
 import pytest
-from integration.test_laptop import PATIENCE_S, agi_dht, opened
+from end_to_end.test_laptop import PATIENCE_S, agi_dht, opened
 
 from agi.core.dht import NewItem, SyncDHTClient, system
 from agi.core.dht.cli.transfer.files import walk

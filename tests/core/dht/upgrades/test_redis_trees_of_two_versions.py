@@ -10,8 +10,8 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
-from released.test_upgrade import Mixed
-from released.unpacked import package
+from upgrades.test_upgrade import Mixed
+from upgrades.unpacked import package
 
 from agi.core.dht import DHTClient
 from agi.core.dht.parts.redis_lists import chunk_prefix

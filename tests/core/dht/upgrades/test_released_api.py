@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 import yaml
-from released import describe
-from released.lost import lost, refused
-from released.unpacked import HERE, VERSIONS
+from upgrades import describe
+from upgrades.lost import lost, refused
+from upgrades.unpacked import HERE, VERSIONS
 
 pytestmark = pytest.mark.heavy
 

@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from released.test_upgrade import run_python
-from released.unpacked import package
+from upgrades.test_upgrade import run_python
+from upgrades.unpacked import package
 
 from agi.core.dht.ring.topology import NOTE_REMOVED, Member, Topology
 

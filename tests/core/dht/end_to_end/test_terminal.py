@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from integration.process_harness import ANY_PORTS, command, environment, held_ports
+from end_to_end.process_harness import ANY_PORTS, command, environment, held_ports
 
 pytestmark = pytest.mark.heavy
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from released.unpacked import package
+from upgrades.unpacked import package
 
 from agi.core.dht import AlreadyExists, DHTClient
 from agi.core.dht.cognitive import Sessions

@@ -4,9 +4,9 @@ The same data goes into a node's data directory (`n0`) and a local-mode director
 port. Run it with the released package and the clock set back, like `write_data.py`:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
-        env PYTHONPATH=PACKAGE python tests/core/dht/released/write_features.py DIRECTORY
+        env PYTHONPATH=PACKAGE python tests/core/dht/upgrades/write_features.py DIRECTORY
     tar -C DIRECTORY --exclude=LOG --exclude='dht.*' -c n0 state results.pickle \\
-        | xz -9e > tests/core/dht/released/VERSION/features.tar.xz
+        | xz -9e > tests/core/dht/upgrades/VERSION/features.tar.xz
 """
 
 from __future__ import annotations

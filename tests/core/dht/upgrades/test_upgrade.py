@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from integration.process_harness import ONE_CLOCK
-from released import calls
-from released.unpacked import ROLLING, VERSIONS, package
+from end_to_end.process_harness import ONE_CLOCK
+from upgrades import calls
+from upgrades.unpacked import ROLLING, VERSIONS, package
 
 from agi.core.dht import DHTClient, OlderNode
 from agi.core.dht.client.api.membership import ChangeMonitor

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import redis
-from released.unpacked import features, package
-from released.write_features import LARGE_JOB, MEMBERS, SETTINGS
+from upgrades.unpacked import features, package
+from upgrades.write_features import LARGE_JOB, MEMBERS, SETTINGS
 
 from agi.core.dht import CollectionItem, Hit, InvalidRequest, NewItem, SyncDHTClient
 from agi.core.dht.local import LocalCluster

@@ -3,8 +3,8 @@
 Run it with the released package and the clock set back, like `write_features.py`:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
-        env PYTHONPATH=PACKAGE:tests/core/dht python tests/core/dht/released/write_backup.py DIRECTORY
-    tar -C DIRECTORY -c backup expected.json | xz -9e > tests/core/dht/released/VERSION/backup.tar.xz
+        env PYTHONPATH=PACKAGE:tests/core/dht python tests/core/dht/upgrades/write_backup.py DIRECTORY
+    tar -C DIRECTORY -c backup expected.json | xz -9e > tests/core/dht/upgrades/VERSION/backup.tar.xz
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import time
 from pathlib import Path
 
 import redis
-from released.write_features import MEMBERS, write
+from upgrades.write_features import MEMBERS, write
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster

@@ -10,9 +10,9 @@ import time
 
 import pytest
 from cluster import Cluster
-from released.unpacked import backup
-from released.write_backup import contents
-from released.write_features import MEMBERS
+from upgrades.unpacked import backup
+from upgrades.write_backup import contents
+from upgrades.write_features import MEMBERS
 
 from agi.core.dht.backup.directory import BackupDirectory
 from agi.core.dht.cli.app import main

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from released.test_upgrade import Mixed, run_python
-from released.unpacked import ROLLING, VERSIONS, package
+from upgrades.test_upgrade import Mixed, run_python
+from upgrades.unpacked import ROLLING, VERSIONS, package
 
 from agi.core.dht import DHTClient, Transaction
 from agi.core.dht.protocol.formats.record import verify
