@@ -22,7 +22,8 @@ from statistics import median
 import uvloop
 from bench.machine import provenance
 from bench.peers.base import Peer, Running
-from bench.peers.loads import LARGE, SMALL, Cell, Plan, Sample, fill, measure
+from bench.peers.cells import Cell, Plan, Sample
+from bench.peers.loads import LARGE, SMALL, fill, measure
 from bench.peers.report import table
 from bench.peers.systems import chosen
 

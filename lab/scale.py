@@ -31,43 +31,12 @@ from agi.core.dht.config.schema import PRESETS
 from agi.core.dht.protocol.swim.detector import Pace
 from lab import scale_plots
 from lab.scale_members import STALLS_S, Detection, Stalls, measure_detection, measure_stalls, stalls_of
+from lab.scale_results import Scale, ScaleResult
 from lab.scale_ring import RingResults, Shape, measure_ring
 from lab.workers import in_processes
 
 SIZES = (10, 100, 1000, 5000)
 MEMBERS_MIN, MEMBERS_MAX = 3, 20_000
-
-
-@dataclass(slots=True)
-class Scale:
-    """The results for one cluster size.
-
-    Attributes:
-        stalls: one entry for each stall duration tested at this size, first with Lifeguard and then without.
-        took_s: total CPU time of the measurements.
-    """
-
-    members: int
-    detection: Detection
-    stalls: list[Stalls]
-    ring: RingResults
-    took_s: float
-
-    def stalled(self, still_s: tuple[float, float], lifeguard: bool) -> Stalls | None:
-        """Returns the results for this stall duration, or None if it was not tested."""
-        return next((each for each in self.stalls if (each.still_s, each.lifeguard) == (still_s, lifeguard)), None)
-
-
-@dataclass(slots=True)
-class ScaleResult:
-    """One run: its settings, and the results for each size in ascending order."""
-
-    preset: str
-    seed: int
-    python: str
-    pace: Pace
-    shape: Shape
-    sizes: list[Scale]
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,15 +9,14 @@ from typing import TYPE_CHECKING, TypeAlias
 from lab.plots import Plot, PlotsUnavailable, check
 from lab.plots import write as write_plots
 from lab.scale_members import CURVE
+from lab.scale_results import Scale
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
 
-    from lab.scale import Scale
-
 __all__ = ["PLOTS", "PlotsUnavailable", "check", "write"]
 
-Scales: TypeAlias = "Sequence[Scale]"
+Scales: TypeAlias = Sequence[Scale]
 
 DETECTORS = ((True, "Lifeguard"), (False, "plain SWIM"))
 

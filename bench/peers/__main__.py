@@ -12,7 +12,8 @@ import msgspec
 import uvloop
 from bench import pages
 from bench.peers import report, summary
-from bench.peers.loads import BATCH_KEYS, FULL, QUICK, Plan
+from bench.peers.cells import Plan
+from bench.peers.loads import BATCH_KEYS, FULL, QUICK
 from bench.peers.results import Results
 from bench.peers.runner import Options, run
 from bench.peers.systems import PEERS, chosen

@@ -13,10 +13,9 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
-if TYPE_CHECKING:
-    from bench.peers.loads import Cell, Plan, Sample
+from bench.peers.cells import Cell, Plan, Sample
 
 CALLERS_MAX = 256
 """Pools of connections and threads have room for this many callers."""

@@ -17,11 +17,10 @@ import resource
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
 from pathlib import Path
 
-import msgspec
 from bench.peers.base import Calls, Facts, PeerFailed
+from bench.peers.cells import Cell, Plan, Sample
 from bench.peers.processes import cost
 
 from agi.core.dht.cli.loadgen import WORKLOADS as READ_SHARES
@@ -30,8 +29,6 @@ from agi.core.dht.protocol.latency import quantile
 BATCH_KEYS = 1000
 SMALL, MEDIUM, LARGE = 100, 1024, 65_536
 """Bytes of a value."""
-FILL_BYTES_MAX = 16 << 20
-"""Limits the values of one size together. Large values therefore have fewer keys."""
 FILL_CALL_BYTES_MAX = 256 << 10
 """Maximum size of one call that preloads data. It is below every peer's message size limit."""
 FILL_TIMEOUT_S = 150.0
@@ -48,39 +45,6 @@ class WrongAnswer(Exception):
     """A peer returned something else than was stored."""
 
 
-@dataclass(frozen=True, slots=True)
-class Cell:
-    """One combination of workload, value size and number of callers."""
-
-    workload: str
-    value_bytes: int
-    callers: int
-
-    @property
-    def name(self) -> str:
-        return f"{self.workload}/{self.value_bytes}/{self.callers}"
-
-
-class Sample(msgspec.Struct, frozen=True):
-    """The result of one measurement. Latencies are of calls. CPU and memory are of all servers together, and of the
-    client."""
-
-    ops_per_s: float
-    operations: int
-    p50_ms: float
-    p99_ms: float
-    server_cpu_us: float
-    client_cpu_us: float
-    server_rss_mib: float
-    client_rss_mib: float
-    errors: dict[str, int]
-
-    @property
-    def cpu_us(self) -> float:
-        """CPU of all processes, per operation."""
-        return self.server_cpu_us + self.client_cpu_us
-
-
 FULL = tuple(
     [Cell("a", size, callers) for size in (SMALL, MEDIUM, LARGE) for callers in (1, 32, 256)]
     + [Cell(load, SMALL, callers) for load in ("b", "c", "put", "cas", "lock") for callers in (1, 32, 256)]
@@ -93,24 +57,6 @@ QUICK = tuple(
     + [Cell("lock", SMALL, 1)]
     + [Cell(load, SMALL, 1) for load in ("batch_put", "batch_get", "scan")]
 )
-
-
-@dataclass(frozen=True, slots=True)
-class Plan:
-    """The cells of a turn, and their size."""
-
-    cells: tuple[Cell, ...]
-    keys: int
-    """Keys of each value size, within FILL_BYTES_MAX."""
-    seconds: float
-
-    def keys_of(self, value_bytes: int) -> int:
-        return max(1, min(self.keys, FILL_BYTES_MAX // value_bytes))
-
-    def names(self, value_bytes: int) -> list[str]:
-        """Returns the names of the keys. They have dots because all peers allow these, even the two with a hierarchy of
-        keys."""
-        return [f"v{value_bytes}.{number:06d}" for number in range(self.keys_of(value_bytes))]
 
 
 def refusal(facts: Facts, calls: Calls | None, cell: Cell) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import msgspec
-from bench.peers.loads import Sample
+from bench.peers.cells import Sample
 
 
 class Named(msgspec.Struct):

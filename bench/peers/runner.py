@@ -14,7 +14,8 @@ from pathlib import Path
 from bench.machine import busy_share, package_version, provenance
 from bench.peers import bare
 from bench.peers.base import Facts, Peer, PeerFailed, Running, missing
-from bench.peers.loads import Cell, Plan, Sample, fill, measure, refusal
+from bench.peers.cells import Cell, Plan, Sample
+from bench.peers.loads import fill, measure, refusal
 from bench.peers.results import Named, Results
 
 START_TIMEOUT_S = 120.0

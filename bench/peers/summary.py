@@ -8,7 +8,8 @@ from statistics import median
 
 from bench import pages
 from bench.peers import plots
-from bench.peers.loads import SMALL, Cell
+from bench.peers.cells import Cell
+from bench.peers.loads import SMALL
 from bench.peers.ratios import COLUMNS, fastest, ratios
 from bench.peers.report import MIXED, NONE
 from bench.peers.results import Named, Results, values

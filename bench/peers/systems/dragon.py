@@ -18,7 +18,8 @@ from pathlib import Path
 
 import msgspec
 from bench.peers.base import Facts, PeerFailed, Running
-from bench.peers.loads import BATCH_KEYS, CELL_GRACE_S, FILL_TIMEOUT_S, Cell, Plan, Sample
+from bench.peers.cells import Cell, Plan, Sample
+from bench.peers.loads import BATCH_KEYS, CELL_GRACE_S, FILL_TIMEOUT_S
 from bench.peers.processes import HOST, ROOT, START_TIMEOUT_S, STOP_TIMEOUT_S, Servers
 
 LAUNCHER = "dragon"

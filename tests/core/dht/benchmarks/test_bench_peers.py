@@ -19,7 +19,8 @@ from bench import pages
 from bench.machine import provenance
 from bench.peers import bare, ratios, report, stats, summary
 from bench.peers.base import Calls, Facts, Peer, PeerFailed, Running, missing
-from bench.peers.loads import BATCH_KEYS, FULL, LARGE, QUICK, SMALL, Cell, Plan, Sample, fill, measure, refusal
+from bench.peers.cells import Cell, Plan, Sample
+from bench.peers.loads import BATCH_KEYS, FULL, LARGE, QUICK, SMALL, fill, measure, refusal
 from bench.peers.processes import Servers, cost, free_ports, marked
 from bench.peers.results import Named, Results, values
 from bench.peers.runner import Options, run

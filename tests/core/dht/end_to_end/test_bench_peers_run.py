@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 from bench import load
 from bench.peers.base import Peer, missing
-from bench.peers.loads import BATCH_KEYS, SMALL, Cell, Plan
+from bench.peers.cells import Cell, Plan
+from bench.peers.loads import BATCH_KEYS, SMALL
 from bench.peers.runner import Options, run
 from bench.peers.systems import PEERS
 

@@ -22,6 +22,7 @@ from agi.core.dht.protocol.swim.detector import Pace
 from agi.core.dht.protocol.swim.suspicion import bounds
 from lab import scale, scale_members, scale_plots, scale_ring
 from lab.scale_members import STALLS_S, Detection, Stalls
+from lab.scale_results import Scale, ScaleResult
 from lab.scale_ring import RingResults, Shape, measure_ring
 
 SIZES = [10, 40]
@@ -48,7 +49,7 @@ def quick() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def result(tmp_path_factory: pytest.TempPathFactory) -> scale.ScaleResult:
+def result(tmp_path_factory: pytest.TempPathFactory) -> ScaleResult:
     """The results for all sizes. They take ten seconds, so one test process computes them for all."""
     own = tmp_path_factory.getbasetemp()
     with ((own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "scale.json").open("ab+") as kept:
@@ -57,16 +58,16 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> scale.ScaleResult:
         if not (made := kept.read()):
             with _quick():
                 scales = scale.measure(reversed(SIZES), Pace(), Shape(), 1, jobs=0)
-            made = msgspec.json.encode(scale.ScaleResult("lan", 1, "3.11", Pace(), Shape(), scales))
+            made = msgspec.json.encode(ScaleResult("lan", 1, "3.11", Pace(), Shape(), scales))
             kept.write(made)
-    return msgspec.json.decode(made, type=scale.ScaleResult)
+    return msgspec.json.decode(made, type=ScaleResult)
 
 
 # --- the detector
 
 
 @pytest.mark.heavy
-def test_failure_detection_time_follows_the_settings(result: scale.ScaleResult) -> None:
+def test_failure_detection_time_follows_the_settings(result: ScaleResult) -> None:
     found = [each.detection for each in result.sizes]
     for members, one in zip(SIZES, found, strict=True):
         least_s, _ = bounds(members, 0.5, 4, 6)
@@ -79,7 +80,7 @@ def test_failure_detection_time_follows_the_settings(result: scale.ScaleResult) 
 
 
 @pytest.mark.heavy
-def test_updates_spread_in_a_few_gossip_intervals_and_traffic_does_not_grow(result: scale.ScaleResult) -> None:
+def test_updates_spread_in_a_few_gossip_intervals_and_traffic_does_not_grow(result: ScaleResult) -> None:
     for one in (each.detection for each in result.sizes):
         # A probe reaches the members that gossip missed.
         assert 0 < one.news_p50_s <= one.news_p99_s <= one.news_all_s < 10 * 0.5
@@ -105,7 +106,7 @@ def test_measurement_depends_only_on_its_seed(quick: None) -> None:
 
 
 @pytest.mark.heavy
-def test_lifeguard_declares_fewer_stalled_members_dead(result: scale.ScaleResult) -> None:
+def test_lifeguard_declares_fewer_stalled_members_dead(result: ScaleResult) -> None:
     for each in result.sizes:
         assert [(one.still_s, one.lifeguard) for one in each.stalls] == [
             (s, g) for s in STALLS_S for g in (True, False)
@@ -176,21 +177,21 @@ def test_gc_thresholds_are_restored_after_a_measurement() -> None:
 
 
 @pytest.mark.heavy
-def test_json_has_every_metric_and_round_trips(result: scale.ScaleResult, tmp_path: Path) -> None:
+def test_json_has_every_metric_and_round_trips(result: ScaleResult, tmp_path: Path) -> None:
     data = msgspec.json.encode(result)
-    assert msgspec.json.decode(data, type=scale.ScaleResult) == result
+    assert msgspec.json.decode(data, type=ScaleResult) == result
     for size in msgspec.json.decode(data)["sizes"]:
         for kind, shown in ((Detection, size["detection"]), (RingResults, size["ring"]), (Stalls, size["stalls"][0])):
             assert set(shown) == {field.name for field in fields(kind)}
 
 
 @pytest.mark.heavy
-def test_the_table_has_every_metric(result: scale.ScaleResult) -> None:
+def test_the_table_has_every_metric(result: ScaleResult) -> None:
     lines = [line.strip("| ").split(" | ") for line in scale.table(result.sizes).splitlines() if line]
     rows = {line[0].strip(): [cell.strip() for cell in line[1:]] for line in lines}
     assert all(len(cells) == len(SIZES) for cells in rows.values())
     assert rows["failure detection; members"] == ["10", "40"]
-    expected: dict[str, Callable[[scale.Scale], str]] = {
+    expected: dict[str, Callable[[Scale], str]] = {
         "failure: detection by a member, p50, s": lambda s: f"{s.detection.p50_s:.2f}",
         "failure: detection by a member, p99, s": lambda s: f"{s.detection.p99_s:.2f}",
         "update: reaches all, worst, s": lambda s: f"{s.detection.news_all_s:.2f}",
@@ -253,7 +254,7 @@ def _expected_series(sizes: list[int]) -> dict[str, dict[str, int]]:
 
 @pytest.mark.long
 def test_plots_have_every_series_and_are_reproducible(
-    result: scale.ScaleResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    result: ScaleResult, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written = scale_plots.write(result.sizes, tmp_path / "new" / "folder")
     expected = _expected_series(SIZES)
@@ -285,7 +286,7 @@ def test_the_command_measures_saves_and_redisplays_results(
     assert scale.main(["--sizes", "5,3", "--preset", "local", "--jobs", "0", "--result", str(kept)]) == 0
     table = capsys.readouterr().out
     assert [cell.strip() for cell in table.splitlines()[0].split("|")[2:4]] == ["3", "5"]
-    result = msgspec.json.decode(kept.read_bytes(), type=scale.ScaleResult)
+    result = msgspec.json.decode(kept.read_bytes(), type=ScaleResult)
     assert (result.preset, result.pace.heartbeat_s, [each.members for each in result.sizes]) == ("local", 0.2, [3, 5])
     assert scale.main(["--read", str(kept), "--plots", str(tmp_path)]) == 0
     assert capsys.readouterr().out == table
