@@ -10,9 +10,10 @@ import sys
 from typing import Annotated, TypedDict
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from langgraph.channels import DeltaChannel
 from langgraph.graph import START, StateGraph
+from waiting import until
 
 from agi.core.dht import AccessDenied, InvalidRequest
 from agi.core.dht.client.api.base import core_of

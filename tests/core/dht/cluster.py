@@ -26,6 +26,7 @@ from unittest import mock
 
 import msgspec
 from certificates import Certificates
+from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.config import Config, load_config
@@ -57,12 +58,6 @@ LOST: Sequence[float] = ()
 Rule = Callable[[str, str, Message], Sequence[float] | None]
 """(source, destination, message) -> the delay of each copy. `LOST` means no copy, and None leaves the decision to other
 rules."""
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while not condition():  # noqa: ASYNC110  # there is no event to wait for
-            await asyncio.sleep(0.002)
 
 
 def press_ctrl_c() -> None:

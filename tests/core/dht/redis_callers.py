@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any, Self
 
-from cluster import until
+from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.parts.redis_trees import NODE_PREFIX

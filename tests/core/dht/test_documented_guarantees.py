@@ -14,7 +14,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, OutcomeUnknown, SyncDHTClient, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.backup.directory import BackupDirectory

@@ -17,9 +17,10 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 import pytest
-from cluster import Cluster, KeptStore, until
+from cluster import Cluster, KeptStore
 from redis_callers import Caller, empty_cache, node_keys, quiet
 from still_time import StillLoop
+from waiting import until
 
 from agi.core.dht import DHTClient, JobHandle, Transaction, system
 from agi.core.dht.errors import OutcomeUnknown, StorageFull

@@ -9,18 +9,17 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import pytest
+from waiting import blocking_until
 
 from agi.core.dht import DHTClient, cli
 from agi.core.dht.local import LocalCluster
 
-T = TypeVar("T")
 WAIT_S = 30.0
 
 
@@ -78,7 +77,7 @@ def local_cluster(
         cluster = background.run(begin())
         try:
             if start is None:
-                until(lambda: background.run(_all_connected(cluster)))
+                blocking_until(lambda: background.run(_all_connected(cluster)))
             yield Started(cluster, background.run)
         finally:
             background.run(cluster.stop())
@@ -166,14 +165,6 @@ def process(connect: str, *arguments: str | bytes, stdin: bytes = b"") -> Run:
     return Run(done.returncode, done.stdout, done.stderr.decode())
 
 
-def until(check: Callable[[], T]) -> T:
-    """Polls until the check returns a truthy value, and returns it."""
-    deadline = time.monotonic() + WAIT_S
-    while not (found := check()):
-        assert time.monotonic() < deadline, "it did not come true"
-    return found
-
-
 class Helpers(NamedTuple):
     local_cluster: Any
     process: Callable[..., Run]
@@ -184,4 +175,4 @@ class Helpers(NamedTuple):
 
 @pytest.fixture(scope="session")
 def helpers() -> Helpers:
-    return Helpers(local_cluster, process, command, until, unmeasured)
+    return Helpers(local_cluster, process, command, blocking_until, unmeasured)

@@ -9,14 +9,13 @@ import shlex
 import signal
 import subprocess
 import sys
-import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import pytest
+from waiting import blocking_until
 
 from agi.core.dht import AccessDenied, ConnectFailed, IdentityRefused
 from agi.core.dht.cli import subprocesses
@@ -54,13 +53,6 @@ def start(helpers: Any, folder: Path, *arguments: str, **variables: str) -> subp
         env={**environment, **ANOTHER_CLUSTER, **variables, "TMPDIR": str(folder)},
         text=True,
     )
-
-
-def until(is_so: Callable[[], bool]) -> None:
-    end = time.monotonic() + WAIT_S
-    while not is_so():
-        assert time.monotonic() < end
-        threading.Event().wait(0.05)
 
 
 @pytest.mark.heavy
@@ -143,7 +135,7 @@ def test_a_second_job_finds_the_cluster_by_its_name(
     begin = ("--name", "lab", "--path", "data", "--", "sh", "-c", f"{dht} put k v && touch ready && cat fifo")
     os.mkfifo(tmp_path / "fifo")
     with start(helpers, tmp_path, *begin) as first:
-        until(lambda: (tmp_path / "ready").exists())
+        blocking_until(lambda: (tmp_path / "ready").exists())
         with (tmp_path / "fifo").open("w"):
             program = f'test -f "$AGI_DHT_IDENTITY" && {dht} get k'
             with monkeypatch.context() as patch:
@@ -239,7 +231,7 @@ def test_a_warning_reaches_what_the_program_leaves_behind(tmp_path: Path, trap: 
 def test_with_signal_group_a_script_need_not_pass_sigterm_on(helpers: Any, tmp_path: Path) -> None:
     script = "trap : TERM; sh -c 'touch ready; exec sleep 600'; echo ended"
     launch = start(helpers, tmp_path, "--signal-group", "--", "sh", "-c", script)
-    until(lambda: (tmp_path / "ready").exists())
+    blocking_until(lambda: (tmp_path / "ready").exists())
     launch.send_signal(signal.SIGTERM)
     assert launch.communicate(timeout=WAIT_S)[0] == "ended\n"
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import json
 import socket
-import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -14,6 +13,7 @@ from typing import Any
 import pytest
 import redis
 from tests.core.dht.contract.storage_harness import RedisServer, redis_server
+from waiting import blocking_until
 
 from agi.core.dht.cli.transfer import redis_servers, redis_source
 from agi.core.dht.cli.transfer.redis_source import RedisSource
@@ -34,13 +34,6 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
 def source(server: RedisServer) -> Iterator[Any]:
     with redis.Redis(port=server.port) as source:
         yield source
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.05)
 
 
 def items_of(url: str) -> Iterator[LoadItem]:
@@ -124,7 +117,7 @@ def test_a_slow_import_does_not_extend_ttls(
         assert 0 < (item.ttl_left() or 0) <= 400
     intercept(monkeypatch, lambda command, reply: 0 if command[0] == "PTTL" else reply)  # Its last millisecond.
     assert dht("load", server.url).code == 0
-    wait_until(lambda: dht("get", "slow").code == 3)
+    blocking_until(lambda: dht("get", "slow").code == 3)
 
 
 def test_a_key_that_changes_while_it_is_read_is_read_again(
@@ -207,7 +200,7 @@ def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:
         url = servers[0].url
         assert read(url)[1] == {url: "8192 hash slots have no primary"}
         nodes[0]("CLUSTER", "MEET", "127.0.0.1", servers[1].port, buses[1])
-        wait_until(lambda: all("cluster_state:ok" in str(node("CLUSTER", "INFO")) for node in nodes))
+        blocking_until(lambda: all("cluster_state:ok" in str(node("CLUSTER", "INFO")) for node in nodes))
         values = {f"user:{number}": b"%d" % number for number in range(100)}
         for key, value in values.items():
             nodes[nodes[0]("CLUSTER", "KEYSLOT", key) >= 8192]("SET", key, value)

@@ -18,8 +18,9 @@ import msgspec
 import pytest
 import structlog.testing
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
 from redis_callers import Caller, quiet
+from waiting import until
 
 from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge

@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from cluster import until
+from waiting import until
 
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient, cli
 from agi.core.dht.client.api.restore import ClusterRestore

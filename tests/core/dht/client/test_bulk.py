@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from cluster import CLOCK, Cluster, until
+from cluster import CLOCK, Cluster
+from waiting import until
 
 from agi.core.dht import BatchError, OutcomeUnknown, TimedOut, Unavailable
 from agi.core.dht.client.batching.batch import BATCH_KEYS_MAX, Batch

@@ -7,8 +7,9 @@ import gc
 from collections.abc import AsyncIterator, Sequence
 
 import pytest
-from cluster import LOST, Cluster, ThreadedCluster, until
+from cluster import LOST, Cluster, ThreadedCluster
 from queue_crashes import in_virtual_time
+from waiting import until
 
 from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.protocol.wire.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite

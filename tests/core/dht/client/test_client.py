@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
-from cluster import CLOCK, LOST, WAIT_S, Cluster, until
+from cluster import CLOCK, LOST, WAIT_S, Cluster
+from waiting import until
 
 import agi.core.dht
 from agi.core.dht import (

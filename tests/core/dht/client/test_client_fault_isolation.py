@@ -12,7 +12,8 @@ from unittest import mock
 
 import numpy
 import pytest
-from cluster import WAIT_S, Cluster, until
+from cluster import WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht import (
     Consistency,

@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from still_time import StillLoop
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.core.read_modify_write import RecentValues, Updates

@@ -5,7 +5,8 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.cluster import connections

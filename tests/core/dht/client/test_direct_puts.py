@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
+from waiting import until
 
 from agi.core.dht.client.batching.direct_puts import APART, BYTES_MAX, LATE_S
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest, OutcomeUnknown, StaleEpoch, from_wire

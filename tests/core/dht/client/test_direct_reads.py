@@ -7,7 +7,8 @@ from collections import Counter
 from collections.abc import Sequence
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht.client.batching.batch import Batch, Futures
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead, DirectReads

@@ -11,7 +11,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, until
+from cluster import WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
 from agi.core.dht.client.api import chunk_store, large_values, scan

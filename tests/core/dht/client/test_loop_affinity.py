@@ -14,7 +14,8 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from cluster import LOST, WAIT_S, Cluster, ThreadedCluster, until
+from cluster import LOST, WAIT_S, Cluster, ThreadedCluster
+from waiting import until
 
 from agi.core.dht import ClientClosed, DHTClient, InvalidRequest, MemberStatus, SyncDHTClient, TimedOut
 from agi.core.dht.protocol.wire.messages import GetReply, ReplicaReadReply

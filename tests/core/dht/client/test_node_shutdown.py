@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.protocol.wire.messages import Get, Goodbye, Hello

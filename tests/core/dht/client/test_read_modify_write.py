@@ -7,7 +7,8 @@ import contextvars
 import re
 
 import pytest
-from cluster import LOST, WAIT_S, Cluster, until
+from cluster import LOST, WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, InvalidTTL, InvalidValue, OutcomeUnknown, Unavailable
 from agi.core.dht.client.core import read_modify_write

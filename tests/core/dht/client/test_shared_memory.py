@@ -5,7 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.client.async_client import DHTClient
 from agi.core.dht.node import shm_table

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, ThreadedCluster, until
+from cluster import WAIT_S, Cluster, ThreadedCluster
+from waiting import until
 
 from agi.core.dht import (
     DHTClient,

@@ -6,11 +6,12 @@ import concurrent.futures
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from cluster import WAIT_S, ThreadedCluster, press_ctrl_c
+from waiting import blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
@@ -33,18 +34,11 @@ def _fast_path(client: SyncDHTClient) -> BlockingCalls:
     return client._blocking
 
 
-def _wait(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        threading.Event().wait(0.005)
-
-
 def _warm(client: SyncDHTClient) -> None:
     """Makes enough calls for the sockets to be made."""
     for _ in range(LONE_CALLS):
         client.get("warm")
-    _wait(lambda: len(_fast_path(client)._wires.by_node) == 3 and not client._loop._calls)  # type: ignore[union-attr]
+    blocking_until(lambda: len(_fast_path(client)._wires.by_node) == 3 and not client._loop._calls)  # type: ignore[union-attr]
 
 
 def _loop_calls(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
@@ -76,7 +70,7 @@ def test_calls_on_either_path_are_counted_once(nodes: ThreadedCluster) -> None:
         for i in range(100):
             client.put(f"counted{i}", b"v")
             client.get(f"counted{i}")
-    _wait(lambda: (counted("get"), counted("put")) == (before[0] + LONE_CALLS + 100, before[1] + 100))
+    blocking_until(lambda: (counted("get"), counted("put")) == (before[0] + LONE_CALLS + 100, before[1] + 100))
 
 
 def test_single_thread_needs_no_event_loop(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +106,7 @@ def test_fast_path_reads_counters_and_expiring_values(client: SyncDHTClient) -> 
     client.put("n", b"7")  # The key is a register now.
     assert client.get("n") == b"7" and client.incr("n") == 8
     client.put("gone", b"1", ttl_seconds=0.05)
-    _wait(lambda: client.get("gone") is None)
+    blocking_until(lambda: client.get("gone") is None)
 
 
 def test_large_values_round_trip(client: SyncDHTClient) -> None:
@@ -136,7 +130,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
         assert client.get("wide") == new
         return not calls and path._sizes.mean_bytes >= LARGE_BYTES
 
-    _wait(is_direct)
+    blocking_until(is_direct)
     receive, replaced = path._wires.receive, []
 
     def flawed(timeout_ms: int) -> Any:
@@ -148,7 +142,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
         return heard
 
     monkeypatch.setattr(path._wires, "receive", flawed)
-    _wait(lambda: not is_direct() and replaced)
+    blocking_until(lambda: not is_direct() and replaced)
 
 
 def test_many_threads_lose_nothing(client: SyncDHTClient) -> None:
@@ -190,7 +184,7 @@ def test_a_replica_that_misses_a_put_gets_it_later(nodes: ThreadedCluster, clien
     finally:
         del node.message
     assert client.get("missed") == b"1"
-    _wait(lambda: [record and record[HEADER:] for record in nodes.cluster.held("missed")] == [b"1"] * 3)
+    blocking_until(lambda: [record and record[HEADER:] for record in nodes.cluster.held("missed")] == [b"1"] * 3)
 
 
 def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> None:
@@ -249,7 +243,7 @@ def test_a_node_that_restarts_fails_no_call(client: SyncDHTClient, nodes: Thread
         try:
             nodes.run(nodes.cluster.down(1))
             before = count
-            _wait(lambda: count > before + 5 or done.done())
+            blocking_until(lambda: count > before + 5 or done.done())
             nodes.run(nodes.cluster.up(1))
         finally:
             ended.set()
@@ -278,5 +272,5 @@ def test_idle_sockets_are_closed(nodes: ThreadedCluster, monkeypatch: pytest.Mon
         for _ in range(LONE_CALLS):
             client.get("k")
         calls = _fast_path(client)
-        _wait(lambda: calls._keeper is None and not calls._wires.by_node)
+        blocking_until(lambda: calls._keeper is None and not calls._wires.by_node)
         assert client.get("k") == client.get("k", timeout=5)

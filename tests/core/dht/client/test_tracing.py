@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, ThreadedCluster, until
+from cluster import WAIT_S, Cluster, ThreadedCluster
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON
 from opentelemetry.trace import SpanKind, StatusCode
+from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailable, VersionConflict

@@ -8,8 +8,9 @@ from types import SimpleNamespace
 from typing import cast
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from still_time import StillLoop
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.batching.dispatcher import SILENT_S

@@ -7,7 +7,8 @@ import asyncio
 from collections.abc import Callable
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster.remote_node import Remote

@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 import xxhash
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from effects import ALL, KEYS, effect_of, store_of_config
 from end_to_end.process_harness import ANY_PORTS, WAIT_S, asking, command, environment, held_ports, node, refused
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from cluster import Cluster, until
+from cluster import Cluster
 from effects import effect_of
+from waiting import until
 
 from agi.core.dht.membership.gossip import MESSAGES as GOSSIP_MESSAGES
 from agi.core.dht.protocol.wire.messages import Message

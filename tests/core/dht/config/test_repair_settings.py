@@ -8,9 +8,10 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from cluster import CLOCK, WAIT_S, Cluster, until
+from cluster import CLOCK, WAIT_S, Cluster
 from effects import KEYS, ONE, effect_of, failure, put
 from queue_scenarios import run_all
+from waiting import until
 
 from agi.core.dht import DHTClient, Fence, FenceRejected
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig

@@ -11,9 +11,10 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from effects import ALL, ONE, QUORUM, effect_of, failure, get, is_whole, put, slow_replies
 from end_to_end.process_harness import Asker, asking, held_ports, node, refused
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from contract.storage_harness import redis_server
 from effects import effect_of, failure, get, put, store_of_config
 from end_to_end.process_harness import ANY_PORTS, asking, node, refused
 from redis.asyncio import Redis
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.search import NewItem

@@ -16,7 +16,8 @@ from pathlib import Path
 import msgspec
 import pytest
 import uvloop
-from transport_harness import DEADLINE_S, HASTY, PATIENT, WIRES, Pair, Recorder, Wire, large, question, until
+from transport_harness import DEADLINE_S, HASTY, PATIENT, WIRES, Pair, Recorder, Wire, large, question
+from waiting import until
 
 from agi.core.dht.errors import (
     ConnectFailed,

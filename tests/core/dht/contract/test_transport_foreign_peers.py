@@ -12,7 +12,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question, until
+from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question
+from waiting import until
 
 from agi.core.dht.errors import DHTError, HelloRefused, OlderNode, Overloaded, ProtocolMismatch
 from agi.core.dht.protocol.wire.messages import Hello, Ping, Refused

@@ -7,7 +7,8 @@ import random
 from collections.abc import AsyncIterator
 
 import pytest
-from transport_harness import HASTY, PATIENT, Recorder, large, question, until
+from transport_harness import HASTY, PATIENT, Recorder, large, question
+from waiting import until
 
 from agi.core.dht.errors import ConnectFailed, LinkClosed
 from agi.core.dht.protocol.wire.messages import Ping

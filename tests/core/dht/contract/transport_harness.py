@@ -15,6 +15,7 @@ from typing import Any
 import msgspec
 import pytest
 from certificates import Certificates
+from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Message, Ping, Put, Query
@@ -75,13 +76,6 @@ class Recorder:
             while not condition():
                 self._changed.clear()
                 await self._changed.wait()
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Waits for a condition that no Recorder reports."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110  # there is no event to wait for
-            await asyncio.sleep(0.005)
 
 
 class StalledPeer:

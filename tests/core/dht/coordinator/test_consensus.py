@@ -7,7 +7,8 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, Wire, until
+from cluster import CLOCK, LOST, Cluster, Wire
+from waiting import until
 
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.errors import (

@@ -6,7 +6,8 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
+from waiting import until
 
 from agi.core.dht.errors import (
     ClockSkew,

@@ -8,7 +8,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of

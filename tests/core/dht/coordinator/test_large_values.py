@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from cluster import LOST, WAIT_S, Cluster, until
+from cluster import LOST, WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht.errors import Overloaded, Truncated, from_wire
 from agi.core.dht.protocol.registers.consensus import IF_EQUALS, IF_VERSION, LOOK, PUT

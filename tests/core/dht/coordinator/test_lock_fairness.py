@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 
 import pytest
-from cluster import CLOCK, Cluster, until
+from cluster import CLOCK, Cluster
 from test_locks import die
+from waiting import until
 
 from agi.core.dht import ClientClosed, DHTClient, LockHeld, OutcomeUnknown
 from agi.core.dht.coordinator.locks import WAKE_S

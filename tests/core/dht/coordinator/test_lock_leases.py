@@ -7,8 +7,9 @@ import contextlib
 from typing import Any
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from test_locks import Clock, age, aging, decides, die, record
+from waiting import until
 
 from agi.core.dht import Lock, LockHeld, LockLost
 from agi.core.dht.protocol.registers.locks import holder_s

@@ -10,7 +10,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster import CLOCK, LOST, WAIT_S, Cluster, HostClock, until
+from cluster import CLOCK, LOST, WAIT_S, Cluster, HostClock
+from waiting import until
 
 from agi.core.dht import (
     DHTClient,

@@ -11,7 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
 import pytest
-from cluster import LOST, WAIT_S, Cluster, until
+from cluster import LOST, WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht import BatchError, DHTClient, DHTError, VersionConflict
 from agi.core.dht.protocol.registers.consensus import is_register

@@ -12,8 +12,9 @@ from unittest import mock
 import msgspec
 import numpy as np
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from membership.test_changes import HASTY
+from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.search import Collection, NewItem

@@ -7,7 +7,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import Cluster, KeptStore, until
+from cluster import Cluster, KeptStore
+from waiting import until
 
 from agi.core.dht.errors import StorageFull
 from agi.core.dht.protocol.formats.record import pack

@@ -6,7 +6,8 @@ import asyncio
 from unittest import mock
 
 import pytest
-from cluster import CLOCK, Cluster, until
+from cluster import CLOCK, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, InvalidRequest, Lock
 from agi.core.dht.coordinator.locks import PLACES_MAX, LockWaitQueues, _LockWaiter

@@ -17,7 +17,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-from process_harness import WAIT_S, NodeProcess, environment, start, until
+from process_harness import WAIT_S, NodeProcess, environment, start
+from waiting import until
 
 from lab.chaos.network import obstacle
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Hello, Query
@@ -34,15 +35,6 @@ WAIT_S = 20.0
 ONE_CLOCK = {"versions.max_clock_skew_ms": "200", "repair.interval_ms": "2000"}
 """Settings for nodes that share one machine's clock, and so can confirm sooner that replicas are in sync."""
 ANY_PORTS = ("--set", "network.data_port=0", "--set", "network.http_port=0", "--set", "network.unix_socket=")
-
-
-async def until(condition: Callable[[], object], what: str) -> None:
-    try:
-        async with asyncio.timeout(WAIT_S):
-            while not condition():  # noqa: ASYNC110  # tests wait for many conditions, most without a signal
-                await asyncio.sleep(0.01)
-    except TimeoutError:
-        raise AssertionError(f"not within {WAIT_S:g} s: {what}") from None
 
 
 @dataclass

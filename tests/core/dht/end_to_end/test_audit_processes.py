@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from process_harness import ANY_PORTS, asking, node, start, until
+from process_harness import ANY_PORTS, asking, node, start
+from waiting import until
 
 from agi.core.dht.errors import StorageFull
 from agi.core.dht.observability.audit_check import check, find_files

@@ -14,7 +14,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
-from process_harness import ANY_PORTS, NodeProcess, asking, held_ports, node, refused, until
+from process_harness import ANY_PORTS, NodeProcess, asking, held_ports, node, refused
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster import connections

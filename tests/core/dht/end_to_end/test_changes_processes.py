@@ -10,7 +10,8 @@ import time
 from pathlib import Path
 
 import pytest
-from process_harness import ONE_CLOCK, WAIT_S, environment, node, options, until
+from process_harness import ONE_CLOCK, WAIT_S, environment, node, options
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ChangeRefused, DHTError, OutcomeUnknown

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from process_harness import ANY_PORTS, WAIT_S, asking, environment, held_ports, node, start, until
+from process_harness import ANY_PORTS, WAIT_S, asking, environment, held_ports, node, start
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import NotReady, Unavailable, from_wire

@@ -16,9 +16,10 @@ from typing import Any
 import grpc
 import pytest
 from contract.storage_harness import redis_server
-from process_harness import ANY_PORTS, ONE_CLOCK, asking, node, options, refused, until
+from process_harness import ANY_PORTS, ONE_CLOCK, asking, node, options, refused
 from test_changes_processes import Load, cli, dead
 from test_recovery_processes import QUICK
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BootstrapConflict, ClonedNode, DHTError, FolderMismatch

@@ -14,7 +14,8 @@ from pathlib import Path
 import grpc
 import pytest
 from grpc import aio
-from process_harness import NodeProcess, asking, node, start, until
+from process_harness import NodeProcess, asking, node, start
+from waiting import until
 
 from agi.core.dht.errors import ConnectFailed, IdentityRefused
 from agi.core.dht.node.http.server import HTTPS_ONLY

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from process_harness import ONE_CLOCK, WAIT_S, until
+from process_harness import ONE_CLOCK, WAIT_S
 from test_changes_processes import cli
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster

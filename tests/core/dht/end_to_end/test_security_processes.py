@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 from certificates import Certificates
-from process_harness import WAIT_S, until
+from process_harness import WAIT_S
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 from hosts_harness import SUBNET, Host, hosts, name_all
-from process_harness import NodeProcess, until
+from process_harness import NodeProcess
+from waiting import until
 
 pytestmark = pytest.mark.root
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from certificates import Certificates
-from process_harness import until
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, IdentityRefused

@@ -14,7 +14,8 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht import ClientClosed, ConnectFailed, FolderUnusable, InvalidRequest, SyncDHTClient, Unavailable
 from agi.core.dht.integrations import base, keyspace

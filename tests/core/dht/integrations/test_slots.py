@@ -8,8 +8,9 @@ import random
 from unittest import mock
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from still_time import StillLoop
+from waiting import until
 
 from agi.core.dht import AccessDenied, DHTClient, DHTError
 from agi.core.dht.integrations.slots import POLL_S, LockSlots

@@ -8,10 +8,11 @@ import contextlib
 import msgspec
 import pytest
 from bootstrap_world import Disk, Server, World
-from cluster import Cluster, KeptStore, until
+from cluster import Cluster, KeptStore
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from waiting import until
 
 from agi.core.dht.errors import BootstrapConflict, ClusterError, HelloRefused
 from agi.core.dht.protocol.cluster.bootstrap import NotYet, StoreTopology, StoreVote

@@ -6,7 +6,8 @@ import asyncio
 
 import msgspec
 import pytest
-from cluster import LOST, WAIT_S, Cluster, until
+from cluster import LOST, WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht.errors import (
     ClusterError,

@@ -8,8 +8,9 @@ from collections.abc import Sequence
 
 import msgspec
 import pytest
-from cluster import LOST, Cluster, ThreadedCluster, until
+from cluster import LOST, Cluster, ThreadedCluster
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
 from agi.core.dht.membership.gossip import FailureDetector

@@ -7,10 +7,11 @@ import itertools
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from membership.test_changes import HASTY, KEYS, blocked, filled, placed
 from msgspec.structs import replace
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode

@@ -7,8 +7,9 @@ import asyncio
 import contextlib
 
 import pytest
-from cluster import LOST, Cluster, KeptStore, until
+from cluster import LOST, Cluster, KeptStore
 from test_changes import HASTY, KEYS, blocked, filled, placed
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import (

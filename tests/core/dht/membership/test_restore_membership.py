@@ -6,8 +6,9 @@ import contextlib
 from unittest import mock
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from membership.test_changes import HASTY
+from waiting import until
 
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.restore import ClusterRestore

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Sequence
 
 import pytest
-from cluster import LOST, Cluster, KeptStore, until
+from cluster import LOST, Cluster, KeptStore
 from structlog.testing import capture_logs
 from test_changes import HASTY, away, blocked, events, filled, placed
+from waiting import until
 
 from agi.core.dht.errors import ChangeRefused, Removed, StorageCorrupt, StorageFull
 from agi.core.dht.protocol.wire.messages import Message

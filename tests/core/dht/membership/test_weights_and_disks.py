@@ -6,9 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import Cluster, KeptStore, until
+from cluster import Cluster, KeptStore
 from structlog.testing import capture_logs
 from test_changes import HASTY, KEYS, blocked, filled, placed
+from waiting import until
 
 from agi.core.dht.client.api.membership import ChangeMonitor
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, Removed

@@ -7,7 +7,8 @@ import contextlib
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.node import chunk_gc

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.protocol.wire.messages import Get, Hello
 from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, Consistency

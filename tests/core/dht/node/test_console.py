@@ -7,7 +7,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster import CLOCK, WAIT_S, Cluster, until
+from cluster import CLOCK, WAIT_S, Cluster
+from waiting import until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.http import console as module

@@ -10,8 +10,9 @@ from unittest import mock
 
 import msgspec
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from still_time import StillLoop
+from waiting import until
 
 from agi.core.dht import DHTClient, Unavailable
 from agi.core.dht.client.api.base import core_of

@@ -8,8 +8,9 @@ from collections.abc import Awaitable
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from queue_crashes import in_virtual_time
+from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api import large_values

@@ -6,7 +6,7 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from served import (
     BIG,
     EXHAUSTED,
@@ -22,6 +22,7 @@ from served import (
     serving,
     stored,
 )
+from waiting import until
 
 from agi.core.dht.node.grpc import service as service_module
 from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX, CLIENT_ID_BYTES_MAX, cursor_of

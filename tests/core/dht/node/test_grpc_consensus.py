@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from served import (
     FAILED,
     INVALID,
@@ -22,6 +22,7 @@ from served import (
     stored,
     timed_out,
 )
+from waiting import until
 
 from agi.core.dht.errors import FenceRejected, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb

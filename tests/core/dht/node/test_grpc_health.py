@@ -7,13 +7,14 @@ from typing import Any
 
 import grpc
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from grpc import aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 from served import EXHAUSTED, PATIENT_S, Served, failure, serving
+from waiting import until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.grpc import health as service_health

@@ -9,8 +9,9 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
-from cluster import WAIT_S, Cluster, until
+from cluster import WAIT_S, Cluster
 from served import failure, serving
+from waiting import until
 
 from agi.core.dht.errors import JobCancelled
 from agi.core.dht.node.grpc import jobs

@@ -7,11 +7,12 @@ import contextlib
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from grpc import aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from served import EXHAUSTED, PATIENT_S, UNAVAILABLE, failure, serving
+from waiting import until
 
 from agi.core.dht.node.grpc import health, queues, service
 from agi.core.dht.node.http.endpoints import admin_server

@@ -12,8 +12,9 @@ from unittest import mock
 
 import grpc
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from served import FAILED, INVALID, PATIENT_S, UNAVAILABLE, UNKNOWN, Served, failure, serving
+from waiting import until
 
 from agi.core.dht.errors import FenceRejected, LockHeld, LockLost, VersionConflict
 from agi.core.dht.node.grpc import locks, service

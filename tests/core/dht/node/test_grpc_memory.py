@@ -9,8 +9,9 @@ from functools import partial
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from served import LONG, entry_of, failure, lose, serving, timed_out
+from waiting import until
 
 from agi.core.dht.node.grpc import gateway
 from agi.core.dht.proto import dht_pb2 as pb

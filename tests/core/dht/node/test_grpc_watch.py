@@ -8,9 +8,10 @@ from typing import Any
 
 import pytest
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
 from grpc import StatusCode
 from served import INVALID, PATIENT_S, UNAVAILABLE, Served, failure, serving
+from waiting import until
 from wine import large_grpc_messages
 
 from agi.core.dht.node.handlers import watch_relay

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from cluster import Cluster
-from end_to_end.process_harness import until
+from waiting import until
 
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import Overloaded

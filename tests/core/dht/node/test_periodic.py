@@ -6,7 +6,8 @@ import asyncio
 import math
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node import periodic

@@ -7,9 +7,10 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
-from cluster import LOST, Cluster, KeptStore, until
+from cluster import LOST, Cluster, KeptStore
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageError
 from agi.core.dht.node.http.prometheus import NodeSamples

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from cluster import Cluster, until
+from cluster import Cluster
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.node.lifecycle.startup_messages import Situation, situation
 

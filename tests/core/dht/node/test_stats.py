@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-from cluster import CLOCK, Cluster, until
+from cluster import CLOCK, Cluster
+from waiting import until
 
 from agi.core.dht.node.stats import SLOT_S, SLOTS
 

@@ -11,16 +11,8 @@ import urllib.request
 from pathlib import Path
 
 import pytest
-from end_to_end.process_harness import (
-    ANY_PORTS,
-    WAIT_S,
-    asking,
-    command,
-    environment,
-    held_ports,
-    refused,
-    until,
-)
+from end_to_end.process_harness import ANY_PORTS, WAIT_S, asking, command, environment, held_ports, refused
+from waiting import until
 
 from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.types import Consistency

@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from redis_callers import Caller
+from waiting import until
 
 from agi.core.dht.errors import TimedOut
 from agi.core.dht.redis.engine.watches import watching

@@ -8,9 +8,10 @@ from typing import Any
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from redis_callers import Caller
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import BatchError, DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX

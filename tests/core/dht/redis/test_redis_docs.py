@@ -12,8 +12,9 @@ from types import SimpleNamespace
 
 import pytest
 from certificates import Certificates
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from redis_callers import Caller, pairs, quiet
+from waiting import until
 
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import AccessDenied, StorageFull, VersionConflict

@@ -6,9 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from node.served import serving
 from redis_callers import Caller, pairs, quiet
+from waiting import until
 
 from agi.core.dht import DHTClient, Transaction, Unavailable, VersionConflict
 from agi.core.dht.parts import reassembly as values

@@ -8,8 +8,9 @@ from collections import deque
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs, quiet, words_of
+from waiting import until
 
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.batching.state_machine import BatchKind

@@ -6,8 +6,9 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from redis_callers import Caller
+from waiting import until
 
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.node.handlers import pubsub as relay

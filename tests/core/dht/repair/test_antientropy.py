@@ -10,8 +10,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from cluster import CLOCK, LOST, Cluster, until
+from cluster import CLOCK, LOST, Cluster
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import InvalidRequest, Overloaded, StaleEpoch, StorageFull, Unavailable, from_wire
 from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, created_ms_of, pack, shrink

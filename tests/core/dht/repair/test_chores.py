@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.replica.chores import FINISH_S, Chore, Chores

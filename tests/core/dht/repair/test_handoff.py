@@ -10,8 +10,9 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster import CLOCK, LOST, Cluster, KeptStore, Wire, until
+from cluster import CLOCK, LOST, Cluster, KeptStore, Wire
 from contract.storage_harness import Site
+from waiting import until
 
 from agi.core.dht.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable, from_wire
 from agi.core.dht.node.node import ClusterNode

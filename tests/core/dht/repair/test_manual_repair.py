@@ -6,8 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from test_antientropy import NEVER, OLD_MS, all_equal, built, wall_ms
+from waiting import until
 
 from agi.core.dht.errors import InvalidRequest, Overloaded
 from agi.core.dht.protocol.wire.node_messages import TreeRoot

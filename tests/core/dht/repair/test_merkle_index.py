@@ -10,11 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
 from contract.storage_harness import redis_server
 from replica.test_replica import NOW_MS, Bench, DiskStore, LateStore, record, turn
 from structlog.testing import capture_logs
 from test_antientropy import NEVER, built
+from waiting import until
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.node.node import ClusterNode

@@ -6,7 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.errors import ClockSkew, DHTError, StorageClosed, StorageError, StorageFull, from_wire
 from agi.core.dht.observability.metrics import Metrics

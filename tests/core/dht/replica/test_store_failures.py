@@ -9,7 +9,8 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from cluster import Cluster, KeptStore, until
+from cluster import Cluster, KeptStore
+from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageError
 from agi.core.dht.ring import token_bytes

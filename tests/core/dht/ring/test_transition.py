@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 import pytest
-from cluster import CLOCK, LOST, Cluster, Wire, until
+from cluster import CLOCK, LOST, Cluster, Wire
+from waiting import until
 
 from agi.core.dht.coordinator.requests import BatchOperation, Requests
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull, Unavailable, from_wire

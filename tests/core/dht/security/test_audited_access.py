@@ -12,10 +12,11 @@ from unittest import mock
 import msgspec
 import pytest
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from node.test_audit_witnesses import audited, made_again, tell
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import AccessDenied, StorageFull
 from agi.core.dht.node.auth.audit import Auditor

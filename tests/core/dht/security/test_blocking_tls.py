@@ -12,7 +12,8 @@ from typing import Any
 
 import pytest
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.cluster import connections

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 from certificates import Certificates
-from cluster import Cluster, Wire, until
+from cluster import Cluster, Wire
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import AccessDenied, DHTError, IdentityRefused, TransportError
 from agi.core.dht.node.auth.guard import starting

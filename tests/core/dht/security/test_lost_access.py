@@ -15,7 +15,7 @@ from unittest import mock
 import grpc
 import pytest
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
 from grpc import aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
@@ -23,6 +23,7 @@ from node.served import Served, _channel, failure
 from node.test_audit_witnesses import audited
 from security.test_audited_access import lines_of
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, StorageFull

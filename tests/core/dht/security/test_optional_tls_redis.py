@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 from certificates import Certificates
-from cluster import until
+from waiting import until
 
 from agi.core.dht.config import Config
 from agi.core.dht.config.schema import SecurityConfig

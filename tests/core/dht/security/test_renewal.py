@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 from certificates import PARTS, Certificates, shake_hands
-from cluster import until
 from cryptography.hazmat.primitives.serialization import (
     BestAvailableEncryption,
     Encoding,
@@ -20,6 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.auth.guard import Guard

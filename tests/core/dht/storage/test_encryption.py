@@ -26,9 +26,9 @@ from contract.storage_harness import (
     redis_server,
     token_of,
 )
-from end_to_end.process_harness import until
 from structlog.testing import capture_logs
 from test_damaged_tables import ALONE, damage, is_readable
+from waiting import until
 
 from agi.core.dht.errors import KeyFileUnusable, StorageCorrupt
 from agi.core.dht.protocol.formats.record import HEADER

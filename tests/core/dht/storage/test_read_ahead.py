@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from contract.storage_harness import token_of
-from end_to_end.process_harness import until
+from waiting import until
 
 from agi.core.dht.protocol.formats.record import pack
 from agi.core.dht.storage.base import RecordBatch

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, KeptStore, until
+from cluster import WAIT_S, Cluster, KeptStore
 from contract.storage_harness import (
     RedisServer,
     all_promises,
@@ -21,6 +21,7 @@ from contract.storage_harness import (
     token_of,
 )
 from test_redis_store import opened, raw
+from waiting import until
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.membership import epochs

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import until
 from contract.storage_harness import (
     TOKEN_MAX,
     RedisServer,
@@ -27,6 +26,7 @@ from contract.storage_harness import (
 )
 from redis.asyncio import Redis
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import TOMBSTONE

@@ -7,8 +7,9 @@ from functools import partial
 
 import pytest
 from certificates import Certificates
-from cluster import Cluster, until
+from cluster import Cluster
 from msgspec.structs import replace
+from waiting import until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CLEANUP_AT_COMMIT_RECORDS

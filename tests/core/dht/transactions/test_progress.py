@@ -9,7 +9,8 @@ from functools import partial
 
 import msgspec
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.client import Transaction
 from agi.core.dht.errors import (

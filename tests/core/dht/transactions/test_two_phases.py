@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.early_prepare import HOLD_S, REQUIRED_FREE_BYTES

@@ -10,7 +10,8 @@ from unittest import mock
 
 import msgspec
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht import system
 from agi.core.dht.errors import (

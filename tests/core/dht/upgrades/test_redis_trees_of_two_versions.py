@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -12,6 +11,7 @@ from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from upgrades.test_upgrade import Mixed
 from upgrades.unpacked import package
+from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.parts.redis_lists import chunk_prefix
@@ -21,12 +21,6 @@ from agi.core.dht.redis.engine.endpoints import PREFIX
 
 pytestmark = [pytest.mark.heavy, pytest.mark.long]
 FIELDS = {b"%d" % number: b"%0100d" % number for number in range(2000)}
-
-
-async def eventually(is_done: Callable[[], Awaitable[bool]]) -> None:
-    async with asyncio.timeout(120):
-        while not await is_done():  # noqa: ASYNC110  # Other processes do the work.
-            await asyncio.sleep(0.2)
 
 
 async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path) -> None:
@@ -53,7 +47,7 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
     cluster._per_node = per_node = {node: {"redis.port": "0"} for node in range(2)}
     async with cluster, DHTClient(timeout=60) as client:
         await client.connect(cluster.addresses)
-        await eventually(has_two_ports)
+        await until(has_two_ports, timeout_s=2 * HANG_S, every_s=0.2)
         await ask(1, "HSET", "h", *(word for pair in FIELDS.items() for word in pair))
         assert await ask(0, "HLEN", "h") == len(FIELDS) and not await keys(NODE_PREFIX)
 
@@ -61,9 +55,9 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
         await cluster.change(0, old)
         await client.wait_healthy(60)
         await client.delete(f"{PREFIX}n0")  # Saves waiting for the stopped port's address to expire.
-        await eventually(becomes_a_tree)
+        await until(becomes_a_tree, timeout_s=2 * HANG_S, every_s=0.2)
         await ask(1, "RENAME", "h", "renamed")
         for _ in range(2):  # Each node collects its share of these, so both have swept since the tree was written.
             await client.put_many({f"{chunk_prefix('gone')}{number:02x}": b"" for number in range(64)})
-            await eventually(has_no_orphans)
+            await until(has_no_orphans, timeout_s=2 * HANG_S, every_s=0.2)
         assert read(await client.get("renamed")) == FIELDS

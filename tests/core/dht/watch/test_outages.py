@@ -7,7 +7,8 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 
 import pytest
-from cluster import LOST, Cluster, until
+from cluster import LOST, Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, TimedOut, Unavailable
 from agi.core.dht.parts.large import CHUNK_PREFIX

@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 from certificates import Certificates
-from cluster import LOST, Cluster, KeptStore, ThreadedCluster, until
+from cluster import LOST, Cluster, KeptStore, ThreadedCluster
+from waiting import until
 
 from agi.core.dht import (
     AccessDenied,
