@@ -13,9 +13,11 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import msgspec
 import pytest
+from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import SyncDHTClient, system
 from agi.core.dht.cli import subprocesses
@@ -204,11 +206,13 @@ def test_lost_lock_terminates_the_command(
     runs = tmp_path / "runs"
     monkeypatch.setattr(Lock, "held", property(lambda lock: not runs.exists()))
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
-    program = f"import signal, time; {ignore} open({str(runs)!r}, 'w').close(); time.sleep(60)"
-    ended = dht("lock", f"c:7{stubborn}", "--grace", "0.5", "--json", *python(program))
+    program = f"import signal, time; {ignore} open({str(runs)!r}, 'w').close(); time.sleep({NEVER_S})"
+    with mock.patch.object(subprocesses, "run", wraps=subprocesses.run) as run:
+        ended = dht("lock", f"c:7{stubborn}", "--grace", "0.5", "--json", *python(program))
     took_s = time.time() - runs.stat().st_mtime
     assert ended.code == 29 and "was lost, so the command was terminated" in ended.err
-    assert took_s < 10.0 and (not stubborn or took_s >= 0.5)
+    assert took_s < HANG_S and (not stubborn or took_s >= 0.5)
+    assert run.call_args.args[3] == 0.5
     assert '"exit_code":29,"lost":true' in ended.err
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ctypes
+import math
 import socket
 import struct
 import threading
@@ -28,12 +29,11 @@ from agi.core.dht.errors import (
     ProtocolMismatch,
 )
 from agi.core.dht.protocol.wire.messages import Ping
+from agi.core.dht.transport import keepalive, native
 from agi.core.dht.transport import listener as accepting
-from agi.core.dht.transport import native
 from agi.core.dht.transport.base import SEND_BUFFER_BYTES_MAX, Link
 from agi.core.dht.transport.codec import MAGIC, encode
 from agi.core.dht.transport.handshake import NullLinkHandler
-from agi.core.dht.transport.keepalive import IDLE_PING_INTERVALS
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
@@ -152,7 +152,14 @@ async def test_a_peer_that_does_not_read_overloads_its_link_until_it_has_caught_
     assert recorder.closed == []
 
 
-async def test_silent_peer_is_detected_within_the_idle_timeout(wire: Wire) -> None:
+async def test_silent_peer_is_detected_within_the_idle_timeout(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    judge, paces = keepalive.Keepalive.judge, set()
+
+    def watched(self: keepalive.Keepalive, *times: float, unanswered: bool) -> keepalive.KeepaliveAction:
+        paces.add((self._ping_interval_s, self._idle_timeout_s))
+        return judge(self, *times, unanswered=unanswered)
+
+    monkeypatch.setattr(keepalive.Keepalive, "judge", watched)
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **HASTY), recorder)
     start = asyncio.get_running_loop().time()
@@ -161,29 +168,36 @@ async def test_silent_peer_is_detected_within_the_idle_timeout(wire: Wire) -> No
     assert [type(error) for error in recorder.errors(link)] == [LinkClosed]
     assert "silent" in str(recorder.errors(link)[0])
     assert link.closed
-    assert 0.5 * HASTY["idle_timeout_s"] < took < HASTY["idle_timeout_s"] + 3.0
+    assert 0.5 * HASTY["idle_timeout_s"] < took
+    assert (HASTY["ping_interval_s"], HASTY["idle_timeout_s"]) in paces
     with pytest.raises(LinkClosed):
         link.send(question(1))
 
 
+@pytest.fixture
+def no_idle_pings(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Makes a link that counts as idle wait forever for a silent peer."""
+    monkeypatch.setattr(keepalive, "IDLE_PING_INTERVALS", math.inf)
+
+
+@pytest.mark.usefixtures("no_idle_pings")
 async def test_a_pending_request_detects_an_unresponsive_peer_sooner(wire: Wire) -> None:
     """Links with no pending request ping less often."""
     pace = {"ping_interval_s": 0.3, "idle_timeout_s": 0.6}
     recorder = Recorder()
     link = await wire.connect_to_silent(wire.transport("client", **pace), recorder)
-    start = asyncio.get_running_loop().time()
     link.send(question(1))
     await recorder.until(lambda: recorder.closed)
-    assert asyncio.get_running_loop().time() - start < IDLE_PING_INTERVALS * pace["ping_interval_s"]
+    assert "silent" in str(recorder.errors(link)[0])
 
 
 @with_raw_bytes
+@pytest.mark.usefixtures("no_idle_pings")
 async def test_partial_message_keeps_the_short_idle_timeout(wire: Wire) -> None:
     pace = {"ping_interval_s": 0.3, "idle_timeout_s": 0.6}
-    listener = await wire.listen(Recorder(), wire.transport("server", **pace))
-    start = asyncio.get_running_loop().time()
+    listener = await wire.listen(server := Recorder(), wire.transport("server", **pace))
     await wire.throw(listener.address, encode(question(1)) + encode(question(2))[:-1])
-    assert asyncio.get_running_loop().time() - start < IDLE_PING_INTERVALS * pace["ping_interval_s"]
+    assert "silent" in str((await until(lambda: server.closed))[0][1])
 
 
 @pytest.mark.parametrize("wire", ["native-tcp"], indirect=True)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 from process_harness import ANY_PORTS, NodeProcess, asking, held_ports, node, refused
-from waiting import until
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster import connections
@@ -333,8 +333,8 @@ async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: py
         client = DHTClient()
         started = time.monotonic()
         with pytest.raises(ProtocolMismatch, match=f"speaks {PROTOCOL_VERSION}$"):
-            await client.connect([running.address], timeout=20)
-        assert time.monotonic() - started < 10  # Immediately, since a retry cannot help.
+            await client.connect([running.address], timeout=NEVER_S)
+        assert time.monotonic() - started < HANG_S  # Immediately, since a retry cannot help.
         await client.close()
         await serves(running)
 

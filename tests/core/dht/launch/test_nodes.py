@@ -7,6 +7,7 @@ import os
 import time
 
 import pytest
+from waiting import HANG_S, NEVER_S
 
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch import member, nodes
@@ -85,6 +86,6 @@ def test_members_that_do_not_exit_are_stopped(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(nodes, "END_S", 0.1)
     monkeypatch.setattr(nodes, "STOPPED_S", 0.1)
     began = time.monotonic()
-    with start("exec sleep 60", "trap '' TERM; while :; do sleep 0.01; done"):
+    with start(f"exec sleep {NEVER_S:.0f}", "trap '' TERM; while :; do sleep 0.01; done"):
         pass
-    assert time.monotonic() - began < 10
+    assert time.monotonic() - began < HANG_S

@@ -6,11 +6,10 @@ import asyncio
 import random
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
-from cluster import Cluster
+from cluster import CLOCK, Cluster
 from contract.storage_harness import inserts, promise, rec, token_of
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull
@@ -119,12 +118,12 @@ async def test_full_cluster_fails_fast_and_serves_reads_and_deletes() -> None:
         errors: list[DHTError] = []
         slowest = 0.0
         for number in range(40):
-            began = time.monotonic()
+            began = CLOCK.monotonic()
             try:
                 await client.put(f"k{number}", bytes(1 << 20))
             except DHTError as error:
                 errors.append(error)
-            slowest = max(slowest, time.monotonic() - began)
+            slowest = max(slowest, CLOCK.monotonic() - began)
         assert len(errors) > 30
         assert {type(error) for error in errors} <= {StorageFull, OutcomeUnknown}
         assert isinstance(errors[-1], StorageFull) and "storage.memory_max_mb" in str(errors[-1])

@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 from cluster import ThreadedCluster
+from waiting import HANG_S, NEVER_S
 from wine import not_under_wine
 
 from agi.core.dht import DHTError, SyncDHTClient, system
@@ -249,13 +250,13 @@ def test_a_client_leaves_the_signal_wakeups_of_the_application_alone() -> None:
 
 
 def test_ctrl_c_interrupts_a_waiting_client(nodes: ThreadedCluster) -> None:
-    with nodes.client() as client, client.lock("taken", ttl=10 * PATIENCE_S):
+    with nodes.client() as client, client.lock("taken", ttl=NEVER_S):
         began = time.monotonic()
         with pytest.raises(KeyboardInterrupt):
             threading.Timer(0.5, signal.raise_signal, [signal.SIGINT]).start()  # Windows also uses another thread.
-            with client.lock("taken", timeout=PATIENCE_S):
+            with client.lock("taken", timeout=NEVER_S):
                 pass
-        assert time.monotonic() - began < PATIENCE_S / 2
+        assert time.monotonic() - began < HANG_S
 
 
 def test_a_node_stops_when_its_directory_is_emptied_as_far_as_possible(tmp_path: Path) -> None:

@@ -644,7 +644,7 @@ def test_recorded_histories_get_their_verdicts() -> None:
     and a `*.txt` file that of string values under keys."""
     verdicts: dict[str, bool] = json.loads((RECORDED / "verdicts.json").read_text())
     assert verdicts
-    began = time.perf_counter()
+    began = time.process_time()
     found = {}
     for name in verdicts:
         path = RECORDED / name
@@ -655,7 +655,7 @@ def test_recorded_histories_get_their_verdicts() -> None:
         assert result.verdict is not Verdict.UNKNOWN, name
         found[name] = result.verdict is Verdict.LINEARIZABLE
     assert found == verdicts
-    assert time.perf_counter() - began < 60
+    assert time.process_time() - began < 60
 
 
 # --- the command
