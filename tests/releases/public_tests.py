@@ -16,6 +16,7 @@ import agi.core.dht
 
 PACKAGE = "agi.core.dht"
 PRIVATE_OR_PATCH = r"_[a-zA-Z]\w*|patch|setattr"
+HOW_IT_RUNS = "real_time"
 NODE_INTERNALS = {"node", "nodes", "living", "stores", "network", "rule", "wire", "plant", "held", "upgrade"}
 """The attributes through which the in-process cluster of `cluster.py` shows the inside of its nodes."""
 
@@ -48,8 +49,9 @@ class Statement:
 
     @functools.cached_property
     def code(self) -> str:
-        """The statement without its docstrings, comments and layout."""
-        return re.sub(r'(?ms)^ *""".*?"""$', "", ast.unparse(self.node))
+        """The statement without its docstrings, comments, layout, and the markers that only say how it runs."""
+        code = re.sub(rf"(?m)^@pytest\.mark\.(?:{HOW_IT_RUNS})\n", "", ast.unparse(self.node))
+        return re.sub(r'(?ms)^ *""".*?"""$', "", code)
 
 
 class Module:

@@ -115,7 +115,7 @@ def check_racy(release: str, selected: dict[Path, list[str]], today: Suite) -> N
 
 
 def run_pytest(python: str, release: str, folder: Path, arguments: list[object]) -> subprocess.CompletedProcess[str]:
-    plugins = ["-p", "corrected", "-p", "racy"]
+    plugins = ["-p", "corrected", "-p", "racy", "-p", "unmarked"]
     command = [Path(python).absolute(), "-m", "pytest", *plugins, "--timeout", "600", *arguments]
     environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
     return subprocess.run(

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
 
 import pytest
 from cluster import ThreadedCluster
-from still_time import StillLoop
+from still_time import REAL_TIME, StillLoop
+
+WHOLE_PROGRAMS = {"benchmarks", "cli", "end_to_end", "integrations", "local_mode", "upgrades"}
+"""The directories whose tests run beside real processes, and so use the ordinary event loop."""
+ALSO_IN_REAL_TIME = {
+    "test_a_refused_call_leaves_nothing_behind",
+    "test_the_lease_keeper_uses_the_certificate_of_a_restricted_user",
+}
+"""Tests in `queues/` that use sockets and have no marker of their own."""
 
 
 @pytest.fixture
@@ -40,6 +48,31 @@ def pytest_asyncio_loop_factories(
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Uses a loop with virtual time, which does not advance while code runs. Tests of real processes use real
     clocks."""
-    parts = item.path.relative_to(config.rootpath).parts  # The checkout's own path may contain these names.
-    whole = {"benchmarks", "cli", "end_to_end", "integrations", "local_mode", "upgrades"} & set(parts)
-    return {"asyncio": asyncio.new_event_loop} if whole else {"still": StillLoop}
+    return {"asyncio": asyncio.new_event_loop} if runs_whole_programs(item) else {"still": StillLoop}
+
+
+def runs_whole_programs(item: pytest.Item) -> bool:
+    parts = item.path.relative_to(item.config.rootpath).parts  # The checkout's own path may contain these names.
+    return not WHOLE_PROGRAMS.isdisjoint(parts)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if runs_whole_programs(item) or "nodes" in getattr(item, "fixturenames", ()):
+        item.add_marker("real_time")
+    if item.path.parent.name == "queues" and item.name.partition("[")[0] in ALSO_IN_REAL_TIME:
+        item.add_marker("real_time")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    REAL_TIME.is_allowed = item.get_closest_marker("real_time") is not None
+    REAL_TIME.unmarked_uses.clear()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown() -> Generator[None, None, None]:
+    """Fails a test whose loop needed the real clock although the test is not marked."""
+    yield
+    if REAL_TIME.unmarked_uses:
+        reason = REAL_TIME.unmarked_uses[0]
+        pytest.fail(f"a test must run in virtual time or be marked `real_time`; {reason}", pytrace=False)

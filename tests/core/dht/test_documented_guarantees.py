@@ -308,6 +308,7 @@ async def test_reads_of_other_keys_do_not_wait_for_a_paused_write(level: str) ->
             await writing
 
 
+@pytest.mark.real_time
 def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: Path) -> None:
     async def main() -> None:
         value, backup = random.Random(1).randbytes(200_000), tmp_path / "backup"
@@ -337,6 +338,7 @@ def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: P
 # --- docs/local-mode.md
 
 
+@pytest.mark.real_time
 async def test_a_local_store_syncs_before_it_acknowledges(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The simulation shows that a node honours `group_sync`. A cluster's settings must not turn it off here."""
     monkeypatch.setenv("DHT_STORAGE_WAL_SYNC", "none")
@@ -347,6 +349,7 @@ async def test_a_local_store_syncs_before_it_acknowledges(tmp_path: Path, monkey
         await store.close()
 
 
+@pytest.mark.real_time
 @pytest.mark.heavy
 @pytest.mark.long
 def test_a_watch_of_a_local_store_sees_the_writes_of_another_process(tmp_path: Path) -> None:
@@ -359,6 +362,7 @@ def test_a_watch_of_a_local_store_sees_the_writes_of_another_process(tmp_path: P
         assert watch.next(60).value == b"1"
 
 
+@pytest.mark.real_time
 @pytest.mark.heavy
 @pytest.mark.long
 def test_a_first_start_that_ran_out_of_disk_space_is_completed(tmp_path: Path) -> None:

@@ -444,6 +444,7 @@ def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path
         subprocess.run(["umount", "-l", tmp_path], check=False, timeout=30)
 
 
+@pytest.mark.real_time
 @pytest.mark.root
 @pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
 @each_write
@@ -451,6 +452,7 @@ def test_a_full_disk_can_be_emptied_after_a_restart(write: Write, small_disk: Pa
     fill_and_empty_a_disk(write, small_disk, is_low=True)
 
 
+@pytest.mark.real_time
 @pytest.mark.heavy
 @pytest.mark.root
 @pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
@@ -480,6 +482,7 @@ def fill_and_empty_a_disk(write: Write, small_disk: Path, *, is_low: bool) -> No
     asyncio.run(run())
 
 
+@pytest.mark.real_time
 @pytest.mark.root
 @pytest.mark.skipif(system.effective_user_id() != 0, reason="mounts a tmpfs, which needs root")
 async def test_redis_collections_can_be_drained_from_a_full_disk(

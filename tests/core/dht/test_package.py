@@ -35,6 +35,7 @@ def test_unknown_name_raises_attribute_error() -> None:
         from agi.core.dht import DHTCleint  # noqa: F401  # it is not there
 
 
+@pytest.mark.real_time
 def test_the_package_alone_imports_neither_grpc_nor_asyncio() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
@@ -61,6 +62,7 @@ except ImportError as error:
 """
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(("beside", "said"), [(True, "lab.seed"), (False, "run_seed tests agi.core.dht itself")])
 def test_moved_lab_modules_resolve_or_name_their_new_location(tmp_path: Path, beside: bool, said: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]) if beside else ""}

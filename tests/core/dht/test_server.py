@@ -46,6 +46,7 @@ def around() -> dict[str, object]:
     }
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_server_startup(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
@@ -73,6 +74,7 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
     run(main())
 
 
+@pytest.mark.real_time
 @pytest.mark.long
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_failed_or_cancelled_start_leaks_nothing(run: Run, tmp_path: Path) -> None:
@@ -97,6 +99,7 @@ def test_failed_or_cancelled_start_leaks_nothing(run: Run, tmp_path: Path) -> No
     run(main())
 
 
+@pytest.mark.real_time
 def test_join_cluster(tmp_path: Path) -> None:
     async def main() -> None:
         servers = [server_at(tmp_path, name) for name in "abc"]
@@ -131,6 +134,7 @@ async def test_invalid_settings_are_refused(tmp_path: Path) -> None:
     await server.stop()
 
 
+@pytest.mark.real_time
 async def test_node_restarts_after_a_sync_failed_on_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

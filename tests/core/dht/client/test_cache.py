@@ -176,6 +176,7 @@ async def test_misuse_raises_immediately_and_leaks_nothing(cluster: Cluster) -> 
         await cache.get("k")
 
 
+@pytest.mark.real_time
 def test_the_blocking_cache_has_the_same_methods() -> None:
     nodes = ThreadedCluster()
     try:
@@ -189,6 +190,7 @@ def test_the_blocking_cache_has_the_same_methods() -> None:
         nodes.stop()
 
 
+@pytest.mark.real_time
 def test_a_new_cache_is_invalidated_by_another_threads_in_flight_write(monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = ThreadedCluster()
     told: list[bytes] = []

@@ -193,6 +193,7 @@ def client() -> Iterator[SyncDHTClient]:
     nodes.stop()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("check", dict.fromkeys(CHECKS.values()))
 def test_calls_take_and_return_whole_values(client: SyncDHTClient, check: Callable[[SyncDHTClient], None]) -> None:
     client.put(KEY, OLD)
@@ -344,6 +345,7 @@ async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None
         assert await client.scan() == [(KEY, b"new")]
 
 
+@pytest.mark.real_time
 @large_grpc_messages
 async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:

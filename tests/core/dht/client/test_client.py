@@ -713,6 +713,7 @@ async def test_cluster_queries() -> None:
         assert (await client.locate("k"))["replicas"]["n1"]["state"] == "unreachable"
 
 
+@pytest.mark.real_time
 async def test_a_large_value_does_not_delay_small_ones() -> None:
     """Large frames use separate links, which avoids head-of-line blocking."""
     async with Cluster(3, loopback=True) as cluster:

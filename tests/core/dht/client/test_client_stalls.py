@@ -40,6 +40,7 @@ def stand_still(seconds: float) -> None:
     cast(StillLoop, asyncio.get_running_loop()).take(seconds)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("call", WRITES)
 async def test_nothing_is_sent_on_links_that_closed_during_a_stall(call: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # The nodes cannot help: they remember too little to tell whether they ever had a write.

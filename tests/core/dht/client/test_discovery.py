@@ -114,6 +114,7 @@ async def test_forwarded_ports_work_when_advertised_addresses_are_unreachable(fo
             assert await client.get("k") == b"v"
 
 
+@pytest.mark.real_time
 async def test_one_wrong_address_does_not_prevent_connecting() -> None:
     async with Cluster(1, factor=1, loopback=True) as cluster, service(b"HTTP/1.1 404 Not Found\r\n\r\n") as other:
         transport = NativeTransport()
@@ -122,6 +123,7 @@ async def test_one_wrong_address_does_not_prevent_connecting() -> None:
             assert await client.get("k") is None
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("answer", "first", "message"),
     [
@@ -143,6 +145,7 @@ async def test_other_services_are_identified_by_their_replies(answer: bytes, fir
             await client.connect(address, timeout=2)
 
 
+@pytest.mark.real_time
 async def test_connect_keeps_trying_an_address_where_a_node_may_start() -> None:
     for answer in (b"", b"\0\0\0\x04\0\0\0\0\0"):  # The first is a proxy with no backend; the second is HTTP/2.
         async with service(answer) as address:

@@ -74,6 +74,7 @@ class Store:
         raise NotImplementedError
 
 
+@pytest.mark.real_time
 def test_the_blocking_version_of_a_new_call_is_generated() -> None:
     class SyncStore(SyncWrapper[Store]):
         reopen = None

@@ -206,6 +206,7 @@ def test_truncated_reply_has_at_least_one_record() -> None:
     assert cut([large, small], 20) == [large] and cut([None, large], 20) == [None]
 
 
+@pytest.mark.real_time
 async def test_a_store_stops_reading_once_the_reply_is_full(tmp_path: Path) -> None:
     store = RocksStore(tmp_path, token_bytes("xxh3"))
     await store.open()

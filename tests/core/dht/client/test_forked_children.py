@@ -14,7 +14,7 @@ from cluster import ThreadedCluster
 from agi.core.dht import ClientClosed, InvalidRequest, SyncDHTClient
 from agi.core.dht.cognitive import SyncSessions
 
-pytestmark = pytest.mark.posix
+pytestmark = [pytest.mark.real_time, pytest.mark.posix]
 
 
 @pytest.fixture(scope="module")

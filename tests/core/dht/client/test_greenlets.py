@@ -88,6 +88,7 @@ def test_an_open_client_serves_exit_handlers(nodes: ThreadedCluster) -> None:
     assert (done.stdout, done.stderr, done.returncode) == ("1\n", "", 0)
 
 
+@pytest.mark.real_time
 def test_local_mode_starts_its_node(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", LOCAL_MODE, tmp_path], capture_output=True, text=True, timeout=90)
     assert (done.stdout, done.stderr, done.returncode) == ("b'2' ['east']\n", "", 0)

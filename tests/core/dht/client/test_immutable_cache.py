@@ -87,6 +87,7 @@ def test_invalid_settings_are_reported_by_name() -> None:
         SyncDHTClient(once=["plan:"], once_bytes=-1)
 
 
+@pytest.mark.real_time
 def test_threads_share_the_values() -> None:
     nodes = ThreadedCluster()
     try:

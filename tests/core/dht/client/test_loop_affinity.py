@@ -36,6 +36,7 @@ CALLS: dict[str, Callable[[DHTClient], Any]] = {
 }
 
 
+@pytest.mark.real_time
 async def test_call_from_another_event_loop_raises_and_leaves_the_client_usable() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
@@ -58,6 +59,7 @@ async def test_call_from_another_event_loop_raises_and_leaves_the_client_usable(
         assert await own == b"1" and await client.get("k") == b"1" and await client.put("k", b"3")
 
 
+@pytest.mark.real_time
 def test_client_is_closed_when_its_event_loop_ends() -> None:
     nodes = ThreadedCluster(1)
     try:
@@ -81,6 +83,7 @@ def test_client_is_closed_when_its_event_loop_ends() -> None:
         nodes.stop()
 
 
+@pytest.mark.real_time
 def test_event_loop_may_move_to_another_thread() -> None:
     nodes, loop = ThreadedCluster(1), asyncio.new_event_loop()
     client = DHTClient(seed_transport=NativeTransport(), data_transport=NativeTransport())
@@ -97,6 +100,7 @@ def test_event_loop_may_move_to_another_thread() -> None:
         nodes.stop()
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 def test_calls_in_a_forked_child_raise() -> None:
     nodes = ThreadedCluster(1)
@@ -128,6 +132,7 @@ def test_calls_in_a_forked_child_raise() -> None:
         nodes.stop()
 
 
+@pytest.mark.real_time
 def test_a_copy_of_a_blocking_client_connects_to_the_same_cluster() -> None:
     nodes = ThreadedCluster(1)
     try:
@@ -143,6 +148,7 @@ def test_a_copy_of_a_blocking_client_connects_to_the_same_cluster() -> None:
         nodes.stop()
 
 
+@pytest.mark.real_time
 def test_locks_and_clients_with_a_custom_transport_cannot_be_pickled_or_copied() -> None:
     nodes = ThreadedCluster(1)
     try:

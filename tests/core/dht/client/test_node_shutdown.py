@@ -14,6 +14,7 @@ from agi.core.dht.transport.handshake import greet
 from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("count", [3, 5])
 async def test_no_call_fails_while_a_node_drains(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.node.node.GOODBYE_S", 30.0)

@@ -108,6 +108,7 @@ async def test_span_of_a_failed_call_records_the_error(program: Program) -> None
         assert span.attributes["db.response.status_code"] == str(Unavailable.code)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("within", [True, False])
 async def test_calls_outside_a_recorded_span_are_not_traced(within: bool) -> None:
     program = Program(sampled=not within)
@@ -201,6 +202,7 @@ async def test_no_key_reaches_a_collector(program: Program) -> None:
     assert span.status.status_code is StatusCode.ERROR and "secret" not in span.to_json()
 
 
+@pytest.mark.real_time
 def test_blocking_calls_use_the_span_of_their_thread_as_parent(program: Program) -> None:
     cluster = ThreadedCluster()
     try:
@@ -216,6 +218,7 @@ def test_blocking_calls_use_the_span_of_their_thread_as_parent(program: Program)
         cluster.stop()
 
 
+@pytest.mark.real_time
 def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> None:
     cluster = ThreadedCluster()
     try:
@@ -276,6 +279,7 @@ async def test_acceptor_spans_are_children_of_the_coordinators_span(program: Pro
             assert sorted(below) == ["replica promise"] * 2 + ["replica vote"] * 2
 
 
+@pytest.mark.real_time
 async def test_a_write_span_records_its_disk_wait(program: Program, tmp_path: Path) -> None:
     cluster = Cluster(1, factor=1, store=lambda _: RocksStore(tmp_path, token_bytes("xxh3")))
     async with cluster, _traced(cluster, program) as (client, told):

@@ -26,6 +26,7 @@ def lines(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for path in files for line in path.read_text("utf-8").splitlines()]
 
 
+@pytest.mark.real_time
 @effect_of("audit.level")
 async def test_the_level_decides_what_is_logged(tmp_path: Path) -> None:
     for certs, level in (("", "off"), ("certs", "access")):
@@ -59,6 +60,7 @@ async def test_the_level_decides_what_is_logged(tmp_path: Path) -> None:
             assert "127.0.0.1" in by_native["from"] and "127.0.0.1" in by_grpc["from"]
 
 
+@pytest.mark.real_time
 @effect_of("audit.path")
 async def test_the_log_is_stored_at_the_path(tmp_path: Path) -> None:
     arguments = ["--set", "audit.level=access", "--set", f"audit.path={tmp_path / 'deep' / 'log'}"]

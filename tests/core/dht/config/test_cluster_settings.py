@@ -27,6 +27,7 @@ from agi.core.dht.types import Consistency
 # --- node
 
 
+@pytest.mark.real_time
 @effect_of("node.id")
 async def test_the_node_id_names_the_node_and_belongs_to_its_directory(tmp_path: Path) -> None:
     async with (
@@ -46,6 +47,7 @@ async def test_the_node_id_names_the_node_and_belongs_to_its_directory(tmp_path:
         assert unnamed.announced["node_id"] == unnamed.address
 
 
+@pytest.mark.real_time
 @effect_of("node.advertise")
 async def test_peers_learn_the_advertised_address(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
@@ -57,6 +59,7 @@ async def test_peers_learn_the_advertised_address(tmp_path: Path) -> None:
             assert [member["address"] for member in (await client.topology())["members"]] == [f"localhost:{port}"]
 
 
+@pytest.mark.real_time
 @effect_of("node.numa")
 @pytest.mark.linux
 async def test_a_node_uses_the_memory_of_its_numa_domain(tmp_path: Path) -> None:
@@ -145,6 +148,7 @@ async def test_the_first_start_waits_for_as_many_nodes_as_are_expected_and_refus
         await cluster.connected()
 
 
+@pytest.mark.real_time
 @effect_of("cluster.stay_out")
 async def test_a_decommissioned_node_stays_out_until_allowed_to_rejoin(tmp_path: Path) -> None:
     one_copy = ("--set", "replication.factor=1")

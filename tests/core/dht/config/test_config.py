@@ -635,6 +635,7 @@ def test_describe_shows_derived_values_and_masks_passwords() -> None:
 # --- documents
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("what", "path"), [("docs", "docs/configuration.md"), ("example", "configs/dht_config.yaml")], ids=str
 )
@@ -686,6 +687,7 @@ def test_reference_explains_the_trade_off_of_every_numeric_setting() -> None:
             assert row.more and row.less, f"{key}: say what raising and lowering it costs"
 
 
+@pytest.mark.real_time
 def test_usage_of_the_generator() -> None:
     command = [sys.executable, "-m", "agi.core.dht.config", "dcos"]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)

@@ -9,6 +9,7 @@ import pty
 import sys
 from pathlib import Path
 
+import pytest
 from cluster import Cluster
 from effects import effect_of, failure, get, put
 from end_to_end.process_harness import ANY_PORTS, NodeProcess, asking, node
@@ -27,6 +28,7 @@ async def _log(folder: Path, *settings: str) -> NodeProcess:
     return running
 
 
+@pytest.mark.real_time
 @effect_of("observability.log_level")
 async def test_only_lines_of_the_level_and_above_are_logged(tmp_path: Path) -> None:
     logs = {
@@ -89,6 +91,7 @@ def _is_json(log: str) -> bool:
         return False
 
 
+@pytest.mark.real_time
 @effect_of("observability.log_format")
 async def test_logs_are_machine_or_human_readable(tmp_path: Path) -> None:
     in_file = {
@@ -100,6 +103,7 @@ async def test_logs_are_machine_or_human_readable(tmp_path: Path) -> None:
     assert on_terminal == {"json": True, "auto": False}
 
 
+@pytest.mark.real_time
 @effect_of("observability.log_file_mb")
 async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
     earlier = b"{}\n" * 500_000
@@ -110,6 +114,7 @@ async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
         assert b"topology_adopted" in kept and (len(kept) < 1 << 20 if limit else kept.startswith(earlier))
 
 
+@pytest.mark.real_time
 async def test_by_default_a_node_keeps_the_output_that_its_log_file_had(tmp_path: Path) -> None:
     with (log := tmp_path / "n.log").open("wb") as file:
         file.write(b"the job has started\n")

@@ -56,12 +56,14 @@ def test_settings_that_cannot_be_divided_are_refused(settings: dict[str, object]
         check_per_host(configured(**settings))
 
 
+@pytest.mark.real_time
 async def test_a_node_that_cannot_start_stops_the_others() -> None:
     programs = "import sys; sys.stdin.read()", f"raise SystemExit({ConfigError.exit_code})"
     supervisor = Supervisor([[sys.executable, "-c", program] for program in programs])
     assert await asyncio.wait_for(supervisor.run(False), WAIT_S) == ConfigError.exit_code
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 def test_a_restarted_node_does_not_inherit_a_deleted_log(tmp_path: Path) -> None:
     log = tmp_path / "log"
@@ -90,6 +92,7 @@ def two_ports(stack: contextlib.ExitStack) -> int:
             return port
 
 
+@pytest.mark.real_time
 @effect_of("node.per_host")
 async def test_one_command_runs_restarts_and_stops_the_nodes_of_a_host(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:

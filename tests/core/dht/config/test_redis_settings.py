@@ -16,6 +16,8 @@ from end_to_end.process_harness import node
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.security.authority import authority_for_users
 
+pytestmark = pytest.mark.real_time
+
 
 def _client(port: int) -> redis.Redis:
     return redis.Redis(port=port, socket_timeout=20)

@@ -211,6 +211,7 @@ async def test_sweep_interval_sets_how_often_expired_records_are_swept() -> None
         assert [living.metrics.expired_shrunk for living in cluster.living()] == [1, 0]
 
 
+@pytest.mark.real_time
 @effect_of("expiry.parts_interval_ms")
 async def test_parts_interval_sets_how_often_orphaned_parts_are_collected() -> None:
     part = "session-part:gone:0123456789abcdef:0000000000-0000000040"

@@ -41,6 +41,7 @@ def port_of(address: str) -> int:
     return int(address.rpartition(":")[2])
 
 
+@pytest.mark.real_time
 @effect_of("network.host")
 @pytest.mark.linux
 async def test_all_ports_bind_to_the_configured_host(tmp_path: Path) -> None:
@@ -54,6 +55,7 @@ async def test_all_ports_bind_to_the_configured_host(tmp_path: Path) -> None:
                 assert answers("127.0.0.3", port_of(address)) == elsewhere  # another address of this machine
 
 
+@pytest.mark.real_time
 @effect_of("network.port")
 async def test_grpc_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
@@ -64,6 +66,7 @@ async def test_grpc_listens_on_the_configured_port(tmp_path: Path) -> None:
                 await client.put("k", b"v")
 
 
+@pytest.mark.real_time
 @effect_of("network.data_port")
 async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
@@ -73,6 +76,7 @@ async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) ->
             assert asker.hello.data_address == running.data_address and asker.hello.address == running.address
 
 
+@pytest.mark.real_time
 @effect_of("network.http_port")
 async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
@@ -88,6 +92,7 @@ async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
             await writer.wait_closed()
 
 
+@pytest.mark.real_time
 @effect_of("network.unix_socket")
 async def test_native_protocol_listens_on_the_configured_unix_socket(tmp_path: Path) -> None:
     path = tmp_path / "native.sock"
@@ -158,6 +163,7 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
     return data._ucx._number, int.from_bytes(hello.ucx[8:12], "big")
 
 
+@pytest.mark.real_time
 @effect_of("network.transport")
 @pytest.mark.linux
 async def test_large_messages_use_ucx_if_both_sides_enable_it(tmp_path: Path) -> None:
@@ -165,6 +171,7 @@ async def test_large_messages_use_ucx_if_both_sides_enable_it(tmp_path: Path) ->
     assert await large_messages_by_ucx(tmp_path, "--set", "network.transport=ucx") == (1, 256 * 1024)
 
 
+@pytest.mark.real_time
 @effect_of("network.ucx_bytes_min")
 @pytest.mark.linux
 async def test_ucx_bytes_min_sets_the_size_threshold(tmp_path: Path) -> None:
@@ -172,6 +179,7 @@ async def test_ucx_bytes_min_sets_the_size_threshold(tmp_path: Path) -> None:
     assert await large_messages_by_ucx(tmp_path, *settings) == (2, 50_000)
 
 
+@pytest.mark.real_time
 @effect_of("network.reuse_port")
 async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path: Path) -> None:
     with held_ports(2) as (port, data_port):
@@ -205,6 +213,7 @@ async def stopping_node(folder: Path, drain_timeout_ms: int) -> AsyncIterator[tu
                 frozen.process.send_signal(signal.SIGCONT)
 
 
+@pytest.mark.real_time
 @effect_of("network.drain_timeout_ms")
 async def test_shutdown_waits_up_to_the_drain_timeout(tmp_path: Path) -> None:
     async with stopping_node(tmp_path, 0) as (stopping, _, asker):
@@ -214,6 +223,7 @@ async def test_shutdown_waits_up_to_the_drain_timeout(tmp_path: Path) -> None:
         assert not asker.replies(1)
 
 
+@pytest.mark.real_time
 async def test_shutdown_drains_in_flight_requests(tmp_path: Path) -> None:
     """SIGTERM drains the node: the slow put succeeds, later requests are refused, and the exit code is 0."""
     async with stopping_node(tmp_path, 60_000) as (stopping, frozen, asker):

@@ -13,6 +13,8 @@ from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import IdentityRefused
 
+pytestmark = pytest.mark.real_time
+
 
 @asynccontextmanager
 async def _node(**settings: str) -> AsyncIterator[str]:

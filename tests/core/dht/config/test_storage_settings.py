@@ -26,6 +26,7 @@ from agi.core.dht.storage.key_file import new_key, read_keys, write_keys
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 
+@pytest.mark.real_time
 @effect_of("storage.backend")
 async def test_backend_selects_the_store(tmp_path: Path) -> None:
     for backend, kept in (("memory", None), ("rocksdb", b"v")):
@@ -42,6 +43,7 @@ async def test_backend_selects_the_store(tmp_path: Path) -> None:
         assert (tmp_path / name).exists() == (backend == "rocksdb")
 
 
+@pytest.mark.real_time
 @effect_of("storage.path")
 async def test_the_data_is_stored_at_the_path(tmp_path: Path) -> None:
     arguments = ["--node-id", "a/b", "--path", tmp_path / "deep" / "{node_id}" / "data"]
@@ -91,6 +93,7 @@ async def test_the_metrics_say_whether_snapshots_are_expected() -> None:
             assert samples["dht_snapshots_expected"] == expected
 
 
+@pytest.mark.real_time
 @effect_of("storage.cache_size_mb")
 async def test_cache_size_mb_sets_the_cache_size(tmp_path: Path) -> None:
     for size_mb in (8, 64):
@@ -133,6 +136,7 @@ async def node_on(store: RocksStore) -> AsyncIterator[tuple[DHTClient, Counting]
             store._engine.db = counting._db
 
 
+@pytest.mark.real_time
 @effect_of("storage.wal_sync")
 async def test_the_mode_decides_when_writes_are_synced(tmp_path: Path) -> None:
     for mode, expected in (("group", [1, 2, 3]), ("interval", [0, 0, 0]), ("none", [0, 0, 0])):
@@ -153,6 +157,7 @@ async def test_the_mode_decides_when_writes_are_synced(tmp_path: Path) -> None:
         await until(lambda: counting.syncs == 1)
 
 
+@pytest.mark.real_time
 @effect_of("storage.wal_sync_interval_ms")
 async def test_a_shorter_interval_syncs_more_often(tmp_path: Path) -> None:
     stores = {ms: store_with(tmp_path / str(ms), wal_sync="interval", wal_sync_interval_ms=ms) for ms in (5, 60_000)}
@@ -174,6 +179,7 @@ async def test_a_shorter_interval_syncs_more_often(tmp_path: Path) -> None:
             await store.close()
 
 
+@pytest.mark.real_time
 @effect_of("storage.key_file")
 async def test_key_file_provides_the_encryption_keys(tmp_path: Path) -> None:
     def found() -> list[Path]:
@@ -194,6 +200,7 @@ async def test_key_file_provides_the_encryption_keys(tmp_path: Path) -> None:
     assert without.error == f"the data is encrypted with key {key.id}: set dht.storage.key_file to its key file"
 
 
+@pytest.mark.real_time
 @effect_of("storage.redis_url")
 async def test_redis_url_selects_the_server(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
@@ -208,6 +215,7 @@ async def test_redis_url_selects_the_server(tmp_path: Path) -> None:
                 await client.aclose()
 
 
+@pytest.mark.real_time
 @effect_of("storage.lock_wait_ms")
 async def test_node_waits_for_its_data_directory_to_be_unlocked(tmp_path: Path) -> None:
     arguments = ["--node-id", "n", "--path", tmp_path / "data"]

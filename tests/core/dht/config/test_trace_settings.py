@@ -26,6 +26,7 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.observability.span_export import STOP_S, TIMEOUT_S, SpanExport
 from agi.core.dht.observability.tracing import Parent, TraceSpan
 
+pytestmark = pytest.mark.real_time
 WAIT_S = 30.0
 SPAN = TraceSpan("1" * 32, "2" * 16, "3" * 16, "replica read", "n0", 1_800_000_000_000_000, 250, 1)
 

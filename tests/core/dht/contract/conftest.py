@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import uvloop
+from still_time import StillLoop
 from storage_harness import KINDS, Site, redis_server
 
 from agi.core.dht.storage.rocksdb import value_files
@@ -17,6 +18,8 @@ def pytest_asyncio_loop_factories(
     config: pytest.Config, item: pytest.Item
 ) -> Mapping[str, Callable[[], asyncio.AbstractEventLoop]]:
     """Runs the transport suite on both loops: nodes use uvloop, and clients may use asyncio."""
+    if item.get_closest_marker("real_time") is None:
+        return {"still": StillLoop}
     if item.path.name.startswith("test_transport"):
         return {"asyncio": asyncio.new_event_loop, "uvloop": uvloop.new_event_loop}
     return {"asyncio": asyncio.new_event_loop}

@@ -30,6 +30,7 @@ from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.storage.base import Count, RecordBatch, RecordStore
 from agi.core.dht.storage.promises import pack_promise
 
+pytestmark = pytest.mark.real_time
 MIB = 1024 * 1024
 KEYS = [
     b"plain",

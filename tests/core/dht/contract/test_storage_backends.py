@@ -19,6 +19,8 @@ from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.storage import DHTEntry, MemoryBackend, RedisBackend, RocksDBBackend, StorageBackend, base
 from agi.core.dht.storage.memory import MemoryStore
 
+pytestmark = pytest.mark.real_time
+
 
 class Clock:
     def __init__(self) -> None:

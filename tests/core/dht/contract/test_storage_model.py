@@ -109,6 +109,7 @@ class Model(RuleBasedStateMachine):
         self.open()
 
 
+@pytest.mark.real_time
 @pytest.mark.long
 def test_a_store_behaves_like_a_dict(site: Site, tmp_path: Path) -> None:
     class Fresh(Model):

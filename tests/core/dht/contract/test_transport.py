@@ -37,6 +37,7 @@ from agi.core.dht.transport.handshake import NullLinkHandler
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
+pytestmark = pytest.mark.real_time
 MIB = 1024 * 1024
 with_black_hole = pytest.mark.parametrize("wire", ["native-tcp", "memory"], indirect=True)
 with_raw_bytes = pytest.mark.parametrize("wire", ["native-tcp", "native-tls", "native-unix"], indirect=True)

@@ -24,6 +24,7 @@ from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.types import PROTOCOL_VERSION
 
+pytestmark = pytest.mark.real_time
 HTTP = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"
 HELLO = Hello(PROTOCOL_VERSION, "client", "c")
 WATCHFUL = {"ping_interval_s": 0.05, "idle_timeout_s": 60.0}

@@ -580,6 +580,7 @@ async def test_a_replica_that_fails_is_replaced_in_a_read_and_counted_in_a_write
         silent()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("broken", [[1], [1, 2]])
 async def test_a_replica_that_answers_with_half_a_header_is_replaced_in_a_read(
     broken: list[int], monkeypatch: pytest.MonkeyPatch

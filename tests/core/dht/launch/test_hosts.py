@@ -22,6 +22,7 @@ PLACES = [
 ]
 
 
+@pytest.mark.real_time
 def test_a_slurm_job_uses_one_srun_without_inherited_options(tmp_path: Path) -> None:
     job = {"SLURM_JOB_ID": "7", "SLURM_JOB_NUM_NODES": "3", "PATH": f"{tmp_path}"}
     with pytest.raises(ConfigError, match="`srun` was not found in Slurm job 7"):
@@ -99,6 +100,7 @@ def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
     ]
 
 
+@pytest.mark.real_time
 def test_member_picks_the_address_that_routes_to_its_peers() -> None:
     assert member.find_address("", Seat(0, 0, "n1", [])) == "127.0.0.1"
     assert member.find_address("lo", Seat(0, 0, "n1", ["a..b"])) == "127.0.0.1"
@@ -140,6 +142,7 @@ def test_nodes_of_one_host_have_a_numa_domain_each(monkeypatch: pytest.MonkeyPat
     assert [member.defaults(LaunchCommand(), place, four)["DHT_NODE_NUMA"] for place in four.places] == [*"02020202"]
 
 
+@pytest.mark.real_time
 def test_port_is_reserved_exclusively_for_the_node() -> None:
     with member.reserve("127.0.0.1", 0) as held:
         port = held.getsockname()[1]
@@ -147,6 +150,7 @@ def test_port_is_reserved_exclusively_for_the_node() -> None:
             member.reserve("127.0.0.1", port)
 
 
+@pytest.mark.real_time
 def test_a_network_is_an_interface_or_a_range_of_addresses() -> None:
     assert interfaces.address_on("lo") == interfaces.address_on("127.0.0.0/8") == "127.0.0.1"
     assert interfaces.address_towards("127.0.0.1") == "127.0.0.1"

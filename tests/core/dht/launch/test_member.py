@@ -12,6 +12,7 @@ import pytest
 from agi.core.dht.launch import member
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members
 
+pytestmark = pytest.mark.real_time
 MEMBER = """
 import os, sys
 from agi.core.dht.launch import supervisor

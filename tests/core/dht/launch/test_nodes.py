@@ -15,6 +15,7 @@ from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, NodeFailed, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 
+pytestmark = pytest.mark.real_time
 FAILED = """echo '{"type":"failed","rank":1,"host":"n1","code":%d}'"""
 PLACE = """echo '{"type":"place","rank":%d,"host":"n%d","address":"%s"}'"""
 STAY = "; read members; read end"

@@ -119,6 +119,7 @@ def test_node_count_that_cannot_serve_the_stored_data_is_reported(members: int, 
                 cluster.check_node_count(count)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(("name", "data"), [("lab", ""), (None, ".")])
 def test_a_cluster_is_gone_only_once_nothing_listens(
     name: str | None, data: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

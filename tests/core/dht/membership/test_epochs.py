@@ -215,6 +215,7 @@ async def test_members_that_have_all_moved_find_each_other_by_their_peer_lists(
         assert await (await cluster.client()).get("k", consistency="ALL") == b"1"
 
 
+@pytest.mark.real_time
 async def test_members_that_swapped_addresses_find_each_other() -> None:
     async with Cluster(3, loopback=True) as cluster:
         for i in range(3):

@@ -238,6 +238,7 @@ async def test_clients_learn_of_a_status_change_with_the_next_reply(monkeypatch:
         await until(lambda: heard[-1] == ("n1", ALIVE))
 
 
+@pytest.mark.real_time
 def test_sync_clients_learn_of_a_status_change_too(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.client.core.topology.REFRESH_S", 0.05)
     threaded = ThreadedCluster()

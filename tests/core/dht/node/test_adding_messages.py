@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.real_time
 ROOT = Path(__file__).parents[4]
 
 CALL = """

@@ -12,6 +12,7 @@ from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.node.lifecycle import addresses as whereabouts
 
+pytestmark = pytest.mark.real_time
 Book = dict[str, list[str]]
 
 

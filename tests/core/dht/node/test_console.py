@@ -259,6 +259,7 @@ class _Stuck:
         raise AssertionError
 
 
+@pytest.mark.real_time
 async def test_probes_are_answered_while_viewers_take_all_connections() -> None:
     async def healthz() -> Answer:
         return Answer(b"ok")

@@ -44,6 +44,7 @@ async def test_jobs_are_filtered_and_paged(monkeypatch: pytest.MonkeyPatch) -> N
         assert [(row["id"], row["progress"]) for row in await listed("running")] == [(running.id, "{'epoch': 3}")]
 
 
+@pytest.mark.real_time
 async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
     async with Cluster(1) as cluster:
         handle, server = await (await cluster.client()).queue("q").submit(b"job"), admin_server(cluster.node(0))
@@ -85,6 +86,7 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
             await server.close()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("role", "statuses"), [("writer", [200, 200]), ("reader", [200, 403]), ("unheard-of", [403, 403])]
 )

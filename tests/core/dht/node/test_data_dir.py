@@ -25,6 +25,7 @@ from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 LOCK = """
 import sys
 from agi.core.dht import system

@@ -30,6 +30,8 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire.messages import Message, ReplicaRead, ReplicaScan, ReplicaWrite
 from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, TTL_MS_MAX, VALUE_BYTES_MAX, Consistency
 
+pytestmark = pytest.mark.real_time
+
 # --- single keys
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
 from cluster import CLOCK, Cluster
 from test_audit_witnesses import audited
 from test_audited_deletes import deleted
@@ -12,6 +13,8 @@ from test_grpc_consensus import pb, serving
 
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit import AuditLog
+
+pytestmark = pytest.mark.real_time
 
 
 async def test_a_transaction_logs_its_deletes(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from cluster import Cluster
 from served import BIG, INVALID, LONG, PATIENT_S, UNAVAILABLE, Served, entry_of, failure, serving
 from wine import large_grpc_messages
@@ -11,6 +12,8 @@ from wine import large_grpc_messages
 from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX, cursor_of
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.types import Consistency
+
+pytestmark = pytest.mark.real_time
 
 # --- batches
 

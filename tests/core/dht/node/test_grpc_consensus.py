@@ -37,6 +37,8 @@ from agi.core.dht.protocol.wire.messages import (
 )
 from agi.core.dht.types import Consistency, Fence
 
+pytestmark = pytest.mark.real_time
+
 # --- retries
 
 

@@ -24,6 +24,7 @@ SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERV
 NAME = "agi.core.dht.v1.DHT"
 
 
+@pytest.mark.real_time
 async def test_health_follows_readiness_both_ways() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         stub: Any = HealthStub(served.channel)
@@ -49,6 +50,7 @@ async def test_health_follows_readiness_both_ways() -> None:
         assert caught.value.code() == grpc.StatusCode.NOT_FOUND
 
 
+@pytest.mark.real_time
 async def test_a_node_that_has_not_formed_is_not_serving() -> None:
     cluster = Cluster(3, formed=False)
     cluster.rule(lambda src, dst, message: LOST)
@@ -58,6 +60,7 @@ async def test_a_node_that_has_not_formed_is_not_serving() -> None:
             assert (await stub.Check(HealthCheckRequest(service=name))).status == NOT_SERVING
 
 
+@pytest.mark.real_time
 async def test_watchers_get_every_change_until_shutdown(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service_health, "WATCHERS_MAX", 2)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
@@ -99,6 +102,7 @@ async def test_a_failed_health_poll_is_reported(monkeypatch: pytest.MonkeyPatch)
         await service.stop()
 
 
+@pytest.mark.real_time
 async def test_reflection_lists_and_describes_the_services(one: Served) -> None:
     stub: Any = ServerReflectionStub(one.channel)
     call = stub.ServerReflectionInfo(timeout=PATIENT_S)

@@ -17,6 +17,7 @@ from agi.core.dht.errors import JobCancelled
 from agi.core.dht.node.grpc import jobs
 from agi.core.dht.proto import dht_pb2 as pb
 
+pytestmark = pytest.mark.real_time
 PATIENT = {"wait_ms": 60_000}
 
 

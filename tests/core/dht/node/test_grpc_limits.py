@@ -22,6 +22,7 @@ from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 from agi.core.dht.transport.descriptors import DESCRIPTORS_PER_GRPC_CONNECTION
 from agi.core.dht.watch import subscriptions
 
+pytestmark = pytest.mark.real_time
 OWN_CONNECTION = ("grpc.use_local_subchannel_pool", 1)
 CHECKED = '{"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}'
 GET = pb.GetRequest(key="k")

@@ -21,6 +21,7 @@ from agi.core.dht.node.grpc import locks, service
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire.messages import ReplicaRead, Update, UpdateReply
 
+pytestmark = pytest.mark.real_time
 ABORTED = grpc.StatusCode.ABORTED
 KEY = b"lock:l"
 LEASE_MS = 600_000

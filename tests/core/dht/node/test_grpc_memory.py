@@ -17,6 +17,8 @@ from agi.core.dht.node.grpc import gateway
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire.messages import ReplicaWrite
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def calls(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:

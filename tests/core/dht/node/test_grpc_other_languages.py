@@ -14,6 +14,7 @@ from grpc import aio
 
 from agi.core.dht.transport.grpc import SERVER_OPTIONS
 
+pytestmark = pytest.mark.real_time
 ROOT = Path(__file__).parents[4]
 GENERATORS = "protoc", "protoc-gen-go", "protoc-gen-go-grpc", "grpc_java_plugin"
 SETTINGS, PING, ACK = 4, 6, 1

@@ -21,6 +21,7 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
+pytestmark = pytest.mark.real_time
 ENTRY = pb.BatchPutRequest.Entry(key="k", value=b"v")
 ITEM = pb.PutItemsRequest.Item(key="k", vector=[1, 0])
 HELD: dict[str, Any] = {"lock": "l", "holder": "h" * 16}

@@ -20,6 +20,7 @@ from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import QueueSteps
 
 
+@pytest.mark.real_time
 async def test_grpc_and_native_clients_share_a_queue() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         client = await cluster.client()
@@ -57,6 +58,7 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
         assert detail.code == InvalidRequest.code and "letters" in detail.message
 
 
+@pytest.mark.real_time
 async def test_a_paused_queue_gives_a_grpc_worker_no_new_job() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         queue, following = (await cluster.client()).queue("q"), served.stub.NextJob
@@ -70,6 +72,7 @@ async def test_a_paused_queue_gives_a_grpc_worker_no_new_job() -> None:
         assert (await waiting).body == b"2"
 
 
+@pytest.mark.real_time
 async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
 
@@ -85,6 +88,7 @@ async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
         assert [(await ask(1)).body for _ in range(2)] == [b"", b"3"]
 
 
+@pytest.mark.real_time
 async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client, following = await cluster.client(), served.stub.NextJob
@@ -99,6 +103,7 @@ async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
         assert not (await following(pb.NextJobRequest(queue="q", worker="b", number=1))).found
 
 
+@pytest.mark.real_time
 async def test_a_waiting_worker_keeps_a_short_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000, lease_ms=1000)
@@ -112,6 +117,7 @@ async def test_a_waiting_worker_keeps_a_short_lease() -> None:
         waiting.cancel()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("ends", ["node", "worker"])
 async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(WAIT_S):
@@ -129,6 +135,7 @@ async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None
                 await asyncio.sleep(0.01)
 
 
+@pytest.mark.real_time
 async def test_a_job_above_the_receive_limit_is_dead_lettered() -> None:
     async with (
         Cluster(1) as cluster,
@@ -148,6 +155,7 @@ async def test_a_job_above_the_receive_limit_is_dead_lettered() -> None:
         assert ["receive limit" in job.error async for job in queue.dead()] == [True]
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("delay_ms", [60_000, 2**63 - 1])
 async def test_a_repeated_failure_schedules_one_retry(delay_ms: int) -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:

@@ -21,6 +21,7 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.search.definitions import DefinitionStore
 from agi.core.dht.search.manager import Indexes
 
+pytestmark = pytest.mark.real_time
 Item = pb.PutItemsRequest.Item
 
 

@@ -23,6 +23,7 @@ from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
 
+pytestmark = pytest.mark.real_time
 Part = pb.PutStreamRequest
 CHUNK = 1000
 VALUE = random.Random(1).randbytes(10 * CHUNK + 7)

@@ -19,6 +19,8 @@ from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.watch import subscriptions
 
+pytestmark = pytest.mark.real_time
+
 
 def _watch(served: Served, **about: str) -> Any:
     return served.stub.Watch(pb.WatchRequest(**about))

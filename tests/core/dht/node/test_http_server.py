@@ -62,6 +62,7 @@ class Client:
                 return True
 
 
+@pytest.mark.real_time
 async def test_get_and_head_on_one_connection(server: HttpServer) -> None:
     async with Client(server.port) as client:
         status, headers, body = await client.ask(b"GET /?x=1 HTTP/1.1\r\nhost: a\r\n\r\n")
@@ -75,6 +76,7 @@ async def test_get_and_head_on_one_connection(server: HttpServer) -> None:
         assert await client.ended()
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("request_", "status"),
     [
@@ -99,6 +101,7 @@ async def test_bad_requests_get_an_error_and_do_not_affect_other_clients(
         assert (await other.ask(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"))[0] == 200
 
 
+@pytest.mark.real_time
 async def test_an_endless_header_is_not_buffered(server: HttpServer) -> None:
     async with Client(server.port) as client:
         client.writer.write(b"GET / HTTP/1.1\r\nhost: a\r\nx: " + b"y" * 4 * http.REQUEST_BYTES_MAX)
@@ -110,6 +113,7 @@ async def test_an_endless_header_is_not_buffered(server: HttpServer) -> None:
         assert answer.startswith(b"HTTP/1.1 431")
 
 
+@pytest.mark.real_time
 async def test_a_silent_connection_is_closed(server: HttpServer, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "IDLE_TIMEOUT_S", 0.1)
     async with Client(server.port) as client:
@@ -117,6 +121,7 @@ async def test_a_silent_connection_is_closed(server: HttpServer, monkeypatch: py
         assert await client.ended()
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 async def test_peer_that_reads_no_responses_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "IDLE_TIMEOUT_S", 0.1)
@@ -144,6 +149,7 @@ def _open_files() -> int:
     return len(list(Path("/dev/fd").iterdir()))
 
 
+@pytest.mark.real_time
 async def test_a_new_connection_takes_the_place_of_the_longest_idle_one(
     server: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -159,6 +165,7 @@ async def test_a_new_connection_takes_the_place_of_the_longest_idle_one(
             assert (await asks.ask(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"))[0] == 200
 
 
+@pytest.mark.real_time
 async def test_connections_are_bounded_while_all_are_being_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)
     asked, go_on = asyncio.Event(), asyncio.Event()

@@ -38,6 +38,7 @@ async def _asked(port: int, requests: list[bytes], identity: Identity | None) ->
         return answers
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
 def test_tls_connection_serves_several_requests_and_closes(run: Run, tmp_path: Path) -> None:
     async def main() -> None:

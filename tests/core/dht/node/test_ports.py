@@ -27,6 +27,7 @@ def bound(hosts: list[str], port: int = 0) -> list[tuple[str, int]]:
             sock.close()
 
 
+@pytest.mark.real_time
 @pytest.mark.linux
 def test_ephemeral_port_is_the_same_on_all_addresses() -> None:
     (first, port), *others = bound(["127.0.0.1", "127.0.0.2", "127.0.0.3"])
@@ -35,6 +36,7 @@ def test_ephemeral_port_is_the_same_on_all_addresses() -> None:
     assert {port for _, port in bound(list(EVERYWHERE), port)} == {port}
 
 
+@pytest.mark.real_time
 @pytest.mark.linux
 def test_port_in_use_is_reported_with_its_address_and_setting() -> None:
     with socket.socket() as taken:
@@ -51,11 +53,13 @@ def test_port_in_use_is_reported_with_its_address_and_setting() -> None:
     assert bound(["127.0.0.3", "127.0.0.2"], port) == [("127.0.0.3", port), ("127.0.0.2", port)]
 
 
+@pytest.mark.real_time
 def test_binding_a_non_local_address_fails() -> None:
     with pytest.raises(ConnectFailed, match="this machine does not have that address"):
         bound(["203.0.113.1"])
 
 
+@pytest.mark.real_time
 def test_machine_without_ipv6_listens_on_its_other_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     class Old(socket.socket):
         def bind(self, address: tuple[str, int]) -> None:  # type: ignore[override]

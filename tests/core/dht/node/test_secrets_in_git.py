@@ -14,6 +14,7 @@ from agi.core.dht.config import load_config
 from agi.core.dht.node.lifecycle.secrets_in_git import warn_of_tracked_keys
 
 
+@pytest.mark.real_time
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_only_tracked_keys_cause_a_warning(tmp_path: Path) -> None:
     certs, values = tmp_path / "certs", tmp_path / "values.key"

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+pytestmark = pytest.mark.real_time
 WAIT_S = 30.0
 BEGIN = """
 import logging, os, sys, warnings

@@ -17,6 +17,7 @@ from waiting import until
 from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.types import Consistency
 
+pytestmark = pytest.mark.real_time
 ALONE = ("--port", "0", "--storage", "memory", *ANY_PORTS)
 
 

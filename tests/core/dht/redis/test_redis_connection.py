@@ -58,6 +58,7 @@ def small_buffers(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "PARSE_BATCH_BYTES", 100_000)
 
 
+@pytest.mark.real_time
 async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
@@ -96,6 +97,7 @@ async def test_a_client_that_has_not_logged_in_gets_no_shared_room() -> None:
         assert Connection.waiting == before
 
 
+@pytest.mark.real_time
 async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1_000_000)
     monkeypatch.setattr(connection, "STALLED_S", 0.2)
@@ -107,6 +109,7 @@ async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkey
         assert await ask("PING") == "PONG" and not Connection.unread
 
 
+@pytest.mark.real_time
 async def test_invalid_command_aborts_multi_even_if_it_is_never_queued() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
@@ -116,6 +119,7 @@ async def test_invalid_command_aborts_multi_even_if_it_is_never_queued() -> None
         )
 
 
+@pytest.mark.real_time
 async def test_pipeline_completes_although_the_client_has_disconnected() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
@@ -140,6 +144,7 @@ async def test_the_last_command_completes_although_the_client_has_disconnected()
         assert await ask("LLEN l") == 1
 
 
+@pytest.mark.real_time
 async def test_a_reply_that_cannot_be_encoded_closes_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "run", lambda *_: asyncio.sleep(0, object()))
     async with Cluster(1, factor=1) as cluster:
@@ -174,6 +179,7 @@ async def test_reset_undoes_auth(certified: Principal | None) -> None:
         assert ask.session.who == certified and ask.session.keys is None
 
 
+@pytest.mark.real_time
 async def test_client_reply_suppresses_replies() -> None:
     requests = b"CLIENT REPLY SKIP\r\nSET k 1\r\nGET k\r\nCLIENT REPLY OFF\r\nINCR k\r\nINCR k\r\nCLIENT REPLY SKIP\r\n"
     async with Cluster(1, factor=1) as cluster:
@@ -201,6 +207,7 @@ async def test_client_kill_with_an_invalid_filter_closes_nothing() -> None:
         assert ask.session.ends
 
 
+@pytest.mark.real_time
 async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client hears from the port while EXEC runs, and gets the usual replies."""
     started, resumed = asyncio.Event(), asyncio.Event()
@@ -228,6 +235,7 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
             writer.close()
 
 
+@pytest.mark.real_time
 async def test_a_drain_answers_received_commands_and_drops_blocked_ones() -> None:
     async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
         ask = Caller(await cluster.client())
@@ -243,6 +251,7 @@ async def test_a_drain_answers_received_commands_and_drops_blocked_ones() -> Non
         assert (await blocked, await busy) == (b"", b":1\r\n*2\r\n$1\r\nl\r\n$1\r\na\r\n")
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(("error", "is_down"), [(TimedOut("hung"), True), (StorageFull("full"), False)])
 async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
     error: DHTError, is_down: bool, monkeypatch: pytest.MonkeyPatch

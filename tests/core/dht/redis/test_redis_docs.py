@@ -189,6 +189,7 @@ async def test_keyspace_events_name_the_type_rather_than_the_command() -> None:
         await ask.session.port.notices.close()
 
 
+@pytest.mark.real_time
 async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", "own")

@@ -65,6 +65,7 @@ async def test_changes_keep_the_expiry() -> None:
         assert (await ask("GET s"), await ask("PEXPIRETIME s")) == (b"3", before)
 
 
+@pytest.mark.real_time
 async def test_absolute_expiry_is_kept_to_the_millisecond() -> None:
     async with Cluster(3) as cluster:
         ask = Caller(await cluster.client())

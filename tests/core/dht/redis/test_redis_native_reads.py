@@ -160,6 +160,7 @@ async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: 
             ]  # fmt: skip
 
 
+@pytest.mark.real_time
 async def test_grpc_calls_return_whole_collections() -> None:
     async with Cluster(1, factor=1) as cluster, serving(cluster.node(0)) as served:
         (ask, _), stub = await filled(cluster), served.stub

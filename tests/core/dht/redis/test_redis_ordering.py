@@ -167,6 +167,7 @@ async def test_transactions_that_count_keys_are_serializable(monkeypatch: pytest
         assert sorted(replies) == [[count, OK, count + 1] for count in range(12)]
 
 
+@pytest.mark.real_time
 async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(atomic, "STEP_S", 30)
     script = "if(#redis.call('KEYS','holder:*')<2)then\nredis.call('SET',KEYS[1],1)return(1)end\nreturn(0)"
@@ -181,6 +182,7 @@ async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.M
             await callers[0].session.port.scripts.close()
 
 
+@pytest.mark.real_time
 async def test_only_the_last_script_to_delete_its_key_finds_none(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(atomic, "STEP_S", 30)
     script = "redis.call('DEL',KEYS[1])return#redis.call('KEYS','worker:*')"

@@ -189,6 +189,7 @@ async def test_the_collector_keeps_a_tree_that_is_renamed_before_each_of_its_rea
         assert len(names) > 2 and await fields(ask, names[-1]) == set(range(100))
 
 
+@pytest.mark.real_time
 async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     for name in ("ann", "bob"):

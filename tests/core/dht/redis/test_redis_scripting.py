@@ -22,6 +22,7 @@ from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.transactions.attempt import Attempt
 from agi.core.dht.transactions.groups import FUNCTION_S
 
+pytestmark = pytest.mark.real_time
 ADD = "redis.call('set', KEYS[1], (redis.call('get', KEYS[1]) or 0) + ARGV[1]) return redis.call('get', KEYS[1])"
 ENDLESS = "while true do pcall(function() while true do end end) end"
 

@@ -247,6 +247,7 @@ async def test_edge_cases_of_ranges_duplicates_and_recreated_keys() -> None:
             assert await ask(command) == expected, command[:50]
 
 
+@pytest.mark.real_time
 async def test_a_script_moves_as_many_members_as_lua_can_unpack(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name in ((executor, "STEP_S"), (atomic, "STEP_S"), (runner, "SCRIPT_S")):
         monkeypatch.setattr(module, name, 60.0)  # The Lua worker runs in real time.
@@ -282,6 +283,7 @@ async def test_scans_and_samples_cover_all_members() -> None:
         assert sorted(popped) == sorted(members) and await ask("EXISTS s") == 0
 
 
+@pytest.mark.real_time
 @pytest.mark.usefixtures("tiny")
 async def test_renamed_and_copied_trees_are_independent_and_the_old_nodes_are_collected() -> None:
     async with Cluster(1, factor=1) as cluster:
@@ -412,6 +414,7 @@ async def test_unconfirmed_nodes_are_written_again(monkeypatch: pytest.MonkeyPat
         assert len(await ask("HGETALL h")) == 100
 
 
+@pytest.mark.real_time
 @pytest.mark.usefixtures("tiny")
 async def test_a_collection_keeps_its_ttl_while_it_grows() -> None:
     async with Cluster(1, factor=1) as cluster:

@@ -490,6 +490,7 @@ async def test_stopping_node_finishes_the_in_flight_batch_and_starts_no_other(mo
 # --- restarts, disks, damage
 
 
+@pytest.mark.real_time
 async def test_hints_outlive_a_restart_of_their_holder(tmp_path: Path) -> None:
     async with Cluster(3, store=rocks(tmp_path)) as cluster:
         client = await through(cluster, 0)
@@ -515,6 +516,7 @@ async def test_hints_outlive_a_restart_of_their_holder(tmp_path: Path) -> None:
         assert pending(cluster) == {}  # Delivered hints do not come back.
 
 
+@pytest.mark.real_time
 async def test_a_damaged_hint_is_not_served_but_counted(tmp_path: Path) -> None:
     async with Cluster(3, store=rocks(tmp_path)) as cluster:
         client = await through(cluster, 0)
@@ -601,6 +603,7 @@ async def test_hints_for_a_non_member_are_dropped() -> None:
         assert pending(cluster) == {} and sum(dropped(node)["no_member"] for node in holders) == count
 
 
+@pytest.mark.real_time
 async def test_hints_of_an_arc_or_a_target_can_be_dropped_durably(tmp_path: Path) -> None:
     async with Cluster(3, store=rocks(tmp_path)) as cluster:
         client = await through(cluster, 0)

@@ -343,6 +343,7 @@ def test_all_nodes_split_ranges_at_the_same_tokens() -> None:
     assert all(a[1] + 1 == b[0] for a, b in pairwise(ordered))
 
 
+@pytest.mark.real_time
 async def test_trees_stay_correct_on_a_redis_store(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
         store = RedisStore(server.url, "n", token_bytes("xxh3"))

@@ -96,6 +96,7 @@ async def test_epoch_is_announced_again_if_dropping_stale_data_timed_out(monkeyp
         assert node.epoch == 2 and cluster.fatal == []
 
 
+@pytest.mark.real_time
 async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "agi.core.dht.membership.hello.STORE_INTERVAL_S", 3600.0

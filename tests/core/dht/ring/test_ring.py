@@ -164,6 +164,7 @@ GOLDEN = {
 }
 
 
+@pytest.mark.real_time
 def test_lookup_is_the_same_under_every_hash_seed() -> None:
     program = (
         "import json; from agi.core.dht.ring import Ring; from agi.core.dht.types import Node;"

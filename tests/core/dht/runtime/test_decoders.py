@@ -12,6 +12,7 @@ from functools import cache
 from pathlib import Path
 
 import msgspec
+import pytest
 from msgspec.inspect import type_info
 
 import agi.core.dht
@@ -50,6 +51,7 @@ for decode in (
 BUILT_IN = {*dir(builtins), "Any", "Annotated", "msgspec"} - {"type"}
 
 
+@pytest.mark.real_time
 def test_first_decode_in_two_threads() -> None:
     ended = subprocess.run([sys.executable, "-c", RACE], capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, ended.stdout.split()) == (0, ["1", "1", "1"]), ended.stderr

@@ -50,6 +50,7 @@ def test_binding_never_widens_the_cpu_affinity(tmp_path: Path, bound: list[set[i
         numa.bind(0, tmp_path / "other")
 
 
+@pytest.mark.real_time
 @pytest.mark.skipif(0 not in numa.own_domains(), reason="this machine does not report its NUMA domains")
 def test_the_kernel_is_told_which_memory_to_prefer() -> None:
     program = "from agi.core.dht.runtime import numa; print([numa.bind(0)], open('/proc/self/numa_maps').read())"

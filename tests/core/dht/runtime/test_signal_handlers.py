@@ -69,6 +69,7 @@ def test_a_handler_runs_without_the_hidden_variables_and_its_wrapper_is_invisibl
     assert seen == [None, "set"]
 
 
+@pytest.mark.real_time
 def test_asyncio_run_finds_its_own_handler_and_restores_ctrl_c() -> None:
     async def main() -> None:
         wrap_handlers()

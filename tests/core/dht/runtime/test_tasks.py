@@ -70,6 +70,7 @@ async def test_failure_during_cleanup_does_not_hide_the_cancellation() -> None:
         await whole
 
 
+@pytest.mark.real_time
 async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Even when cancelled repeatedly, so that the caller can safely release what the work uses."""
     monkeypatch.setattr(tasks, "CANCEL_INTERVAL_S", 0.01)

@@ -20,6 +20,8 @@ from agi.core.dht.search import loading
 from agi.core.dht.storage.base import RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[RocksStore]:

@@ -43,6 +43,7 @@ def test_without_faiss_the_log_says_what_to_install(
     assert capsys.readouterr().out.count("agi-hpc[search-large]") == 1
 
 
+@pytest.mark.real_time
 def test_helper_may_get_a_descriptor_above_1023(monkeypatch: pytest.MonkeyPatch, capfd: object) -> None:
     monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
     finder, limits = faiss_index.CandidateFinder(4, "cosine"), resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -56,6 +57,7 @@ def test_helper_may_get_a_descriptor_above_1023(monkeypatch: pytest.MonkeyPatch,
         resource.setrlimit(resource.RLIMIT_NOFILE, limits)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("fault", ["it ends at once", "it does not start in time"])
 def test_helper_that_fails_to_start_is_retried_later(
     fault: str, vectors: FaissVectors, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]

@@ -34,6 +34,7 @@ def lines_of(log: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in log.read_text("utf-8").splitlines()]
 
 
+@pytest.mark.real_time
 async def test_audit_log_records_users_and_their_denied_requests(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "reader")
@@ -50,6 +51,7 @@ async def test_audit_log_records_users_and_their_denied_requests(tmp_path: Path)
     assert not [put for put in puts if put[0] == "ann" and put[2] is None]
 
 
+@pytest.mark.real_time
 async def test_role_changes_are_logged_at_the_default_level(tmp_path: Path) -> None:
     def auditor(i: int) -> Auditor:
         return Auditor(AuditLog(tmp_path / "n0", 1 << 30), "access", SystemClock())
@@ -65,6 +67,7 @@ async def test_role_changes_are_logged_at_the_default_level(tmp_path: Path) -> N
     ]
 
 
+@pytest.mark.real_time
 async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:
     """This works even with only the one log."""
     certificates = Certificates(tmp_path / "certs")
@@ -80,6 +83,7 @@ async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:
     assert changed.signed == 0 and "n0 witnessed a different line" in changed.problems[0]
 
 
+@pytest.mark.real_time
 async def test_full_disk_does_not_stop_a_node_that_signs_its_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -126,6 +130,7 @@ def test_a_node_with_an_rsa_key_signs_too(tmp_path: Path, monkeypatch: pytest.Mo
     assert signature_error(msgspec.structs.replace(signed, number=8), authorities) == "its signature is invalid"
 
 
+@pytest.mark.real_time
 async def test_one_users_denials_do_not_hide_anothers(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     for name in ("ann", "bob"):
@@ -157,6 +162,7 @@ def test_every_denial_and_refused_connection_is_logged_or_counted(tmp_path: Path
         assert len(counts) < sum(counts) == 500
 
 
+@pytest.mark.real_time
 async def test_a_quiet_node_signs_its_last_entries_and_signs_again_with_a_new_certificate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,7 @@ from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
 from agi.core.dht.errors import AccessDenied, IdentityRefused
 from agi.core.dht.transport.native import NativeTransport
 
+pytestmark = pytest.mark.real_time
 DAY_S = 86400
 
 

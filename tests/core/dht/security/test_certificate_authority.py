@@ -82,6 +82,7 @@ def test_an_invalid_identity_is_reported_with_the_reason(tmp_path: Path) -> None
         identity_of(tmp_path / "none.pem")
 
 
+@pytest.mark.real_time
 def test_a_clock_that_is_an_hour_off_does_no_harm(tmp_path: Path) -> None:
     """Certificates are backdated by a day. If the clock is years off, the error shows both times."""
     path = Certificates(tmp_path).make("ann", "reader")

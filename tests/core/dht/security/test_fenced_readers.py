@@ -23,6 +23,7 @@ async def read(client: DHTClient, fence: Fence) -> None:
     await client.transact(lambda tx: tx.get("key"), fence=fence)
 
 
+@pytest.mark.real_time
 async def test_read_only_user_cannot_bind_a_key_to_a_lock(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", "agent")

@@ -22,6 +22,8 @@ from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:

@@ -41,6 +41,7 @@ from agi.core.dht.security.admissions import Admissions
 from agi.core.dht.security.authority import authority_for_users, drop_old, rotate
 from agi.core.dht.transport.listener import SniffingListener
 
+pytestmark = pytest.mark.real_time
 IsOpen = Callable[[], bool]
 EVERYTHING = Role(("",), ("",), ("",))
 

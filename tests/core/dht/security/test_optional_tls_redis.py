@@ -24,6 +24,7 @@ from agi.core.dht.security.admissions import Admissions
 from agi.core.dht.transport.listener import SniffingListener
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize(
     ("optional", "client", "reply"),
     [

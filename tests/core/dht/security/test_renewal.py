@@ -166,6 +166,7 @@ async def test_node_logs_a_bad_certificate_once_and_keeps_running(tmp_path: Path
     assert "n0.pem: its private key is encrypted" in lines[0]["error"]
 
 
+@pytest.mark.real_time
 async def test_a_hanging_directory_blocks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on NFS while its server is down."""
     identity = node_identity(tmp_path, "dht", "n0", [], plain=False)

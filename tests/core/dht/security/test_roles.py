@@ -14,6 +14,8 @@ from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.errors import AccessDenied
 from agi.core.dht.transport.native import NativeTransport
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[Cluster]:

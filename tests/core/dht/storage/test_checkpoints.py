@@ -22,6 +22,7 @@ from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb.manifest import LiveTables, manifest_of
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 FULL = OSError(errno.ENOSPC, "No space left on device")
 OBSTACLES = {
     "none": contextlib.nullcontext,

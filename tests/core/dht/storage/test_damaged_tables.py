@@ -24,6 +24,7 @@ from agi.core.dht.storage.rocksdb.table_rewrite import TableRewrite
 from agi.core.dht.storage.rocksdb.wal_check import BLOCK_BYTES
 from agi.core.dht.storage.tables import RewriteHooks
 
+pytestmark = pytest.mark.real_time
 Model = dict[bytes, bytes]
 KEYS = [b"key %d" % zlib.crc32(b"%d" % number) for number in range(900)]
 

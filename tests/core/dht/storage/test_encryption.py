@@ -40,6 +40,7 @@ from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.storage.rocksdb import encrypt_existing, value_files
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 TOKEN_MAX = (1 << 64) - 1
 
 

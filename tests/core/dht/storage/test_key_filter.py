@@ -23,6 +23,7 @@ from agi.core.dht.storage.rocksdb.count import RecordCount
 from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 token_of = token_bytes("xxh3")
 KEYS = [b"key:%02d" % n for n in range(60)]
 SOME = st.sets(st.sampled_from(KEYS), max_size=20)

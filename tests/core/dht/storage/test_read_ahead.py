@@ -19,6 +19,7 @@ from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import read_ahead
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 KEYS, PAGE = 3000, 20
 
 

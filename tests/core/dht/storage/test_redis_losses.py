@@ -37,6 +37,7 @@ from agi.core.dht.storage.redis import connection
 from agi.core.dht.storage.redis.store import RedisStore
 from agi.core.dht.types import Consistency
 
+pytestmark = pytest.mark.real_time
 PAID = {b"paid": rec(b"paid")}
 SAFE = ("--appendonly", "yes", "--appendfsync", "always")
 

@@ -38,6 +38,8 @@ from agi.core.dht.storage.redis import connection
 from agi.core.dht.storage.redis import store as redis_store
 from agi.core.dht.storage.redis.store import RedisStore
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def server(tmp_path: Path) -> Iterator[RedisServer]:

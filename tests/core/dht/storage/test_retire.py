@@ -13,6 +13,8 @@ from agi.core.dht.errors import StorageError
 from agi.core.dht.storage import retire
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
+
 
 class Mounted:
     """Refuses to rename directories, and also files after `moves_left` moves."""

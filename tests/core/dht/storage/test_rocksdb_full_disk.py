@@ -26,6 +26,8 @@ from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 
+pytestmark = pytest.mark.real_time
+
 
 @pytest.fixture
 def sudden_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:

@@ -20,6 +20,7 @@ from agi.core.dht.storage.rocksdb.library import Rdict, ReadOptions
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
+pytestmark = pytest.mark.real_time
 LAST = (1 << 64) - 1
 
 

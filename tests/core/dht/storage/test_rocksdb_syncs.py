@@ -19,6 +19,8 @@ from agi.core.dht.storage.rocksdb import store as rocksdb
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.unsynced import Unsynced
 
+pytestmark = pytest.mark.real_time
+
 
 class Broken:
     """A database whose syncs fail from now on."""

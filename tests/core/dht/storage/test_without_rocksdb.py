@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.real_time, pytest.mark.heavy]
 WAIT_S = 60.0
 
 PROGRAM = """

@@ -69,6 +69,7 @@ def test_a_sync_of_the_log_flushes_the_drive(tmp_path: Path, monkeypatch: pytest
     assert commands == [fcntl.F_FULLFSYNC]
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 def test_a_stopped_child_is_reported_once_and_an_exited_one_is_no_error() -> None:
     with subprocess.Popen(["sleep", "60"], process_group=0) as child:
@@ -94,6 +95,7 @@ def test_resident_memory_is_in_bytes() -> None:
     assert len(block) < held < system.physical_memory()
 
 
+@pytest.mark.real_time
 def test_portable_inner_port_identifies_each_caller() -> None:
     async def connect() -> None:
         loop = asyncio.get_running_loop()
@@ -137,6 +139,7 @@ print(sum(engine.get(b"%03d" % number) is not None for number in range(200)))
 """
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 @pytest.mark.long
 def test_a_reader_of_many_tables_fits_the_default_file_limit_of_macos(tmp_path: Path) -> None:
@@ -161,6 +164,7 @@ def test_a_store_from_a_macos_archive_opens(tmp_path: Path) -> None:
             assert client.get("a") == bytes(100_000)
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 @pytest.mark.long
 def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_path: Path) -> None:
@@ -178,6 +182,7 @@ def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_pa
         assert asyncio.run(local_mode._served_at(str(tmp_path))) == f"unix:{tmp_path / SOCKET}"
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 async def test_socket_with_a_long_path_is_served_after_its_short_path_has_expired(tmp_path: Path) -> None:
     (folder := tmp_path / ("d" * 120)).mkdir()

@@ -686,6 +686,7 @@ def test_the_command_prints_each_verdict(tmp_path: Path, capsys: pytest.CaptureF
     assert main([str(no_history), str(wrong)]) == 1, "a violation is certain, whatever else there is"
 
 
+@pytest.mark.real_time
 def test_the_command_runs_as_a_module(tmp_path: Path) -> None:
     path = tmp_path / "wrong.jsonl"
     told(WRONG["lost"]).write(path)

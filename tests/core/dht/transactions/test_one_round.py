@@ -174,6 +174,7 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_record
         }
 
 
+@pytest.mark.real_time
 async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys(tmp_path, monkeypatch) -> None:
     certificates, received = Certificates(tmp_path), []
     certificates.make("ann", "narrow")

@@ -222,6 +222,7 @@ async def test_finished_transaction_refuses_writes() -> None:
             kept[0].put("a", b"lost")
 
 
+@pytest.mark.real_time
 def test_blocking_transactions_work_from_many_threads() -> None:
     def move(tx: SyncTransaction) -> int:
         count = int(tx.get("a") or 0) + 1

@@ -23,6 +23,7 @@ from agi.core.dht.transport.grpc import SERVER_OPTIONS
 from agi.core.dht.transport.grpc_status import abort, to_status
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
+pytestmark = pytest.mark.real_time
 DEADLINE_S = 20.0
 """The timeout of every call."""
 KINDS = [getattr(errors, name) for name in errors.__all__ if name != "from_wire"]

@@ -52,6 +52,7 @@ async def test_a_broken_link_is_detected_and_reconnected() -> None:
             assert await client.put("k", b"1", consistency="ALL") > 0
 
 
+@pytest.mark.real_time
 async def test_nodes_of_one_host_are_linked_by_its_unix_sockets(tmp_path: Path) -> None:
     async with Cluster(2, loopback=True, sockets=tmp_path) as cluster:
         for node in cluster.living():

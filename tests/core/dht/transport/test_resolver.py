@@ -17,6 +17,7 @@ def answers(*places: str) -> list[tuple[object, ...]]:
     return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (place, 7000)) for place in places]
 
 
+@pytest.mark.real_time
 async def test_a_name_gives_all_of_its_addresses_once(monkeypatch: pytest.MonkeyPatch) -> None:
     found = answers("10.0.0.2", "10.0.0.1", "10.0.0.2", "fd00::1", "fe80::1%eth0")
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
@@ -31,6 +32,7 @@ async def test_an_address_is_not_looked_up(monkeypatch: pytest.MonkeyPatch) -> N
         await Resolver().resolve("10.0.0.1")
 
 
+@pytest.mark.real_time
 async def test_an_unresolvable_name_raises_connect_failed(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConnectFailed, match=r"a\.\.b has no address"):  # Not a valid host name.
         await Resolver().resolve("a..b:7000")
@@ -43,6 +45,7 @@ async def test_an_unresolvable_name_raises_connect_failed(monkeypatch: pytest.Mo
         await Resolver().resolve("dht:7000")
 
 
+@pytest.mark.real_time
 async def test_a_hanging_lookup_times_out_and_is_not_duplicated(monkeypatch: pytest.MonkeyPatch) -> None:
     asked, go_on = [], threading.Event()
 

@@ -118,6 +118,7 @@ while found < 20_000:
 """
 
 
+@pytest.mark.real_time
 def test_another_process_never_reads_a_torn_entry(tmp_path: Path) -> None:
     writer = _writer(tmp_path, size=64 * 1024)
     with subprocess.Popen([sys.executable, "-c", READS, writer.path], stdout=subprocess.PIPE) as reading:

@@ -84,6 +84,7 @@ def test_alpn_selects_the_handler(names: tuple[str, ...], handler: str) -> None:
     assert port.choose(greeting(*names)) is getattr(port, handler)
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("length", [0x0216, 0x0316, 0x010316], ids=hex)
 async def test_a_frame_whose_length_resembles_tls_is_plaintext(length: int) -> None:
     frame = length.to_bytes(4, "little") + encode(Hello(PROTOCOL_VERSION, "client", "c"))[4:]
@@ -108,6 +109,7 @@ def test_a_tls_record_whose_length_resembles_a_frame_is_tls() -> None:
     assert detect_protocol(hello) == "TLS"
 
 
+@pytest.mark.real_time
 @pytest.mark.posix
 @pytest.mark.parametrize("iterations", range(6))
 async def test_closing_a_listener_leaks_no_connection_that_is_just_arriving(iterations):

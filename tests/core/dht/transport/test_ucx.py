@@ -61,6 +61,7 @@ def numbers(handler: Recorder) -> list[int]:
     return [message.id for _, message in handler.heard if not isinstance(message, Hello)]
 
 
+@pytest.mark.real_time
 async def test_large_frames_use_ucx_once_both_sides_support_it(ucx_transport: Callable[..., UcxTransport]) -> None:
     one, other = ucx_transport(), ucx_transport(bytes_min=50_000)
     async with linked(one, other) as (link, near, far):
@@ -75,6 +76,7 @@ async def test_large_frames_use_ucx_once_both_sides_support_it(ucx_transport: Ca
     assert one._ucx._number == other._ucx._number == 2 * 3, "each side has sent and fetched three frames"
 
 
+@pytest.mark.real_time
 @pytest.mark.parametrize("with_ucx", ["dialer", "listener"])
 async def test_a_side_without_ucx_gets_everything_by_tcp(
     ucx_transport: Callable[..., UcxTransport], with_ucx: str
@@ -89,6 +91,7 @@ async def test_a_side_without_ucx_gets_everything_by_tcp(
     assert able._ucx._number == 0
 
 
+@pytest.mark.real_time
 async def test_after_a_failure_new_links_use_tcp_for_a_while(
     ucx_transport: Callable[..., UcxTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +121,7 @@ async def test_after_a_failure_new_links_use_tcp_for_a_while(
         assert one._ucx._number == 1 + number
 
 
+@pytest.mark.real_time
 async def test_where_ucx_does_not_reach_the_other_side_tcp_takes_over(
     ucx_transport: Callable[..., UcxTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -672,6 +672,7 @@ async def test_a_watch_does_not_blame_the_nodes_for_a_stall_of_its_own(cluster: 
 # --- permissions
 
 
+@pytest.mark.real_time
 async def test_permissions_are_checked_at_the_start_and_when_roles_change(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "agent")
