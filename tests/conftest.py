@@ -5,6 +5,8 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import subprocess
+import sys
 from collections.abc import Generator
 from pathlib import Path
 
@@ -49,6 +51,21 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
     with Path(__file__).open("rb") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         return (yield)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
+    """Runs a test that is marked `fresh_interpreter` in a process of its own, where no thread or file of an earlier
+    test can come or go while it counts them."""
+    if pyfuncitem.get_closest_marker("fresh_interpreter") is None or "IN_FRESH_INTERPRETER" in os.environ:
+        return None
+    command = [sys.executable, "-m", "pytest", "-p", "asyncio", "-p", "timeout", "-p", "no:cacheprovider"]
+    environment = {**os.environ, "IN_FRESH_INTERPRETER": "1", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    root = pyfuncitem.config.rootpath
+    run = subprocess.run([*command, pyfuncitem.nodeid], cwd=root, env=environment, capture_output=True, text=True)
+    if run.returncode or "1 passed" not in run.stdout:
+        pytest.fail(run.stdout + run.stderr, pytrace=False)
+    return True
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -16,7 +16,7 @@ import agi.core.dht
 
 PACKAGE = "agi.core.dht"
 PRIVATE_OR_PATCH = r"_[a-zA-Z]\w*|patch|setattr"
-HOW_IT_RUNS = "real_time"
+HOW_IT_RUNS = "real_time|fresh_interpreter"
 NODE_INTERNALS = {"node", "nodes", "living", "stores", "network", "rule", "wire", "plant", "held", "upgrade"}
 """The attributes through which the in-process cluster of `cluster.py` shows the inside of its nodes."""
 

@@ -48,6 +48,7 @@ def around() -> dict[str, object]:
 
 @pytest.mark.real_time
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
+@pytest.mark.fresh_interpreter
 def test_server_startup(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         before, frozen = around(), gc.get_freeze_count()
@@ -77,6 +78,7 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
 @pytest.mark.real_time
 @pytest.mark.long
 @pytest.mark.parametrize("run", [asyncio.run, system.run], ids=["asyncio", "best"])
+@pytest.mark.fresh_interpreter
 def test_failed_or_cancelled_start_leaks_nothing(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         before = around()

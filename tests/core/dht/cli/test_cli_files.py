@@ -183,6 +183,7 @@ def test_the_old_file_stays_until_its_replacement_is_synced(
     assert _tree(tmp_path) == {name: b"new"}
 
 
+@pytest.mark.fresh_interpreter
 def test_export_closes_directories_that_it_has_finished(tmp_path: Path) -> None:
     before = _open_files()
     with contextlib.closing(DirectoryWriter(tmp_path / "out", overwrite=False)) as writer:

@@ -77,6 +77,7 @@ def threads_besides(known: set[threading.Thread]) -> set[threading.Thread]:
 
 
 @pytest.mark.long
+@pytest.mark.fresh_interpreter
 def test_threaded_cluster_leaks_nothing() -> None:
     before = set(threading.enumerate())  # Those of earlier tests may end meanwhile.
     with LocalCluster(3) as cluster:

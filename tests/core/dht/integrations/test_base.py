@@ -73,6 +73,7 @@ def test_integration_works_with_a_sync_client(nodes, caplog: pytest.LogCaptureFi
         assert client.get("notes:a") == b"1"  # A client that the application supplied stays open.
 
 
+@pytest.mark.fresh_interpreter
 def test_connect_creates_and_closes_its_own_client(nodes, monkeypatch: pytest.MonkeyPatch) -> None:
     before = set(threading.enumerate())
     with Notes.connect(nodes, prefix="own:") as notes:

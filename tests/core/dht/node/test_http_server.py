@@ -123,6 +123,7 @@ async def test_a_silent_connection_is_closed(server: HttpServer, monkeypatch: py
 
 @pytest.mark.real_time
 @pytest.mark.posix
+@pytest.mark.fresh_interpreter
 async def test_peer_that_reads_no_responses_leaks_no_descriptor(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "IDLE_TIMEOUT_S", 0.1)
     asked = 0
