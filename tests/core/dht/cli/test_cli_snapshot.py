@@ -35,6 +35,8 @@ from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF
+from agi.core.dht.protocol.formats.record import expires_ms_of, hlc_of
+from agi.core.dht.protocol.hlc import node_hash, physical_ms
 from agi.core.dht.protocol.registers.consensus import REMOVE
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
 from agi.core.dht.protocol.wire.messages import Query
@@ -873,5 +875,13 @@ async def test_dump_and_load_keep_ttls_although_versions_are_ahead(tmp_path, nod
         rows.write_bytes(msgspec.json.encode([row]))
         assert (await command("load", rows, on=cluster)).code == 0
         assert (await command("dump", "--to", dump, on=cluster)).code == 0
+        now_ms, node = cluster.clocks[0].wall_ms(), cluster.node(0)
+        # A wrong stored expiry blames the write, whose writer is the node or a client. Otherwise `dump` is wrong.
+        evidence = [f"node: clock {node.clock.wall_ms() - now_ms:+} ms, uncertainty {node.clock.uncertainty_ms()} ms"]
+        for key in ("before", "loaded"):
+            if record := cluster.held(key)[0]:
+                expires_ms, version_ms = expires_ms_of(record) - now_ms, physical_ms(hlc_of(record)) - now_ms
+                writer = "the node" if int.from_bytes(record[8:12], "big") == node_hash("n0") else "a client"
+                evidence.append(f"{key}: expiry {expires_ms:+} ms, version {version_ms:+} ms, stamped by {writer}")
     ttls = {row["key"]: row["ttl_seconds"] for row in msgspec.json.Decoder().decode_lines(dump.read_bytes())}
-    assert ttls == pytest.approx({"before": 550, "loaded": 550}, abs=60)
+    assert ttls == pytest.approx({"before": 550, "loaded": 550}, abs=60), "; ".join(evidence)
