@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -77,6 +77,10 @@ test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (PART=1
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) $(BY_TEST) -m "not heavy" $(QUICK_TESTS)
+
+test-flaky: $(STAMP) system-packages  ## repeat the real-time tests beside a CPU hog: PASSES=3, HOGS=1; only some: FILES="a b", or SINCE=commit for the changed files
+	@$(BIN)/python scripts/test_flaky.py $(addprefix --passes ,$(PASSES)) $(addprefix --hogs ,$(HOGS)) \
+	  $(addprefix --since ,$(SINCE)) $(FILES) -- $(PYTEST) $(BY_TEST)
 
 check: $(STAMP)  ## formatting, lint, types, import layers, generated code, project conventions
 	@$(BIN)/ruff format --check src lab tests bench examples
