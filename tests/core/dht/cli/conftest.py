@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, Protocol
 
 import msgspec
 import pytest
-from waiting import blocking_until
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht import DHTClient, cli
 from agi.core.dht.local import LocalCluster
 
-WAIT_S = 30.0
+WAIT_S = HANG_S
 
 
 class Background:

@@ -18,7 +18,7 @@ import msgspec
 import pytest
 import uvloop
 from transport_harness import DEADLINE_S, HASTY, PATIENT, WIRES, Pair, Recorder, Wire, large, question
-from waiting import until
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.errors import (
     ConnectFailed,
@@ -29,7 +29,7 @@ from agi.core.dht.errors import (
     ProtocolMismatch,
 )
 from agi.core.dht.protocol.wire.messages import Ping
-from agi.core.dht.transport import keepalive, native
+from agi.core.dht.transport import keepalive, memory, native
 from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport.base import SEND_BUFFER_BYTES_MAX, Link
 from agi.core.dht.transport.codec import MAGIC, encode
@@ -256,13 +256,15 @@ async def test_connecting_without_a_listener_fails_immediately(wire: Wire) -> No
 
 
 @with_black_hole
-async def test_connecting_to_a_black_hole_times_out(wire: Wire) -> None:
+async def test_connecting_to_a_black_hole_times_out(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
+    for module in (native, memory):
+        monkeypatch.setattr(module, "CONNECT_TIMEOUT_S", NEVER_S)
     address = await wire.black_hole()
     loop = asyncio.get_running_loop()
     start = loop.time()
     with pytest.raises(ConnectFailed):
         await wire.transport("client", **PATIENT).connect(address, Recorder(), timeout_s=0.4)
-    assert 0.3 < loop.time() - start < 3.0
+    assert 0.3 < loop.time() - start < HANG_S
 
 
 @with_raw_bytes

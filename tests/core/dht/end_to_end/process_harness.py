@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from waiting import HANG_S
 from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.errors import DHTError
@@ -30,7 +31,7 @@ from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION
 
-WAIT_S = 20.0
+WAIT_S = HANG_S
 """The longest wait for any condition, far above the usual time."""
 ONE_CLOCK = {"versions.max_clock_skew_ms": "200", "repair.interval_ms": "2000"}
 """Settings for nodes that share one machine's clock, and so can confirm sooner that replicas are in sync."""

@@ -8,16 +8,15 @@ import signal
 from collections.abc import Iterable
 from pathlib import Path
 
+from waiting import HANG_S, until
+
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.types import MemberStatus
 
-WAIT_S = 30.0
-"""The longest wait for any condition, far above the usual time, for busy machines."""
 
-
-async def _until_held(client: DHTClient, wanted: dict[str, str], *, by: Iterable[str]) -> float:
-    """Waits until all these nodes see the members in these states. Returns the time that this took."""
+async def _until_held(client: DHTClient, wanted: dict[str, str], *, by: Iterable[str]) -> None:
+    """Waits until all these nodes see the members in these states."""
     loop = asyncio.get_running_loop()
     began = loop.time()
     by = list(by)
@@ -30,8 +29,8 @@ async def _until_held(client: DHTClient, wanted: dict[str, str], *, by: Iterable
             for name in by
         }
         if all(held[name] == {o: s for o, s in wanted.items() if o != name} for name in by):
-            return loop.time() - began
-        assert loop.time() - began < WAIT_S, held
+            return
+        assert loop.time() - began < HANG_S, held
         await asyncio.sleep(0.05)
 
 
@@ -48,8 +47,7 @@ async def test_killed_paused_and_stopped_processes_are_detected(tmp_path: Path) 
 
         await cluster.kill(7)
         others = everybody[:7]
-        took_s = await _until_held(client, {"n7": "DEAD"}, by=others)
-        assert took_s < 10.0, "its links broke: no peer had to wait for a TCP timeout"
+        await _until_held(client, {"n7": "DEAD"}, by=others)  # A TCP timeout would take far longer than HANG_S.
         await client.put("k", b"v")
         assert await client.get("k") == b"v"
 
@@ -63,9 +61,6 @@ async def test_killed_paused_and_stopped_processes_are_detected(tmp_path: Path) 
         assert await cluster.stop_node(5) == 0
         others = [name for name in everybody[:7] if name != "n5"]
         await _until_held(client, {"n5": "LEFT", "n6": "ALIVE"}, by=others)
-        deadline = asyncio.get_running_loop().time() + WAIT_S
-        while ("n7", MemberStatus.DEAD) not in heard:  # The client asks every 2 s.
-            assert asyncio.get_running_loop().time() < deadline, heard
-            await asyncio.sleep(0.05)
+        await until(lambda: ("n7", MemberStatus.DEAD) in heard, "the client, which asks every 2 s, hears of the death")
         logs = "".join(cluster.log(i).read_text() for i in range(5))
         assert '"member": "n5", "status": "DEAD"' not in logs

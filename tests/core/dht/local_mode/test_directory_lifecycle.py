@@ -20,7 +20,7 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient
+from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient, system
 from agi.core.dht.client.cluster.local_mode import LocalModeConnector
 from agi.core.dht.client.queues.lease_keeper_process import Keeper
 from agi.core.dht.errors import BootstrapConflict, DHTError, StorageCorrupt, Unavailable
@@ -401,11 +401,17 @@ async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(t
 def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     silent, other_end = os.pipe()
     monkeypatch.setattr(autostart, "_spawn", lambda *_: silent)
-    began = time.monotonic()
+    read, allowed_s = system.read_report, []
+
+    def watched(source: int, deadline: float) -> bytes | None:
+        allowed_s.append(deadline - time.monotonic())
+        return read(source, deadline)
+
+    monkeypatch.setattr(system, "read_report", watched)
     with pytest.raises(ConnectFailed, match="in time"):
         SyncDHTClient.open(tmp_path, connect_timeout=0.2)
     os.close(other_end)
-    assert time.monotonic() - began < autostart.START_S
+    assert max(allowed_s) <= 0.2
 
 
 def test_file_system_without_sockets_gets_a_suggested_workaround(
