@@ -643,12 +643,13 @@ async def test_a_cache_serves_no_expired_value_that_it_read_after_a_suspend(
     client, writer = await cluster.client(), await cluster.client()
     await writer.put("k", b"1", ttl_seconds=61)
     boottime = SystemClock().boottime
-    monkeypatch.setattr(SystemClock, "boottime", staticmethod(lambda: boottime() + 60))
-    cluster.pass_time(60_000)
-    async with client.cache("k", max_stale=10) as cache:
-        assert await cache.get("k") == b"1"
-        await asyncio.sleep(1.5)
-        assert await cache.get("k") is None
+    with monkeypatch.context() as patch:  # Undone after the loop has stopped, it would restore the loop's frozen clock.
+        patch.setattr(SystemClock, "boottime", staticmethod(lambda: boottime() + 60))
+        cluster.pass_time(60_000)
+        async with client.cache("k", max_stale=10) as cache:
+            assert await cache.get("k") == b"1"
+            await asyncio.sleep(1.5)
+            assert await cache.get("k") is None
 
 
 async def test_watches_do_not_judge_expiry_by_versions_that_are_ahead(cluster: Cluster) -> None:
