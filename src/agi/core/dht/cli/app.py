@@ -51,7 +51,9 @@ GROUPS = {
         "touch": CommandEntry("cli.commands.keys", "Set a key's time to live."),
     },
     "Queues, locks and search": {
-        "queue": CommandEntry("cli.commands.queues", "Inspect a job queue, and add, cancel or retry its jobs."),
+        "queue": CommandEntry(
+            "cli.commands.queues", "Inspect or pause a job queue, and add, cancel or retry its jobs."
+        ),
         "lock": CommandEntry("cli.commands.locks", "Run a command while holding a lock."),
         "lock status": CommandEntry("cli.commands.locks", "Show who holds a lock."),
         "lock list": CommandEntry("cli.commands.locks", "List the held locks."),

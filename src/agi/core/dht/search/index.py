@@ -99,6 +99,35 @@ class _PrefetchedMatches(NamedTuple):
     floor: Rank | None
 
 
+class _FreeRows:
+    """The free rows of an index. A row is not `reusable` while a search that began before it was freed may read it."""
+
+    def __init__(self) -> None:
+        self.reusable: list[int] = []
+        self._waiting: deque[tuple[int, int]] = deque()
+        """Each row is paired with the number of the first search that started after it was freed."""
+        self._searches: dict[int, None] = {}
+        self._next = 1
+
+    def add(self, row: int) -> None:
+        if self._searches:
+            self._waiting.append((self._next, row))
+        else:
+            self.reusable.append(row)
+
+    def begin_search(self) -> int:
+        """Returns the number to pass to `end_search`."""
+        number, self._next = self._next, self._next + 1
+        self._searches[number] = None
+        return number
+
+    def end_search(self, number: int) -> None:
+        del self._searches[number]
+        oldest = next(iter(self._searches), self._next + 1)
+        while self._waiting and self._waiting[0][0] <= oldest:
+            self.reusable.append(self._waiting.popleft()[1])
+
+
 class Index:
     """The vectors, metadata and versions of one collection's items.
 
@@ -120,7 +149,7 @@ class Index:
         self._token_of = token_of
         self._horizon_ms = horizon_ms
         self.complete_from_ms = 0
-        self._item_dims, self._dims = definition.dims, definition.dims or 1
+        self._item_dims = definition.dims
         self.skipped = 0
         self.metadata = Metadata()
         self._dense = FaissVectors(Definition(self._dims, definition.metric))
@@ -130,18 +159,17 @@ class Index:
         self._versions = np.zeros(0, f"S{VERSION}")
         self._expires = np.zeros(0, np.int64)
         self._used = np.zeros(0, bool)
-        self._free: list[int] = []
-        self._given_up: deque[tuple[int, int]] = deque()
-        """Freed rows that cannot be reused yet because running searches may read them. Each is paired with the number
-        of the first search that started after it was freed."""
-        self._searches: dict[int, None] = {}
-        self._next = 1
+        self._free = _FreeRows()
         self._vectors_max = 1
         self._ahead: _PrefetchedMatches | None = None
         self._fills = 0
 
     def __len__(self) -> int:
         return len(self._rows)
+
+    @property
+    def _dims(self) -> int:
+        return self._item_dims or 1
 
     @property
     def size_bytes(self) -> int:
@@ -152,13 +180,13 @@ class Index:
     @property
     def is_sparse(self) -> bool:
         """Whether so many items were deleted that a new index would need far less memory."""
-        free = len(self._free)
+        free = len(self._free.reusable)
         return 4 * free > 3 * len(self._keys) and (free >= ROWS_LEAST or not self._rows)
 
     def unused_row_fraction(self, horizon_ms: int) -> float:
         """Returns the share of the rows that are free, or whose items have expired by this time."""
         expired = np.count_nonzero(self._used & (self._expires > 0) & (self._expires <= horizon_ms))
-        return (len(self._free) + int(expired)) / max(1, len(self._keys))
+        return (len(self._free.reusable) + int(expired)) / max(1, len(self._keys))
 
     @property
     def has_process(self) -> bool:
@@ -297,7 +325,8 @@ class Index:
         return rows
 
     def _allocate(self, count: int) -> list[int]:
-        rows = [self._free.pop() for _ in range(min(count, len(self._free)))]
+        free = self._free.reusable
+        rows = [free.pop() for _ in range(min(count, len(free)))]
         new = range(len(self._keys), len(self._keys) + count - len(rows))
         self._keys += [b""] * len(new)
         if new.stop > len(self._used):
@@ -318,13 +347,7 @@ class Index:
     def _forget(self, key: bytes) -> None:
         for row in self._rows.pop(key):
             self._used[row] = False
-            self._given_up.append((self._next, row))
-        self._use_again()
-
-    def _use_again(self) -> None:
-        oldest = next(iter(self._searches), self._next + 1)
-        while self._given_up and self._given_up[0][0] <= oldest:
-            self._free.append(self._given_up.popleft()[1])
+            self._free.add(row)
 
     # --- searches
 
@@ -341,10 +364,8 @@ class Index:
             fitting &= self._order.between(start, end)
         if expires.any():
             fitting &= (expires == 0) | (expires > now_ms)
-        moment = IndexSnapshot(self._next, rows, fitting, rows - len(self._free) - len(self._rows))
-        self._searches[moment.number] = None
-        self._next += 1
-        return moment
+        extra = rows - len(self._free.reusable) - len(self._rows)
+        return IndexSnapshot(self._free.begin_search(), rows, fitting, extra)
 
     async def narrow(self, moment: IndexSnapshot, where: Filter) -> IndexSnapshot:
         """Restricts a search to the rows that match a filter."""
@@ -428,8 +449,7 @@ class Index:
 
     def end(self, moment: IndexSnapshot) -> None:
         """Finishes a search, so that rows freed since it began can be reused."""
-        del self._searches[moment.number]
-        self._use_again()
+        self._free.end_search(moment.number)
 
     def differing(self, keys: Sequence[bytes], headers: Sequence[bytes | None]) -> list[bytes]:
         """Returns the keys whose stored record differs from the indexed one (M7)."""

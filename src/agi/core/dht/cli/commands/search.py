@@ -101,12 +101,7 @@ def search(
         agi-dht search notes: --update ada:1 --fields '{"year": 2026}'
     """
     finding = {"--like": like is not None, "--vector": vector is not None, "--list": listing}
-    finding |= {
-        "--text": keywords["text"] is not None and like is None and vector is None,
-        "--index": keywords["index"],
-    }
-    if keywords["keyword_weight"] is not None and (keywords["text"] is None or finding["--text"]):
-        raise click.UsageError("--keyword-weight requires --text with --like or --vector")
+    finding |= _keyword_actions(keywords, has_vector=like is not None or vector is not None)
     language = keywords["language"]
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
     defining = dims is not None or options.given_options("--metric") or model or language
@@ -123,6 +118,13 @@ def search(
             if dims is not None or language:
                 request.check(dims)
             request.run(collection, _open(client, collection, dims, metric, model, language))
+
+
+def _keyword_actions(keywords: dict[str, Any], *, has_vector: bool) -> dict[str, bool]:
+    has_text = keywords["text"] is not None
+    if keywords["keyword_weight"] is not None and not (has_text and has_vector):
+        raise click.UsageError("--keyword-weight requires --text with --like or --vector")
+    return {"--text": has_text and not has_vector, "--index": keywords["index"]}
 
 
 def _action(requested: dict[str, bool]) -> str:

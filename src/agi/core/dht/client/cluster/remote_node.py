@@ -73,9 +73,8 @@ class Remote:
         self.heard = self._asked = 0.0
         self.transfers = TransferTime()
         self.silent = self.searches = self.filters = self.filters_match_lists = self.keywords = False
-        self.hlc = self._boottime_us = 0
-        self._boottime_read_at = 0.0
-        self._version = self._wall = (0, 0.0)
+        self.hlc = 0
+        self._boottime = self._version = self._wall = (0, 0.0)
 
     @property
     def is_near(self) -> bool:
@@ -116,16 +115,16 @@ class Remote:
     def set_clocks(self, boottime_us: int, hlc: int, now: float) -> None:
         """Stores a new reading of the node's boot clock and hybrid logical clock. 0 means unknown, because the node may
         have restarted."""
-        self._boottime_us, self.hlc, self._boottime_read_at = boottime_us, hlc, now
+        self._boottime, self.hlc = (boottime_us, now), hlc
 
     def boottime_us(self, now: float) -> int:
         """Returns a lower bound on the node's boot clock, allowing for drift; 0 if unknown."""
-        known = self._boottime_us
-        return known + int((now - self._boottime_read_at) * (1 - DRIFT) * 1e6) if known else 0
+        known, read_at = self._boottime
+        return known + int((now - read_at) * (1 - DRIFT) * 1e6) if known else 0
 
     def is_blurred(self, now: float) -> bool:
         """Returns whether `boottime_us` may be well behind the node's clock, because the reading is old."""
-        return now - self._boottime_read_at > BLURRED_S
+        return now - self._boottime[1] > BLURRED_S
 
     def set_version(self, hlc: int, now: float) -> None:
         """Stores a recent reading of the node's hybrid logical clock, for the versions of direct puts."""
