@@ -157,8 +157,11 @@ def tantivy_index(folder: Path) -> Iterator[Store]:
 def one_node(folder: Path) -> Iterator[Store]:
     def size_bytes() -> int:
         print(f"the slowest read of another client beside a second round of queries: {slowest_read_ms():.0f} ms")
-        (state,) = runner_of(client)(core_of(unwrap(client)).live().query("n0", "indexes"))["indexes"]
+        (state,) = runner_of(client)(indexes())
         return IndexState(*state).bytes
+
+    async def indexes() -> Any:
+        return (await core_of(unwrap(client)).live().query("n0", "indexes"))["indexes"]
 
     def slowest_read_ms() -> float:
         took, searching = [0.0], threading.Thread(target=lambda: [items.search(text=text) for text in asked])

@@ -216,6 +216,15 @@ async def collections(client: DHTClient, n: int) -> None:
 
 
 @feature
+async def keywords(client: DHTClient, n: int) -> None:
+    texts = await client.collection("texts:", language="english")
+    await texts.put(f"{n}a", value=f"stored run_{n}".encode(), text=f"indexed run_{n}")
+    await texts.index_texts()
+    await texts.search(text=f"run_{n}")
+    await texts.delete(f"{n}a")
+
+
+@feature
 async def collection_names(client: DHTClient, n: int) -> None:
     items = await client.collection(f"scratch{n}:", dims=2)
     await items.put("a", [1.0, n])

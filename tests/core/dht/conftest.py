@@ -11,11 +11,6 @@ from still_time import REAL_TIME, StillLoop
 
 WHOLE_PROGRAMS = {"benchmarks", "cli", "end_to_end", "integrations", "local_mode", "upgrades"}
 """The directories whose tests run beside real processes, and so use the ordinary event loop."""
-ALSO_IN_REAL_TIME = {
-    "test_a_refused_call_leaves_nothing_behind",
-    "test_the_lease_keeper_uses_the_certificate_of_a_restricted_user",
-}
-"""Tests in `queues/` that use sockets and have no marker of their own."""
 
 
 @pytest.fixture
@@ -58,8 +53,6 @@ def runs_whole_programs(item: pytest.Item) -> bool:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if runs_whole_programs(item) or "nodes" in getattr(item, "fixturenames", ()):
-        item.add_marker("real_time")
-    if item.path.parent.name == "queues" and item.name.partition("[")[0] in ALSO_IN_REAL_TIME:
         item.add_marker("real_time")
 
 

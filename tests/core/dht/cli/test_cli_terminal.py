@@ -27,18 +27,18 @@ def shown(text: str) -> list[str]:
 
 
 def test_scan_shows_sizes_and_the_beginnings_of_values(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    long = "t:" + "long:" * 10
-    dht("put", "t:a", "word " * 1000)
-    dht("put", "t:b", "one\nline")
+    long = "y:" + "long:" * 10
+    dht("put", "y:a", "word " * 1000)
+    dht("put", "y:b", "one\nline")
     dht("put", long, "x")
-    assert dht("scan", "t:").text == f"t:a\t5000\nt:b\t8\n{long}\t1\n"
+    assert dht("scan", "y:").text == f"y:a\t5000\ny:b\t8\n{long}\t1\n"
     on_terminal(monkeypatch)
-    first, *lines = shown(dht("scan", "t:").text)
+    first, *lines = shown(dht("scan", "y:").text)
     assert first.split() == ["key", "size", "value", "begins", "with"]
-    assert lines[0].startswith("t:a") and "4.9 KiB  word word" in lines[0] and lines[0].endswith("…")
+    assert lines[0].startswith("y:a") and "4.9 KiB  word word" in lines[0] and lines[0].endswith("…")
     assert lines[1].endswith(" 8 B  one\\nline")
     assert lines[2] == long and lines[3].endswith(" 1 B  x")
-    assert dht("scan", "t:b", "--json").json["bytes"] == 8
+    assert dht("scan", "y:b", "--json").json["bytes"] == 8
 
 
 @pytest.mark.parametrize("command", ["status", "ring", "topology", "locate t:a", "top --once", "config show", "repair"])

@@ -84,7 +84,7 @@ MODES = {
     "wait-healthy": [""],
     "repair": ["", "--lose-data"],
     "compact": [""],
-    "check-downgrade": ["0.9.1"],
+    "check-downgrade": ["0.10.4"],
     "plan": [""],
     "leave": ["n0", "n0 --dry-run"],
     "remove": ["n0", "n0 --dry-run"],

@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 from cluster import ThreadedCluster
 
+pytestmark = pytest.mark.real_time
+
 PROGRAM = """
 import _signal, asyncio, gc, logging, os, signal, socket, ssl, sys, threading, warnings
 import typing_extensions  # It patches `typing`, whoever imports it.

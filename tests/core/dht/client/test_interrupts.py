@@ -20,7 +20,7 @@ from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.sync import loop_thread
 from agi.core.dht.integrations.cache_base import harmless
 
-pytestmark = pytest.mark.posix
+pytestmark = [pytest.mark.posix, pytest.mark.real_time]
 
 ERRORS = [KeyboardInterrupt, TimeoutError, SystemExit]
 WAIT_S = 20

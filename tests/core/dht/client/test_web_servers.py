@@ -19,7 +19,7 @@ import pytest
 
 from agi.core.dht import TEXT, SyncDHTClient
 
-pytestmark = [pytest.mark.heavy, pytest.mark.posix]
+pytestmark = [pytest.mark.heavy, pytest.mark.posix, pytest.mark.real_time]
 
 PAGE = Path(__file__).parents[4] / "docs/web.md"
 WAIT_S = 60

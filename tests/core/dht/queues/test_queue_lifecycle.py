@@ -173,6 +173,7 @@ async def test_delete_removes_all_of_one_queue_and_leaves_its_workers_running(cl
 
 
 @pytest.mark.parametrize("user", ["may only write", "names a key that is not a queue"])
+@pytest.mark.real_time
 async def test_a_refused_call_leaves_nothing_behind(user: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path)
     certificates.make("ann", "worker")

@@ -195,6 +195,7 @@ def test_under_gevent_jobs_are_greenlets_of_the_calling_thread() -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("patch", ["", GEVENT], ids=["threads", "greenlets"])
+@pytest.mark.real_time
 async def test_the_lease_keeper_uses_the_certificate_of_a_restricted_user(patch: str, tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "worker")

@@ -18,6 +18,7 @@ from agi.core.dht.errors import AccessDenied, OutcomeUnknown, TimedOut, VersionC
 from agi.core.dht.redis import pipelines
 from agi.core.dht.redis.commands import transactions
 from agi.core.dht.redis.engine import atomic, trees
+from agi.core.dht.redis.engine.large_strings import Uploads
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.resp.replies import NO_LIST, OK, WRONG_TYPE, RedisError, encode
 from agi.core.dht.types import Consistency
@@ -222,14 +223,13 @@ async def test_a_transaction_misses_no_key_that_is_created_before_its_commit(
     async with Cluster(3) as cluster:
         ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
         await ask("SET old 0")
-        store = await ask.session.store()
 
-        async def interfere(changed: Any) -> None:
+        async def interfere(uploads: Uploads, changed: Any) -> None:
             monkeypatch.undo()
             await other("SET new 1")
-            await store.store_parts(changed)
+            await uploads.prepare(changed)
 
-        monkeypatch.setattr(store, "store_parts", interfere)
+        monkeypatch.setattr(Uploads, "prepare", interfere)
         assert await transact(ask, *commands) == replies and await other("GET new") == left
 
 
@@ -248,13 +248,12 @@ async def test_constant_new_keys_stop_only_a_transaction_that_lists_and_creates_
     async with Cluster(3) as cluster:
         ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
         await ask("SET old 0")
-        store = await ask.session.store()
 
-        async def interfere(changed: Any, usual: Any = store.store_parts) -> None:
+        async def interfere(uploads: Uploads, changed: Any, usual: Any = Uploads.prepare) -> None:
             await other(f"SET new{await other('DBSIZE')} 1")
-            await usual(changed)
+            await usual(uploads, changed)
 
-        monkeypatch.setattr(store, "store_parts", interfere)
+        monkeypatch.setattr(Uploads, "prepare", interfere)
         if commits:
             assert not any(isinstance(reply, RedisError) for reply in await transact(ask, *commands))
         else:

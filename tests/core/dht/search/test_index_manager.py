@@ -149,7 +149,7 @@ async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
     for now, prefix, dims in ((0.0, b"other:", 2), (0.0, b"notes:", 2), (0.1, b"notes:", 3)):
         clock.monotonic.return_value = now
         kept = indexes._get_or_create(manager.IndexId(prefix, dims, "cosine"))
-        kept.index, kept.ready = await manager._new_index(dims, "cosine"), True
+        kept.index, kept.ready = await manager._new_index(dims, "cosine", 0, len), True
     indexes.tick(0.2)
     assert len(indexes.state()) == 3, "a search may still be in flight"
     indexes.tick(10.0)

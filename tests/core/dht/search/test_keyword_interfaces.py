@@ -16,7 +16,7 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 
-pytestmark = pytest.mark.heavy
+pytestmark = [pytest.mark.heavy, pytest.mark.real_time]
 
 
 def use_every_interface(address: str) -> None:
