@@ -24,15 +24,16 @@ def encode_vectors(definition: Definition, vector: Any) -> bytes:
     return vectors_of(vector, definition.dims) if definition.dims else b""
 
 
-def encode_text(definition: Definition, text: object) -> bytes:
+def encode_text(definition: Definition, text: object, *, is_query: bool = False) -> bytes:
     """Returns the terms of a text, or none for None. Raises InvalidRequest, ConfigError."""
     if text is None:
         return b""
     if not definition.language:
         raise InvalidRequest(
-            'this collection has no language: to index and search texts, open it with language="english" or another'
+            "this collection has no language: to index and search texts, a client that may write all of it must open "
+            'it with language="english" or another'
         )
-    return analyzer_of(definition.language).terms(text)
+    return analyzer_of(definition.language).terms(text, is_query=is_query)
 
 
 async def encode_texts(texts: Iterable[object], encode: Callable[[], T]) -> T:
@@ -54,7 +55,7 @@ async def set_query(request: Nearest, definition: Definition, vector: Any, text:
         if len(request.vector) != 4 * definition.dims:
             raise InvalidRequest("a search takes exactly one query vector; got several")
     if text is not None:
-        request.terms = await encode_texts([text], lambda: encode_text(definition, text))
+        request.terms = await encode_texts([text], lambda: encode_text(definition, text, is_query=True))
     if vector is None or text is None:
         if weight is not None:
             raise InvalidRequest("keyword_weight applies only to a search with both a vector and a text")
