@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from datetime import date
 
 import pytest
 from langchain_core.embeddings import DeterministicFakeEmbedding
@@ -29,6 +30,21 @@ def test_the_langgraph_store_answers_a_query_with_or_without_embeddings(client, 
     found = asyncio.run(store.asearch(("notes", "ada"), query="tea chess text", filter={"odd": 1}, limit=1))
     assert [item.value["text"] for item in found] == [TEXTS[1]] and found[0].score > 0
     assert len(store.search(("notes",))) == 6
+
+
+@pytest.mark.parametrize("index", [None, {"dims": 512, "embed": EMBEDDING}])
+def test_the_langgraph_store_gains_a_language(client, prefix, index) -> None:
+    old, new = (DHTStore(client, prefix=prefix, index=index, language=language) for language in ("", "english"))
+    for number in range(70):
+        old.put(("notes",), str(number), {"text": f"code ERR_{number}", "day": date(2026, 1, 1)}, ttl=5)
+    assert new.index_texts() == 70 and new.index_texts() == 0
+    new.put(("notes",), "new", {"text": "ERR_99", "tags": {"tea"}})
+    for query, key in (("ERR_7", "7"), ("err_99 tea", "new")):
+        assert new.search(("notes",), query=query)[0].key == key
+    assert new.get(("notes",), "7").value["day"] == date(2026, 1, 1)
+    if index:
+        with pytest.raises(InvalidRequest, match="need vectors with 512 dimensions"):
+            DHTStore(client, prefix=prefix, language="english").put(("notes",), "7", {"text": "lost"})
 
 
 def test_the_langchain_store_gains_a_language_and_searches_hybrid(client, prefix) -> None:

@@ -45,7 +45,8 @@ def use_every_interface(address: str) -> None:
         assert (
             shell("search", "notes:", "--text", "coffee", "--like", "old", "--keyword-weight", "1")[0]["key"] == "new"
         )
-        assert shell("search", "notes:", "--index", "--text-field", "title") == [{"indexed": 1}]
+        assert shell("search", "notes:", "--index", "--text-field", "title") == [{"indexed": 0}]
+        assert shell("search", "notes:", "--index", "--text-field", "title", "--replace") == [{"indexed": 1}]
         assert "has a language" in shell("check-downgrade", "0.10.3")[0]["obstacles"][0]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/console/find?collection=notes:&text=sencha", timeout=60) as page:

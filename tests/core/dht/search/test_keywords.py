@@ -14,7 +14,7 @@ import pytest
 from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
-from agi.core.dht import InvalidRequest, InvalidValue, NewItem
+from agi.core.dht import BatchError, InvalidRequest, NewItem
 from agi.core.dht.errors import OlderNode
 from agi.core.dht.protocol.formats.vectors import MARK
 from agi.core.dht.search import analysis, postings
@@ -155,6 +155,28 @@ def test_stored_terms_never_change(language: str, forms: str, terms: str) -> Non
     assert [analyzer_of(language).terms(form).hex() for form in forms.split()] == [terms, terms]
 
 
+@pytest.mark.parametrize(
+    ("language", "text", "query"),
+    [
+        ("english", "auth/session.py:42", "session.py"),
+        ("english", "errors.ERR_4031", "err_4031"),
+        ("english", "ConnectionResetError in HTTPServer", "reset servers connectionreseterror"),
+        ("english", "Acme\u2122 by Smith\u00b9, \u21164031", "acme smith 4031"),
+        ("english", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7"),
+        ("turkish", "KIRMIZI EVLER\u0130M\u0130Z", "k\u0131rm\u0131z\u0131 evlerimiz"),
+        ("french", "s\u00e9curit\u00e9 des donn\u00e9es", "securite donnees"),
+    ],
+)
+def test_a_text_has_every_term_of_the_query(language: str, text: str, query: str) -> None:
+    def hashes(text: str, **options: bool) -> set[int]:
+        return {
+            term >> analysis.HASH_SHIFT for term in memoryview(analyzer_of(language).terms(text, **options)).cast("Q")
+        }
+
+    assert all(set() < hashes(word, is_query=True) <= hashes(text) for word in query.split())
+    assert hashes("getUserName", is_query=True) == hashes("getusername", is_query=True)
+
+
 @in_virtual_time()
 async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster) -> None:
     client = await cluster.client()
@@ -200,11 +222,19 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
     assert await notes.index_texts(progress=seen.append) == seen[-1] == 100 and await notes.index_texts() == 0
     (hit,) = await notes.search(text="7")
     assert hit.entry.expires_at and (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
+    await asyncio.sleep(1)
     await old.put("binary", [1], b"\xff")
-    with pytest.raises(InvalidValue, match="'binary' must be UTF-8"):
+    await old.put("later", [1], b"oolong")
+    await old.put("own text", [1], b"coffee", text="ERR_4031")  # The handle has learned the language.
+    with pytest.raises(BatchError, match="'binary' must be UTF-8"):
         await notes.index_texts()
-    assert await notes.index_texts(lambda item: item.fields.get("title")) == 99
-    assert len(await notes.search(text="green oolong", k=200)) == 100 and len(await old.search([1], 200)) == 101
+    assert [hit.key for hit in await notes.search(text="err_4031 coffee")] == ["own text"]
+    assert await notes.search(text="coffee") == []
+    assert await notes.index_texts(lambda item: item.fields.get("title"), replace=True) == 99
+    assert len(await notes.search(text="green oolong", k=200)) == 101 and len(await old.search([1], 200)) == 103
+    await client.delete("vectors:notes:")
+    with pytest.raises(InvalidRequest, match="open them with their `dims`"):
+        await client.collection("notes:", language="english")
 
 
 @in_virtual_time()

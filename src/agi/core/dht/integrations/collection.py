@@ -63,6 +63,7 @@ class OwnCollection:
     def __init__(self, keys: OwnKeys) -> None:
         self._keys = keys
         self._opened: tuple[DHTClient, Collection] | None = None
+        self._has_warned = False
 
     async def put_many(self, definition: Definition, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
         """Stores items, and creates the collection if necessary. Raises InvalidRequest if it has another definition,
@@ -73,6 +74,11 @@ class OwnCollection:
 
         for some in slices_of(items):
             collection = await self._keys.call_with_retries(partial(self._open_to_write, definition))
+            if (language := collection.definition.language) and not definition.language and not self._has_warned:
+                self._has_warned = True
+                log.warning(
+                    "keyword searches of %r miss items written without language=%r", collection.prefix, language
+                )
             by_key = {collection.prefix + name: value for name, value in some.items()}
             await write_items(collection, by_key, partial(put, collection.prefix, some))
             for name in hidden_by_older_nodes(collection, some):
@@ -85,7 +91,9 @@ class OwnCollection:
         async def index(client: DHTClient, timeout: float | None) -> int:
             await open_collection(client, start, timeout=timeout, nests=True)  # A language alone would create it.
             collection = await open_collection(client, start, timeout=timeout, language=language, nests=True)
-            return await collection.index_texts(lambda item: text_of(item) if keys.owns_key(start + item.key) else None)
+            return await collection.index_texts(
+                lambda item: text_of(item) if keys.owns_key(start + item.key) else None, replace=True
+            )
 
         self._opened = None
         with suppress(NotFound):
@@ -194,6 +202,7 @@ class OwnCollection:
             collection = await self._open(wanted, client, timeout, writes=False)
             if wanted is None or collection.definition.language or not wanted.language:
                 return collection  # Otherwise no writer has recorded the language yet.
+            wanted = structs.replace(wanted, dims=collection.definition.dims)
         except NotFound:
             if wanted is None:
                 raise
@@ -209,6 +218,11 @@ class OwnCollection:
         try:
             collection = await self._open(wanted, client, timeout, writes=False)
             known = collection.definition
+            if known.dims and not wanted.dims:
+                raise InvalidRequest(
+                    f"the items under {collection.prefix!r:.80} need vectors with {known.dims} dimensions; got none: "
+                    "pass their embedding model"
+                )
             if (known.model or not wanted.model) and (known.language or not wanted.language):
                 return collection
         except NotFound:  # Check the items of a loaded dump, which a definition with other dimensions would hide.

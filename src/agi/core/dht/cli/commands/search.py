@@ -30,6 +30,7 @@ NEEDS = {
     "fields": ("--update",),
     "remove": ("--update",),
     "text-field": ("--index",),
+    "replace": ("--index",),
 }
 """For each option, the actions that use it."""
 
@@ -48,8 +49,9 @@ NEEDS = {
 @click.option("--update", metavar="KEY", help="Change this item's metadata with --fields or --remove.")
 @click.option("--fields", metavar="JSON", help="""With --update: the fields to set, such as '{"year": 2026}'.""")
 @click.option("--remove", multiple=True, metavar="FIELD", help="With --update: a field to remove. Can be repeated.")
-@click.option("--index", is_flag=True, help="Index the values of the stored items for keyword search.")
+@click.option("--index", is_flag=True, help="Index the values of the items that have no text yet.")
 @click.option("--text-field", metavar="FIELD", help="With --index: index this field instead of the value.")
+@click.option("--replace", is_flag=True, help="With --index: also index the items that have a text, and discard it.")
 @click.option("--drop", is_flag=True, help="Delete the collection with all of its items.")
 @click.option("--where", metavar="JSON", help="""A metadata filter, such as '{"year": {"$gte": 2025}}'.""")
 @click.option("--under", default="", metavar="PREFIX", help="Only items whose keys have this prefix.")
@@ -189,7 +191,7 @@ class _Request:
             if output.as_json():
                 output.document({"updated": self.updated})
         elif action == "--index":
-            _number("indexed", _index(items, self.keywords["text_field"]))
+            _number("indexed", _index(items, self.keywords["text_field"], replace=self.keywords["replace"]))
         elif action == "--count":
             _number("count", items.count(where=where, under=under))
         elif action == "--delete":
@@ -216,7 +218,7 @@ def _open(
     return items
 
 
-def _index(items: SyncCollection, field: str | None) -> int:
+def _index(items: SyncCollection, field: str | None, *, replace: bool) -> int:
     """Indexes the items, with a progress bar on a terminal. Returns how many it has changed."""
     from rich.console import Console
     from rich.progress import Progress
@@ -235,7 +237,7 @@ def _index(items: SyncCollection, field: str | None) -> int:
     with Progress(console=console, transient=True, disable=not console.is_terminal) as bar:
         task = bar.add_task("indexing", total=items.count() if console.is_terminal else None)
         changed = items.index_texts(
-            None if field is None else text_of, progress=lambda done: bar.update(task, completed=done)
+            None if field is None else text_of, replace=replace, progress=lambda done: bar.update(task, completed=done)
         )
     if lacking:
         output.note(f"{output.keys_text(len(lacking))} lack the field {field!r:.40}, such as {lacking[0]!r:.80}")

@@ -50,11 +50,18 @@ def texts_of(ops: Iterable[Op], fields: Iterable[str] | None) -> Texts:
             if op.value is None or op.index is False:
                 continue
             paths = _paths((fields or ["$"]) if op.index is None else op.index)
-            if texts := [text for path in paths for text in get_text_at_path(op.value, path)]:
+            if texts := [text for path in paths for text in _texts_at(op.value, path)]:
                 found.items[op.namespace, op.key] = texts
         elif isinstance(op, SearchOp) and op.query:
             found.queries.append(op.query)
     return found
+
+
+def _texts_at(value: Any, path: Any) -> list[str]:
+    try:
+        return [*get_text_at_path(value, path)]
+    except TypeError:  # It takes only JSON, whereas the store also keeps dates, sets and the like.
+        return [*get_text_at_path(json.loads(json.dumps(value, default=str)), path)]
 
 
 def words_of(texts: Iterable[str]) -> str:

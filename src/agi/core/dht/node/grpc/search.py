@@ -137,7 +137,7 @@ async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.Se
     """Raises InvalidRequest if the hits do not fit in one response, NotFound, Unavailable."""
     request: pb.SearchRequest = call.request
     text = request.text if request.HasField("text") else None
-    vector = request.vector if request.vector or text is None else None
+    vector = request.vector or None
     weight = request.keyword_weight if request.HasField("keyword_weight") else None
     await set_query(message, await _set_definition(gateway, message, call), vector, text, weight)
     message.weights = request.after.weights
