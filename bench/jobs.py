@@ -81,7 +81,7 @@ def caller_of(kind: str, address: str) -> Iterator[Call]:
         from redis import Redis
         from rq import Queue
 
-        jobs = Queue(connection=Redis.from_url(address))
+        jobs = Queue(connection=Redis.from_url(address, socket_timeout=2 * RESULT_TIMEOUT_S))
         yield lambda: jobs.enqueue("bench.jobs.echo", JOB).latest_result(RESULT_TIMEOUT_S).return_value
     else:
         app = celery_app(address)
@@ -157,7 +157,7 @@ def gather(kind: str, address: str, count: int) -> list[object]:
         from redis import Redis
         from rq import Queue
 
-        jobs = Queue(connection=Redis.from_url(address))
+        jobs = Queue(connection=Redis.from_url(address, socket_timeout=2 * RESULT_TIMEOUT_S))
         enqueued = jobs.enqueue_many([Queue.prepare_data("bench.jobs.echo", (JOB,)) for _ in range(count)])
         return [job.latest_result(RESULT_TIMEOUT_S).return_value for job in enqueued]
     from celery import group
