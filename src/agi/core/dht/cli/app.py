@@ -57,7 +57,7 @@ GROUPS = {
         "lock": CommandEntry("cli.commands.locks", "Run a command while holding a lock."),
         "lock status": CommandEntry("cli.commands.locks", "Show who holds a lock."),
         "lock list": CommandEntry("cli.commands.locks", "List the held locks."),
-        "search": CommandEntry("cli.commands.search", "Run a vector search, or manage collections."),
+        "search": CommandEntry("cli.commands.search", "Run a vector or keyword search, or manage collections."),
         "record": CommandEntry("cli.commands.record", "Print an agent state record as JSON."),
     },
     "Import and export": {
