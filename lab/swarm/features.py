@@ -312,11 +312,14 @@ async def search(caller: Caller) -> None:
 async def manage_collection(caller: Caller) -> None:
     """Takes a private collection through its whole life, so the result of each step is known."""
     client, timeout, prefix = caller.client, caller.timeout, caller.fresh()
-    items = await client.collection(prefix, dims=1, timeout=timeout)
+    items = await client.collection(prefix, dims=1, language="simple", timeout=timeout)
     await items.put_many({str(n): NewItem([1], fields={"n": n}) for n in range(3)}, timeout=timeout)
     await items.update_fields("0", {"tags": ["a"]}, remove=["n"], timeout=timeout)
     await items.delete_where({"n": {"$gte": 2}}, timeout=timeout)
     counts = [await items.count(where=where, timeout=timeout) for where in (None, {"tags": {"$contains": "a"}})]
+    await items.index_texts(lambda item: f"word{item.key}", timeout=timeout)
+    if (found := [hit.key for hit in await items.search(text="word1 word2", timeout=timeout)]) != ["1"]:
+        caller.world.find("model", f"a keyword search must find item 1; got {found}")
     await client.drop_collection(prefix, timeout=timeout)
     with contextlib.suppress(errors.NotFound):
         counts.append(await items.count(timeout=timeout))

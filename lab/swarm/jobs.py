@@ -40,6 +40,29 @@ async def follow_jobs(caller: Caller) -> None:
                 caller.world.find("model", f"job {handle.id} has the result of another job")
 
 
+async def steer_jobs(caller: Caller) -> None:
+    """Pauses a private queue, cancels and retries a job, and maps over bodies, so the result of each step is known."""
+    queue, bodies = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout)), [b"a", b"b"]
+
+    async def echo(body: bytes) -> bytes:
+        return body
+
+    async def results() -> list[bytes]:
+        return [result async for result in queue.map(bodies, timeout=caller.timeout)]
+
+    await queue.pause()
+    handle = await queue.submit(b"retried", timeout=caller.timeout)
+    steps = [await queue.is_paused(), await queue.cancel_many([handle]), await handle.retry()]
+    await queue.resume()
+    worker = asyncio.create_task(queue.work(echo, grace=0.01))
+    try:
+        if (found := [*steps, await results()]) != [True, 1, True, bodies]:
+            caller.world.find("model", f"a queue must pause, cancel, retry and map; got {found}")
+    finally:
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+
+
 async def configure_queue(caller: Caller) -> None:
     queue, rng = _queue(caller), caller.rng
     await queue.set_limits(running=rng.choice((None, 1, 3)), per_second=rng.choice((None, 100)))

@@ -64,7 +64,8 @@ def _methods(kind: type) -> set[str]:
         for base in bases
         if base.__module__.startswith("agi.") and not hasattr(base, "DESCRIPTOR")
         for name, member in vars(base).items()
-        if not name.startswith("_") and (isinstance(member, property) or _is_defined_in(base, member))
+        if not name.startswith("_")
+        and (isinstance(member, property | functools.cached_property) or _is_defined_in(base, member))
     }
 
 

@@ -524,7 +524,7 @@ async def test_a_failed_transfer_harms_no_older_backup(tmp_path, backup, nodes_o
         assert BackupDirectory(backup).names() == names and before.items() <= contents(backup).items()
         with pytest.raises(errors.FolderUnusable, match="cannot write the backup"):
             await client.snapshot(tmp_path / "gone", on_progress=lambda *_: shutil.rmtree(tmp_path / "gone", True))
-        for target, text in ((tmp_path, "has other files"), (tmp_path / "unmounted/backup", "No such file")):
+        for target, text in ((tmp_path, "has other files"), (Path(__file__, "backup"), "Not a directory")):
             refused(await command("snapshot", "--to", target, on=cluster), errors.FolderUnusable, text)
         with contextlib.closing(BackupDirectory(backup).open()):
             refused(await command("snapshot", "--to", backup, on=cluster), errors.FolderUnusable, "another process")

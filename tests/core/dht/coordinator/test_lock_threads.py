@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import threading
 from collections.abc import Iterator
 
@@ -11,6 +10,7 @@ from cluster import WAIT_S, ThreadedCluster
 from test_locks import Clock
 
 from agi.core.dht import Fence, FenceRejected, InvalidRequest, InvalidTTL, LockHeld, LockLost
+from agi.core.dht.runtime.signal_handlers import Wakeup
 
 
 @pytest.fixture(scope="module")
@@ -78,7 +78,7 @@ def test_an_interrupt_at_the_end_of_a_block_leaves_no_lock_behind(
             with pytest.raises(KeyboardInterrupt), monkeypatch.context() as patch, client.lock("x"):
                 assert client._loop is not None
                 client._loop._loop.call_soon_threadsafe(busy.wait, WAIT_S)
-                patch.setattr(concurrent.futures.Future, "result", interrupted)
+                patch.setattr(Wakeup, "wait", interrupted)
         finally:
             busy.set()
         with other.lock("x", timeout=WAIT_S / 2) as lock:
