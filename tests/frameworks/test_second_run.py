@@ -18,7 +18,7 @@ from test_common_failures import in_fork, use
 
 from agi.core.dht import ConnectFailed, DHTError, InvalidRequest, cognitive, integrations
 from agi.core.dht.integrations import base, cache_base
-from agi.core.dht.integrations.langgraph.postgres_calls import PostgresCalls
+from agi.core.dht.integrations.langgraph.postgres_calls import PostgresCalls, PostgresStoreCalls
 
 TTL_S = 86_400.0
 LEASE_S = 20.0
@@ -115,7 +115,7 @@ def test_every_integration_and_service_has_a_row() -> None:
     while left:
         left += (kinds := left.pop().__subclasses__())
         found |= {kind for kind in kinds if kind.__module__.startswith(integrations.__name__)}
-    found -= {cache_base.KeepsValues, cache_base.CachesValues, PostgresCalls}
+    found -= {cache_base.KeepsValues, cache_base.CachesValues, PostgresCalls, PostgresStoreCalls}
     assert found == {case.kind for case in CASES.values()}, "add a case to second_run_cases.py"
     classes = [kind for _, kind in inspect.getmembers(cognitive, inspect.isclass) if "Sync" not in kind.__name__]
     found |= {kind for kind in classes if "client" in inspect.signature(kind.__init__).parameters}
