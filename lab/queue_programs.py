@@ -293,7 +293,7 @@ class QueueProgram:
         def exceed() -> None:
             if self._reference.has_running_limit(self._sim.now) and not job.is_cancelled:
                 loop.call_later(GRACE_S - SLACK_S, partial(self._end, job, run, current.tries, **ends_soon))
-            else:  # It may keep its place all the same, if the limit or its cancellation is just arriving.
+            else:  # It may still hold its slot if the limit or its cancellation is in flight.
                 is_certain = self._reference.has_running_limit(self._sim.now) is False and not job.is_cancelled
                 self._end(job, run, current.tries, has_failed=True, within_s=SLACK_S + GRACE_S * (not is_certain))
 

@@ -524,11 +524,14 @@ async def test_a_failed_transfer_harms_no_older_backup(tmp_path, backup, nodes_o
         assert BackupDirectory(backup).names() == names and before.items() <= contents(backup).items()
         with pytest.raises(errors.FolderUnusable, match="cannot write the backup"):
             await client.snapshot(tmp_path / "gone", on_progress=lambda *_: shutil.rmtree(tmp_path / "gone", True))
-        for target, text in ((tmp_path, "has other files"), (Path(__file__, "backup"), "Not a directory")):
+        (tmp_path / "file").touch()
+        for target, text in ((tmp_path, "has other files"), (tmp_path / "file/backup", "Not a directory")):
             refused(await command("snapshot", "--to", target, on=cluster), errors.FolderUnusable, text)
         with contextlib.closing(BackupDirectory(backup).open()):
             refused(await command("snapshot", "--to", backup, on=cluster), errors.FolderUnusable, "another process")
         assert not cluster.node(0).snapshots.confirmed_ms
+        assert (await command("snapshot", "--to", tmp_path / "new/parent/backup", on=cluster)).code == 0
+        assert len(BackupDirectory(tmp_path / "new/parent/backup").names()) == 1
         # A new cluster neither rotates the snapshots of the old one out, nor is restored in their place.
         assert (await client.snapshot(backup, keep=1))["deleted"] == []
         refused(await command("restore", backup, "--into", tmp_path / "state"), errors.InvalidRequest, "several")
