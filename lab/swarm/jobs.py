@@ -59,6 +59,7 @@ async def steer_jobs(caller: Caller) -> None:
         if (found := [*steps, await results()]) != [True, 1, True, bodies]:
             caller.world.find("model", f"a queue must pause, cancel, retry and map; got {found}")
     finally:
+        queue.stop()  # Cancelling does not end a worker in a thread.
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)
 
