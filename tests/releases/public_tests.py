@@ -17,6 +17,13 @@ import agi.core.dht
 PACKAGE = "agi.core.dht"
 PRIVATE_OR_PATCH = r"_[a-zA-Z]\w*|patch|setattr"
 HOW_IT_RUNS = "real_time|fresh_interpreter"
+HANG_LIMITS = {"HANG_S", "PATIENT_S", "SOON_S", "START_S", "WAIT_S"}
+HANG_LIMIT = (
+    r"((?:asyncio\.timeout|\.wait|\.join)\((?:timeout=)?"
+    r"|(?:\.wait_for|\.communicate|subprocess\.\w+)\(.*?(?:, |timeout=))"
+    rf"(?:\d+|{'|'.join(sorted(HANG_LIMITS))})\)"
+)
+"""The last argument of a wait. If only that differs, a release's test adds nothing but a way to fail under load."""
 NODE_INTERNALS = {"node", "nodes", "living", "stores", "network", "rule", "wire", "plant", "held", "upgrade"}
 """The attributes through which the in-process cluster of `cluster.py` shows the inside of its nodes."""
 
@@ -49,8 +56,12 @@ class Statement:
 
     @functools.cached_property
     def code(self) -> str:
-        """The statement without its docstrings, comments, layout, and the markers that only say how it runs."""
+        """The statement without its docstrings, comments, layout, limits against hangs, and the markers that only say
+        how it runs."""
+        if self.defines and self.defines <= HANG_LIMITS:
+            return ""
         code = re.sub(rf"(?m)^@pytest\.mark\.(?:{HOW_IT_RUNS})\n", "", ast.unparse(self.node))
+        code = re.sub(HANG_LIMIT, r"\1...)", code)
         return re.sub(r'(?ms)^ *""".*?"""$', "", code)
 
 
@@ -84,7 +95,7 @@ class Module:
         parts = [test, *self._autouse_fixtures]
         for part in parts:
             parts += [each for each in self._statements if each.defines & part.uses and each not in parts]
-        return "\n".join(part.code for part in parts).replace(test.name, "", 1)
+        return "\n".join(part.code for part in parts if part.code).replace(test.name, "", 1)
 
     def source_with_only(self, tests: Collection[Statement]) -> str:
         """Returns the source without the other tests and the internal statements. Lines keep their numbers."""

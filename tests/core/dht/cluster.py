@@ -26,6 +26,7 @@ from unittest import mock
 
 import msgspec
 from certificates import Certificates
+from waiting import HANG_S
 from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
@@ -53,7 +54,7 @@ from agi.core.dht.types import PROTOCOL_VERSION
 CLOCK = SystemClock()
 """The clock of nodes and clients in these tests (still_time.py)."""
 WAIT_S = 10.0
-"""The timeout for every wait in a test, far above the usual duration."""
+"""The limit of a wait in virtual time, far above the usual duration. In real time it is HANG_S."""
 LOST: Sequence[float] = ()
 Rule = Callable[[str, str, Message], Sequence[float] | None]
 """(source, destination, message) -> the delay of each copy. `LOST` means no copy, and None leaves the decision to other
@@ -496,7 +497,7 @@ class ThreadedCluster:
         self.run(self.cluster.__aenter__())
 
     def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(WAIT_S)
+        return asyncio.run_coroutine_threadsafe(coroutine, self._loop).result(HANG_S)
 
     def client(self, **options: Any) -> SyncDHTClient:
         """Returns a connected client, which the caller closes."""
@@ -508,5 +509,5 @@ class ThreadedCluster:
         self.run(self.cluster.stop())
         self.run(asyncio.sleep(0.05))  # The sockets need a moment to close.
         self._loop.call_soon_threadsafe(self._loop.stop)
-        self._thread.join(WAIT_S)
+        self._thread.join(HANG_S)
         self._loop.close()

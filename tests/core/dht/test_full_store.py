@@ -20,7 +20,7 @@ import pytest
 from cluster import Cluster, KeptStore
 from redis_callers import Caller, empty_cache, node_keys, quiet
 from still_time import StillLoop
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient, JobHandle, Transaction, system
 from agi.core.dht.errors import OutcomeUnknown, StorageFull
@@ -435,13 +435,13 @@ async def test_a_stream_in_a_full_store_can_be_delivered_without_acknowledgement
 def small_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setattr(compaction, "FULL_CHECK_S", 0.1)
     monkeypatch.setattr(reserve_keeper, "CHECK_S", 0.1)
-    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", tmp_path], check=False, timeout=30)
+    mounted = subprocess.run(["mount", "-t", "tmpfs", "-o", "size=24m", "tmpfs", tmp_path], check=False, timeout=HANG_S)
     if mounted.returncode:
         pytest.skip("cannot mount a tmpfs")
     try:
         yield tmp_path
     finally:
-        subprocess.run(["umount", "-l", tmp_path], check=False, timeout=30)
+        subprocess.run(["umount", "-l", tmp_path], check=False, timeout=HANG_S)
 
 
 @pytest.mark.real_time

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import structlog
+from waiting import HANG_S, result_of
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient
@@ -111,9 +112,9 @@ def test_join_cluster(tmp_path: Path) -> None:
             await server.start(peers=[first.address])
         async with DHTClient() as client:
             await client.connect([server.address for server in servers])
-            async with asyncio.timeout(60):
-                while [member["state"] for member in (await client.topology())["members"]] != ["normal"] * 3:  # noqa: ASYNC110  # nobody signals
-                    await asyncio.sleep(0.1)
+            await result_of(
+                client.topology, lambda found: [each["state"] for each in found["members"]] == ["normal"] * 3
+            )
             await client.put("k", b"v", consistency="ALL")
             replicas = (await client.locate("k"))["replicas"]
             assert {name: replica["state"] for name, replica in replicas.items()} == dict.fromkeys("abc", "live")
@@ -166,9 +167,9 @@ async def test_node_restarts_after_a_sync_failed_on_a_full_disk(
         full.set()
         with pytest.raises(DHTError):
             await client.put("lost", bytes(LARGE_BYTES), timeout=0.5)
-        await asyncio.wait_for(refused.wait(), 20)
+        await asyncio.wait_for(refused.wait(), HANG_S)
         full.clear()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             while True:
                 with contextlib.suppress(DHTError):
                     await client.put("after", b"1")

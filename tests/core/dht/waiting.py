@@ -1,6 +1,7 @@
 """Waits for a condition that no event reports.
 
     await until(lambda: node.events("ready"), "the node is ready")
+    topology = await result_of(client.topology, lambda found: found["epoch"] > 1)
     blocking_until(path.exists)
 
 A wait on the real clock is limited only to end a test that hangs, because a busy machine can delay anything by seconds.
@@ -13,7 +14,7 @@ import inspect
 import os
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 HANG_S = 60.0 * float(os.environ.get("TEST_PATIENCE", "1"))
@@ -41,6 +42,22 @@ async def until(
         if limit.expired():
             raise _timed_out(condition, what, timeout_s) from None
         raise
+
+
+async def result_of(call: Callable[[], Awaitable[Any]], accepted: Callable[[Any], object]) -> Any:
+    """Repeats a call until its result is accepted, and returns that result. A TimeoutError shows the last one."""
+    result = None
+
+    async def is_accepted() -> object:
+        nonlocal result
+        return accepted(result := await call())
+
+    try:
+        await until(is_accepted, "an accepted result", every_s=0.02)
+    except TimeoutError as error:
+        error.add_note(f"the last result was {result!r}")
+        raise
+    return result
 
 
 def blocking_until(

@@ -26,6 +26,7 @@ from bench.peers.results import Named, Results, values
 from bench.peers.runner import Options, run
 from bench.peers.systems import PEERS, chosen
 from bench.peers.systems.redis_clients import Command, Pipelines
+from waiting import HANG_S
 
 SHORT_S = 0.02
 MEASURED = "Measured with version 1.2.3 on 2026-11-30: 2 x a processor."
@@ -302,7 +303,7 @@ async def test_daemonized_child_process_is_terminated_too(tmp_path: Path) -> Non
     orphan = "import os, time\nif os.fork() == 0: os.setsid(); time.sleep(60)"
     async with Servers(tmp_path) as servers:
         process = await servers.spawn("parent", sys.executable, "-c", orphan)
-        await asyncio.wait_for(process.wait(), 30)
+        await asyncio.wait_for(process.wait(), HANG_S)
         assert len(marked(servers.mark)) == 1
     for _ in range(500):  # init has to reap it
         if not marked(servers.mark):

@@ -10,6 +10,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient
 
@@ -44,4 +45,4 @@ def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> No
                 refusal.value.close()
         finally:
             process.send_signal(signal.SIGTERM)
-        assert process.wait(30) == 0
+        assert process.wait(HANG_S) == 0

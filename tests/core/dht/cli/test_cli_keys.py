@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import InvalidKey, Json, SyncDHTClient, SyncValueReader
 from agi.core.dht.cli.output import exact
@@ -348,7 +349,7 @@ def test_scan_output_can_be_piped_to_delete(dht: Any, helpers: Any, cluster: Any
             ["xargs", "-0", "-r", *helpers.command("delete", "--connect", cluster.connect, "--")],
             input=listed.out,
             capture_output=True,
-            timeout=30,
+            timeout=HANG_S,
         )
         assert deleted.returncode == 0 and deleted.stdout.count(b"deleted\t") == len(keys), deleted
         assert client.scan("-x:") == []

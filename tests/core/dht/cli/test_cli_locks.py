@@ -171,7 +171,7 @@ def test_commands_under_one_lock_never_overlap(helpers: Any, cluster: Any, tmp_p
         children = [
             stack.enter_context(background(helpers, cluster, "lock", "c:5", *python(program))) for _ in range(4)
         ]
-        assert [child.wait(30) for child in children] == [0] * 4
+        assert [child.wait(HANG_S) for child in children] == [0] * 4
     assert log.read_text().split() == ["in", "out"] * 4
 
 
@@ -180,7 +180,7 @@ def test_a_single_attempt_acquires_the_lock_of_a_killed_holder(dht: Any, helpers
     with background(helpers, cluster, "lock", "c:cron", "--ttl", "2", *run) as child:
         orphan = int(child.stdout.readline())
         child.kill()
-        child.wait(10)
+        child.wait(HANG_S)
         os.kill(orphan, signal.SIGKILL)
     codes = [dht("lock", "c:cron", "--ttl", "2", "--timeout", "0", "--", "true").code]
     until = time.monotonic() + 20
@@ -194,7 +194,7 @@ def test_signal_terminates_the_command_and_releases_the_lock(dht: Any, helpers: 
     with background(helpers, cluster, "lock", "c:6", "--ttl", "60", *python(program)) as child:
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(signal.SIGTERM)
-        assert child.wait(10) == 128 + signal.SIGTERM
+        assert child.wait(HANG_S) == 128 + signal.SIGTERM
     assert dht("lock", "c:6", "--timeout", "0", "--", "true").code == 0
 
 
@@ -235,7 +235,7 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
                 for node in nodes:
                     os.kill(node, signal.SIGSTOP)
                 # Returns once every process that could write to the pipe has exited.
-                out, err = child.communicate(timeout=30)
+                out, err = child.communicate(timeout=HANG_S)
                 assert child.returncode == 29 and b"was lost, so the command was terminated" in err and out == b""
                 assert state(pid) in "Z" and log.stat().st_size
             finally:
@@ -255,7 +255,7 @@ def test_a_lost_lock_terminates_the_command_even_if_stderr_is_unread(dht: Any, h
             child.send_signal(signal.SIGSTOP)
             assert dht("lock", "c:unread", "--", "true").code == 0
             child.send_signal(signal.SIGCONT)
-            assert child.wait(30) != 0
+            assert child.wait(HANG_S) != 0
             assert state(pid) in "Z"
         finally:
             with contextlib.suppress(ProcessLookupError):
@@ -289,7 +289,7 @@ def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluste
     with background(helpers, cluster, "lock", "c:9", "--", "sh", "-c", script) as child:
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(number)
-        assert child.communicate(timeout=10)[0] == b"" and child.returncode == 128 + number
+        assert child.communicate(timeout=HANG_S)[0] == b"" and child.returncode == 128 + number
 
 
 def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: Path) -> None:
@@ -361,7 +361,7 @@ def test_a_command_that_ends_normally_may_leave_a_process_behind(tmp_path: Path)
 def test_the_command_gets_the_inherited_descriptors_and_no_others(helpers: Any, cluster: Any) -> None:
     program = "import os; print(*(n for n in range(3, 256) if os.path.exists(f'/dev/fd/{n}')))"
     command = ["sh", "-c", 'exec "$@" 7</dev/null', "sh", *helpers.command("lock", "c:descriptors", *python(program))]
-    assert subprocess.check_output(command, env=helpers.unmeasured(cluster.connect), timeout=30) == b"7\n"
+    assert subprocess.check_output(command, env=helpers.unmeasured(cluster.connect), timeout=HANG_S) == b"7\n"
 
 
 def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:

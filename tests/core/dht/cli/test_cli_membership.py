@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient
 
@@ -136,7 +137,7 @@ def test_a_leave_that_is_cancelled_fails(
                 assert told.code == 17 and told.err.startswith("error: another change is in progress: n3 leaves; ")
                 told = run_cli("cancel", "--json")
                 assert told.code == 0 and told.err == "" and told.json["note"] == "given up by order: n3 leaves"
-                out, err = leaving.communicate(timeout=20)
+                out, err = leaving.communicate(timeout=HANG_S)
             finally:
                 leaving.kill()
         assert (leaving.returncode, out) == (17, b"")

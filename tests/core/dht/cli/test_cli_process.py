@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient, Unavailable
 from agi.core.dht.cli import output
 from agi.core.dht.cli.app import COMMANDS
 
-WAIT_S = 30.0
 GROUPS = {
     "config": ("check", "show"),
     "certs": ("user", "node", "show", "rotate"),
@@ -71,7 +71,7 @@ def test_no_command_imports_what_it_does_not_need(cluster: Any) -> None:
         done = subprocess.run(
             [sys.executable, "-c", program],
             capture_output=True,
-            timeout=WAIT_S,
+            timeout=HANG_S,
             env={**os.environ, "AGI_DHT_CONNECT": cluster.connect},
         )
         assert done.stderr.decode().splitlines()[-1] == "imported []", arguments
@@ -134,7 +134,7 @@ def test_scan_exits_quietly_on_a_broken_pipe(helpers: Any, cluster: Any) -> None
         scan.stdout.close()
         err = scan.stderr.read()
         scan.stderr.close()
-        assert scan.wait(WAIT_S) == 141 and err == b"", arguments
+        assert scan.wait(HANG_S) == 141 and err == b"", arguments
 
 
 @pytest.mark.linux
@@ -145,7 +145,7 @@ def test_a_full_disk_gives_a_one_line_error(helpers: Any, cluster: Any) -> None:
                 helpers.command(*arguments),
                 stdout=full,
                 stderr=subprocess.PIPE,
-                timeout=WAIT_S,
+                timeout=HANG_S,
                 env={**os.environ, "AGI_DHT_CONNECT": cluster.connect},
             )
         assert done.returncode == 1 and done.stderr == b"error: stdout: No space left on device\n", arguments
@@ -159,7 +159,7 @@ def test_a_partial_write_is_an_error_even_when_unbuffered(helpers: Any, cluster:
                 ["sh", "-c", 'ulimit -f 100; exec "$@"', "sh", *helpers.command(*arguments)],
                 stdout=file,
                 stderr=subprocess.PIPE,
-                timeout=WAIT_S,
+                timeout=HANG_S,
                 env={**helpers.unmeasured(cluster.connect), "PYTHONUNBUFFERED": "1"},
             )
         assert done.returncode == 1 and done.stderr == b"error: stdout: File too large\n", arguments
@@ -180,7 +180,7 @@ def test_interrupted_command_exits_with_130(helpers: Any, cluster: Any) -> None:
         client.connect(cluster.cluster.addresses)
         helpers.until(lambda: client.exists("p:int/0"))  # The command is now blocked reading more input.
     load.send_signal(signal.SIGINT)
-    out, err = load.communicate(timeout=WAIT_S)
+    out, err = load.communicate(timeout=HANG_S)
     assert load.returncode == 130 and out == b"" and b"Traceback" not in err
 
 
@@ -201,7 +201,7 @@ def test_shell_completion(run_cli: Any, typed: list[str], offered: set[str]) -> 
     done = subprocess.run(
         ["bash", "-c", f"{run_cli('--completion', 'bash').text}\n{press}"],
         capture_output=True,
-        timeout=WAIT_S,
+        timeout=HANG_S,
         env={**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"},
     )
     assert set(done.stdout.decode().split()) == offered, done.stderr
@@ -224,7 +224,7 @@ def test_serve_runs_a_node(helpers: Any, tmp_path: Path) -> None:
         assert helpers.process(connect, "get", "k").out == b"v"
     finally:
         node.terminate()
-        code = node.wait(WAIT_S)
+        code = node.wait(HANG_S)
         assert node.stdout is not None
         node.stdout.close()
     assert code == 0

@@ -20,7 +20,7 @@ import structlog.testing
 from certificates import Certificates
 from cluster import Cluster
 from redis_callers import Caller, quiet
-from waiting import until
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge
@@ -649,7 +649,7 @@ async def test_monitoring_does_not_wait_for_an_address_that_drops_packets():
     async with Cluster(2) as cluster:
         with mock.patch.object(Connections, "_find", only_n0):
             session = (await cluster.client(0))._core.live()
-            assert (await asyncio.wait_for(session.query("n1", "stats", b"", 3), 3))["node_id"] == "n1"
+            assert (await asyncio.wait_for(session.query("n1", "stats", b"", NEVER_S), HANG_S))["node_id"] == "n1"
 
 
 async def test_a_snapshot_waits_for_the_client_to_reconnect(nodes_on_disk):

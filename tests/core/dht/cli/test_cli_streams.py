@@ -6,8 +6,7 @@ import subprocess
 from typing import Any
 
 import pytest
-
-WAIT_S = 30.0
+from waiting import HANG_S
 
 
 def _run(helpers: Any, cluster: Any, streams: str, *arguments: str) -> subprocess.CompletedProcess[bytes]:
@@ -15,7 +14,7 @@ def _run(helpers: Any, cluster: Any, streams: str, *arguments: str) -> subproces
         ["bash", "-c", f'"$@" {streams}', "bash", *helpers.command(*arguments)],
         stdin=subprocess.DEVNULL,
         capture_output=True,
-        timeout=WAIT_S,
+        timeout=HANG_S,
         env=helpers.unmeasured(cluster.connect),
     )
 

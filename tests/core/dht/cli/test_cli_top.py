@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from waiting import HANG_S
 
 WAIT_S = 30.0
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
@@ -98,14 +99,14 @@ def test_key_presses_sort_and_quit(terminal: Terminal) -> None:
     terminal.press(b"r")
     terminal.until(b"state ^")
     terminal.press(b"q")
-    assert _is_as_before(terminal) and terminal.process.wait(WAIT_S) == 0
+    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT])
 def test_terminal_is_restored_after_a_signal(terminal: Terminal, number: signal.Signals) -> None:
     terminal.until(b"node v")
     terminal.process.send_signal(number)
-    assert _is_as_before(terminal) and terminal.process.wait(WAIT_S) == 128 + number
+    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 128 + number
 
 
 def test_top_can_be_suspended(terminal: Terminal) -> None:
@@ -118,4 +119,4 @@ def test_top_can_be_suspended(terminal: Terminal) -> None:
     terminal.until(ENTER)
     terminal.until(b"node v")
     terminal.press(b"q")
-    assert _is_as_before(terminal) and terminal.process.wait(WAIT_S) == 0
+    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 0

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import HANG_S
 
 import agi.core.dht
 from agi.core.dht import ClientClosed, DHTClient, SyncDHTClient
@@ -119,7 +120,7 @@ def test_open_can_be_entered_awaited_or_run_as_a_task(nodes: Any) -> None:
             await client.get("absent")
         await use(await DHTClient.open(place))
         await use(await asyncio.create_task(DHTClient.open(place)))
-        await use(await asyncio.wait_for(DHTClient.open(place), 30))
+        await use(await asyncio.wait_for(DHTClient.open(place), HANG_S))
         await use(*await asyncio.gather(DHTClient.open(place)))
         cancelled = asyncio.create_task(DHTClient.open(place))
         await asyncio.sleep(0)

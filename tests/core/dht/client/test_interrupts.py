@@ -15,6 +15,7 @@ from contextlib import contextmanager
 
 import pytest
 from cluster import ThreadedCluster
+from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.sync import loop_thread
@@ -83,11 +84,11 @@ def interrupted_by(client: SyncDHTClient, error: BaseException) -> Iterator[None
             pass
         if not raised.is_set():
             os.kill(os.getpid(), signal.SIGUSR1)
-            raised.wait(WAIT_S)
+            raised.wait(HANG_S)
 
     with handler_that_raises(lambda: raised.set() or error):
         loop._loop.call_soon_threadsafe(hold)
-        assert holding.wait(WAIT_S)
+        assert holding.wait(HANG_S)
         try:
             yield
         finally:

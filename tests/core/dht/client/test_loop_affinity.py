@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 from cluster import LOST, WAIT_S, Cluster, ThreadedCluster
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht import ClientClosed, DHTClient, InvalidRequest, MemberStatus, SyncDHTClient, TimedOut
 from agi.core.dht.protocol.wire.messages import GetReply, ReplicaReadReply
@@ -54,7 +54,7 @@ async def test_call_from_another_event_loop_raises_and_leaves_the_client_usable(
         await asyncio.sleep(0)
         thread = threading.Thread(target=lambda: asyncio.run(ask(), debug=True))
         thread.start()
-        thread.join(WAIT_S)
+        thread.join(HANG_S)
         assert len(errors) == len(CALLS)
         assert await own == b"1" and await client.get("k") == b"1" and await client.put("k", b"3")
 
@@ -94,7 +94,7 @@ def test_event_loop_may_move_to_another_thread() -> None:
         for call in (client.put("k", b"1"), client.get("k"), client.incr("n"), client.close()):
             asyncio.run_coroutine_threadsafe(call, loop).result(WAIT_S)
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(WAIT_S)
+        thread.join(HANG_S)
     finally:
         loop.close()
         nodes.stop()

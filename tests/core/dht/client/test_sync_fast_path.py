@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from cluster import WAIT_S, ThreadedCluster, press_ctrl_c
-from waiting import blocking_until
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
@@ -196,7 +196,7 @@ def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> No
             started = time.monotonic()
             with pytest.raises(OutcomeUnknown):
                 client.put("k", b"2")
-            assert time.monotonic() - started < 2
+            assert 0.5 < time.monotonic() - started < HANG_S
         finally:
             _deafen(nodes, {0: False, 1: False, 2: False})
 

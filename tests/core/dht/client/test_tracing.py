@@ -3,20 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, ThreadedCluster
+from cluster import Cluster, ThreadedCluster
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON
 from opentelemetry.trace import SpanKind, StatusCode
-from waiting import until
+from waiting import blocking_until, until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailable, VersionConflict
@@ -223,10 +222,12 @@ def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> Non
     cluster = ThreadedCluster()
     try:
         with cluster.client(tracing=program.provider) as client:
-            deadline = time.monotonic() + WAIT_S
-            while client._blocking is None or not client._blocking._number:
+
+            def takes_fast_path() -> bool:
                 client.get("k")
-                assert time.monotonic() < deadline
+                return client._blocking is not None and client._blocking._number > 0
+
+            blocking_until(takes_fast_path, every_s=0)
             taken = client._blocking._number
             with program.tracer.start_as_current_span("work"):
                 client.get("k")

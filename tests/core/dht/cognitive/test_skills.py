@@ -6,7 +6,8 @@ import asyncio
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster
+from cluster import Cluster
+from waiting import until
 
 from agi.core.dht import DHTClient, InvalidKey, InvalidRequest, InvalidValue, NotFound, SyncDHTClient
 from agi.core.dht.cognitive import PlanGraph, SkillAction, SkillDefinition, SkillRegistry, SyncSkillRegistry
@@ -72,11 +73,11 @@ async def test_find_filters_and_ranks_skills(client: DHTClient) -> None:
 
 async def _finds(skills: SkillRegistry, count: int) -> None:
     """Waits until a search finds this many skills."""
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            if len(await skills.find()) == count:
-                return
-            await asyncio.sleep(0.01)
+
+    async def found() -> bool:
+        return len(await skills.find()) == count
+
+    await until(found, f"{count} skills are found", every_s=0.01)
 
 
 async def test_find_sees_new_skills_immediately(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -13,7 +13,7 @@ import xxhash
 from cluster import CLOCK, LOST, Cluster
 from effects import ALL, KEYS, effect_of, store_of_config
 from end_to_end.process_harness import ANY_PORTS, WAIT_S, asking, command, environment, held_ports, node, refused
-from waiting import until
+from waiting import result_of, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config
@@ -159,9 +159,9 @@ async def test_a_decommissioned_node_stays_out_until_allowed_to_rejoin(tmp_path:
 
             async def ready(expected: int) -> str:
                 """Returns the reason on the page of the second node, once it has this status."""
-                async with asyncio.timeout(WAIT_S):
-                    while (page := await fetch(f"127.0.0.1:{http_port}", "/readyz"))[0] != expected:  # noqa: ASYNC110  # there is no signal
-                        await asyncio.sleep(0.05)
+                page = await result_of(
+                    lambda: fetch(f"127.0.0.1:{http_port}", "/readyz"), lambda got: got[0] == expected
+                )
                 return str(json.loads(page[1])["reason"])
 
             await client.connect([first.address])

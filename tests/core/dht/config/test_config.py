@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from waiting import HANG_S
 
 from agi.core.dht import config as config_module
 from agi.core.dht import system
@@ -641,7 +642,7 @@ def test_describe_shows_derived_values_and_masks_passwords() -> None:
 )
 def test_generated_documents_are_current(what: str, path: str) -> None:
     command = [sys.executable, "-m", "agi.core.dht.config", what]
-    made = subprocess.run(command, capture_output=True, text=True, check=True, timeout=30).stdout
+    made = subprocess.run(command, capture_output=True, text=True, check=True, timeout=HANG_S).stdout
     assert (REPOSITORY / path).read_text(encoding="utf-8") == made
 
 
@@ -690,7 +691,7 @@ def test_reference_explains_the_trade_off_of_every_numeric_setting() -> None:
 @pytest.mark.real_time
 def test_usage_of_the_generator() -> None:
     command = [sys.executable, "-m", "agi.core.dht.config", "dcos"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=HANG_S)
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr == "usage: python -m agi.core.dht.config docs|example\n"
 

@@ -14,6 +14,7 @@ from cluster import Cluster
 from effects import effect_of, failure, get, put
 from end_to_end.process_harness import ANY_PORTS, NodeProcess, asking, node
 from structlog.testing import capture_logs
+from waiting import HANG_S, until
 
 from agi.core.dht.protocol.wire.messages import ReplicaRead, ReplicaWrite
 
@@ -62,7 +63,7 @@ async def _log_on_terminal(folder: Path, form: str) -> str:
     said = b""
     os.set_blocking(mine, False)
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             while not (b"topology_adopted" in said and said.endswith(b"\n")):
                 await _readable(mine)
                 said += os.read(mine, 65536)
@@ -119,11 +120,10 @@ async def test_by_default_a_node_keeps_the_output_that_its_log_file_had(tmp_path
     with (log := tmp_path / "n.log").open("wb") as file:
         file.write(b"the job has started\n")
         file.truncate(size := 257 << 20)
-    async with node(tmp_path), asyncio.timeout(100):
+    async with node(tmp_path):
         with log.open("rb") as file:
             assert file.readline() == b"the job has started\n"
-            while file.seek(size) and b"log_file_not_trimmed" not in file.read():  # noqa: ASYNC110  # There is no event.
-                await asyncio.sleep(0.05)
+            await until(lambda: file.seek(size) and b"log_file_not_trimmed" in file.read(), every_s=0.05)
     log.unlink()
 
 

@@ -8,10 +8,10 @@ from itertools import pairwise
 from typing import Any
 
 import pytest
-from cluster import CLOCK, WAIT_S, Cluster
+from cluster import CLOCK, Cluster
 from effects import KEYS, ONE, effect_of, failure, put
 from queue_scenarios import run_all
-from waiting import until
+from waiting import HANG_S, result_of, until
 
 from agi.core.dht import DHTClient, Fence, FenceRejected
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
@@ -220,12 +220,11 @@ async def test_parts_interval_sets_how_often_orphaned_parts_are_collected() -> N
     server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, settings=given))
     await server.start()
     try:
-        async with DHTClient() as client, asyncio.timeout(WAIT_S):
+        async with DHTClient() as client, asyncio.timeout(HANG_S):
             await client.connect(server.address)
             began = CLOCK.monotonic()
             await client.put(part, b"turns")
-            while await client.exists(part):  # noqa: ASYNC110  # there is no event to wait for
-                await asyncio.sleep(0.05)
+            await result_of(lambda: client.exists(part), lambda exists: not exists)
             assert CLOCK.monotonic() - began > 1, "two looks have to find it"
     finally:
         await server.stop()

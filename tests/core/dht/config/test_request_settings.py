@@ -14,7 +14,7 @@ import pytest
 from cluster import CLOCK, LOST, Cluster
 from effects import ALL, ONE, QUORUM, effect_of, failure, get, is_whole, put, slow_replies
 from end_to_end.process_harness import Asker, asking, held_ports, node, refused
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX
@@ -86,7 +86,7 @@ async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
                 assert asker.hello.http_address == f"127.0.0.1:{port}"
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_S):
                 assert (await reader.readline()).startswith(b"HTTP/1.1 200")
             writer.close()
             await writer.wait_closed()
@@ -217,7 +217,7 @@ async def stopping_node(folder: Path, drain_timeout_ms: int) -> AsyncIterator[tu
 @effect_of("network.drain_timeout_ms")
 async def test_shutdown_waits_up_to_the_drain_timeout(tmp_path: Path) -> None:
     async with stopping_node(tmp_path, 0) as (stopping, _, asker):
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             assert await stopping.wait() == 0  # The put cannot complete, but the node stops anyway.
             await asker.closed.wait()
         assert not asker.replies(1)
@@ -234,7 +234,7 @@ async def test_shutdown_drains_in_flight_requests(tmp_path: Path) -> None:
         assert not asker.replies(1)
         frozen.send_signal(signal.SIGCONT)
         assert failure(await asker.reply(1)) is None
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             assert await stopping.wait() == 0
 
 

@@ -18,6 +18,7 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
     ExportTraceServiceRequest,
     ExportTraceServiceResponse,
 )
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
 from agi.core.dht.client import DHTClient
@@ -27,7 +28,6 @@ from agi.core.dht.observability.span_export import STOP_S, TIMEOUT_S, SpanExport
 from agi.core.dht.observability.tracing import Parent, TraceSpan
 
 pytestmark = pytest.mark.real_time
-WAIT_S = 30.0
 SPAN = TraceSpan("1" * 32, "2" * 16, "3" * 16, "replica read", "n0", 1_800_000_000_000_000, 250, 1)
 
 
@@ -73,7 +73,7 @@ async def test_node_exports_its_spans_of_traced_requests(
         parent = Parent.new()
         client._core.tracing = _Within(parent)
         await client.put("k", b"v")
-    async with asyncio.timeout(WAIT_S):
+    async with asyncio.timeout(HANG_S):
         await collector.came.wait()
     ((about, span),) = collector.spans
     assert about["service.name"] == "agi-dht" and about["service.instance.id"] == "n0"
@@ -134,24 +134,25 @@ async def _stop_s(export: SpanExport) -> float:
     return time.monotonic() - began
 
 
-async def test_stopping_node_waits_briefly_to_export_its_first_spans(silent: None) -> None:
+async def test_stopping_node_waits_briefly_to_export_its_first_spans(
+    silent: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", str(NEVER_S))
     export = SpanExport("n0", "dht")
     export(SPAN)
-    assert STOP_S * 0.9 < await _stop_s(export) < 5
+    assert STOP_S * 0.9 < await _stop_s(export) < HANG_S
 
 
 async def test_shutdown_does_not_wait_for_an_unreachable_collector(
     silent: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OTEL_BSP_SCHEDULE_DELAY", "10")
-    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", "60")
+    monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", str(NEVER_S))
     export = SpanExport("n0", "dht")
     export(SPAN)
-    async with asyncio.timeout(WAIT_S):
-        while not export._away:  # noqa: ASYNC110  # The SDK's thread sets it.
-            await asyncio.sleep(0.01)
-    monkeypatch.setattr("agi.core.dht.observability.span_export.STOP_S", 20)
-    assert await _stop_s(export) < 10
+    await until(lambda: export._away)
+    monkeypatch.setattr("agi.core.dht.observability.span_export.STOP_S", NEVER_S)
+    assert await _stop_s(export) < HANG_S
 
 
 @pytest.mark.parametrize(

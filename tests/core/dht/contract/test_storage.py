@@ -22,6 +22,7 @@ from storage_harness import (
     rec,
     token,
 )
+from waiting import HANG_S
 
 from agi.core.dht.errors import StorageClosed, StorageCorrupt
 from agi.core.dht.parts.large import LargeHead, packed, size_of, summary_of
@@ -92,7 +93,7 @@ async def write(store: RecordStore, batch: RecordBatch) -> None:
     if store.can_sync:
         synced: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         store.sync(partial(resolve, synced, None))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_S):
             await synced
 
 

@@ -249,10 +249,10 @@ async def test_pings_keep_a_quiet_link_open(wire: Wire, hasty: str) -> None:
 async def test_connecting_without_a_listener_fails_immediately(wire: Wire) -> None:
     address = await wire.nobody()
     transport = wire.transport("client", **PATIENT)
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(HANG_S):
         for _ in range(2):
             with pytest.raises(ConnectFailed, match=r"server|127|unix"):
-                await transport.connect(address, Recorder(), timeout_s=15)
+                await transport.connect(address, Recorder(), timeout_s=NEVER_S)
 
 
 @with_black_hole

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from waiting import HANG_S
+from waiting import HANG_S, result_of
 from waiting import until as until  # The tests of earlier releases import it from here.
 
 from agi.core.dht.errors import DHTError
@@ -232,14 +232,7 @@ class Asker:
 
     async def until_status(self, condition: Callable[[dict[str, Any]], object]) -> dict[str, Any]:
         """The node's status once it meets the condition."""
-        status: dict[str, Any] = {}
-        try:
-            async with asyncio.timeout(WAIT_S):
-                while not condition(status := await self.query("status")):  # noqa: ASYNC110  # the node is another process
-                    await asyncio.sleep(0.02)
-        except TimeoutError:
-            raise AssertionError(f"not within {WAIT_S:g} s: {status}") from None
-        return status
+        return await result_of(lambda: self.query("status"), condition)
 
 
 @asynccontextmanager

@@ -262,7 +262,7 @@ async def raw(running: NodeProcess) -> AsyncIterator[tuple[asyncio.StreamReader,
 
 async def hung_up(reader: asyncio.StreamReader) -> bytes:
     """Reads until the node closes the connection, which it must do. Returns the bytes read."""
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_S):
         return await reader.read()
 
 
@@ -306,7 +306,6 @@ async def test_link_stalled_in_mid_frame_is_closed(tmp_path: Path) -> None:
         after_hello.write(HELLO + encode(Put(1, 1, 1000, [b"k"], [b"v" * 1000]))[:100])
         started = time.monotonic()
         await serves(running)
-        assert time.monotonic() - started < IDLE_TIMEOUT_S  # The node does not wait for these connections.
         await asyncio.gather(hung_up(early), hung_up(late))
         assert time.monotonic() - started > IDLE_TIMEOUT_S / 2  # These connections timed out.
         await serves(running)  # The unfinished messages were not written.

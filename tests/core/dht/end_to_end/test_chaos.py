@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 from process_harness import environment
+from waiting import until
 
-from agi.core.dht.local_mode.standby import STANDBY_S
 from agi.core.dht.testing.history import Function, OperationHistory
 from agi.core.dht.testing.linearizability import Verdict, check
 from lab.chaos import network, run
@@ -78,9 +78,7 @@ def left(folder: Path) -> list[str]:
 async def left_after_standby(folder: Path) -> list[str]:
     """Like `left`, once the local node of the restored snapshot has had time to end its standby."""
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(STANDBY_S + 20):
-            while any(".local_mode " in each for each in left(folder)):  # noqa: ASYNC110  # the kernel sends no signal
-                await asyncio.sleep(0.05)
+        await until(lambda: not any(".local_mode " in each for each in left(folder)), every_s=0.05)
     return left(folder)
 
 
@@ -169,9 +167,7 @@ async def test_a_run_that_is_stopped_leaves_nothing(tmp_path: Path, form: list[s
             await process.communicate()
         assert process.returncode == (-how if how is signal.SIGKILL else 130)
     files = how is not signal.SIGKILL  # After SIGKILL no process can remove the files.
-    async with asyncio.timeout(20):
-        while [each for each in left(tmp_path) if files or " " in each]:  # noqa: ASYNC110  # the kernel sends no signal
-            await asyncio.sleep(0.05)
+    await until(lambda: not [each for each in left(tmp_path) if files or " " in each], every_s=0.05)
 
 
 def test_missing_tools_are_reported(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,13 +12,13 @@ import json
 import os
 import subprocess
 import sys
-import threading
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S, blocking_until, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
@@ -38,7 +38,6 @@ from lab.chaos.report import RunJournal
 LOCK = "lock-0"
 STORY_TIMEOUT_S = 60.0
 FORM_TIMEOUT_S = 40.0
-WAIT_S = 15.0
 WITHOUT_FENCES = """
 import sys
 import time
@@ -95,15 +94,13 @@ async def late_holder(folder: Path) -> tuple[PromiseChecker, RunJournal]:
         stack.push_async_callback(holders.kill_all)
         for _ in range(2):
             await holders.add()
-        first, *_ = await holders.holding(WAIT_S, LOCK)
+        first, *_ = await holders.holding(HANG_S, LOCK)
         holders.freeze(first)
         frozen_ns = time.monotonic_ns()
         await asyncio.sleep(LEASE_S)
-        (second,) = await holders.holding(WAIT_S, LOCK)
+        (second,) = await holders.holding(HANG_S, LOCK)
         assert second is not first
-        async with asyncio.timeout(WAIT_S):
-            while not written_since(folder / f"{second.name}.jsonl", frozen_ns):  # noqa: ASYNC110  # another process's file
-                await asyncio.sleep(0.05)
+        await until(lambda: written_since(folder / f"{second.name}.jsonl", frozen_ns), every_s=0.05)
         holders.thaw(first)
         await holders.stop()
         judge(OperationHistory(), holders, folder / "history.jsonl", auditor, journal)
@@ -201,9 +198,6 @@ def test_clock_skew_affects_one_process_and_can_change_while_it_runs(tmp_path: P
 
         assert ahead() == (-600, 0)
         clock.shift(3600.0)
-        until = time.monotonic() + WAIT_S
-        while ahead() != (3600, 0):
-            assert time.monotonic() < until
-            threading.Event().wait(0.1)
+        blocking_until(lambda: ahead() == (3600, 0), every_s=0.1)
         process.stdin.close()
-        process.wait(WAIT_S)
+        process.wait(HANG_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from waiting import HANG_S
 
 pytestmark = pytest.mark.heavy
 
@@ -54,7 +55,7 @@ async def test_compatibility_modules_work_together(tmp_path) -> None:
         gossip.on_status_change(lambda node_id, status: changes.append((node_id, status)))
         gossip.on_status_change(lambda node_id, status: status is NodeStatus.DEAD and dead.set())
         await gossip.start(ping)
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_S):
             await dead.wait()
         assert changes == [("silent", NodeStatus.SUSPECT), ("silent", NodeStatus.DEAD)]
         await gossip.stop()

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import until
 
 from agi.core.dht.cli import main
 from agi.core.dht.cli.commands import demo as demo_module
@@ -42,9 +43,7 @@ def _processes(folder: Path) -> list[str]:
 
 
 async def _all_gone(folder: Path) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while _processes(folder):  # noqa: ASYNC110  # there is no signal for the end of another's children
-            await asyncio.sleep(0.02)
+    await until(lambda: not _processes(folder), every_s=0.02)
 
 
 async def test_demo_stores_its_data_and_cleans_up(tmp_path: Path) -> None:

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from hosts_harness import hosts
 from process_harness import WAIT_S, command, environment, held_ports, node
 
-PROMPT_S = 5.0
-"""The time allowed for exiting, far below the timeout of an unresponsive name server."""
+PATIENT_RESOLVER = {"RES_OPTIONS": "timeout:30 attempts:5"}
+"""A node that waited for an unresponsive name server would then exceed the limit against hangs."""
 
 
 async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: Path) -> str:
@@ -21,7 +20,7 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
     process = await asyncio.create_subprocess_exec(
         *words,
         cwd=folder,
-        env=environment(),
+        env=environment() | PATIENT_RESOLVER,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -37,10 +36,8 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
                 said += line
             said += await process.stderr.readline()
         process.send_signal(number)
-        started = time.monotonic()
         async with asyncio.timeout(WAIT_S):
             out, err = await process.communicate()
-        assert time.monotonic() - started < PROMPT_S
     finally:
         if process.returncode is None:
             process.kill()

@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+from waiting import result_of, until
+
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.rocksdb.store import RocksStore
-
-WAIT_S = 30.0
 
 
 async def _hints(client: DHTClient) -> dict[str, int]:
@@ -24,9 +24,10 @@ async def _hints(client: DHTClient) -> dict[str, int]:
 
 
 async def _none_left(client: DHTClient, nodes: int) -> None:
-    async with asyncio.timeout(WAIT_S):
-        while await _hints(client) or len(await _up(client)) < nodes:  # noqa: ASYNC110  # the nodes are other processes
-            await asyncio.sleep(0.05)
+    async def delivered() -> bool:
+        return not await _hints(client) and len(await _up(client)) >= nodes
+
+    await until(delivered, every_s=0.05)
 
 
 async def _up(client: DHTClient) -> list[str]:
@@ -70,9 +71,7 @@ async def test_replicas_converge_after_one_is_killed_during_writes(tmp_path: Pat
             writer = asyncio.create_task(write())
 
             async def reached(count: int) -> None:
-                async with asyncio.timeout(WAIT_S):
-                    while written < count and not writer.done():  # noqa: ASYNC110  # the client's pace
-                        await asyncio.sleep(0.01)
+                await until(lambda: written >= count or writer.done(), every_s=0.01)
 
             await reached(200)
             await cluster.kill(2)
@@ -97,9 +96,7 @@ async def test_hints_survive_sigkill_of_the_nodes_that_store_them(tmp_path: Path
             await _none_left(client, 3)
             await cluster.kill(2)
             await client.put_many({f"k{i}": b"v" for i in range(300)})
-            async with asyncio.timeout(WAIT_S):
-                while (await _hints(client)).get("n2") != 300:  # noqa: ASYNC110  # the nodes are other processes
-                    await asyncio.sleep(0.02)
+            await result_of(lambda: _hints(client), lambda hints: hints.get("n2") == 300)
             for i in (0, 1):
                 await cluster.kill(i)
         for i in range(3):

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 from process_harness import ANY_PORTS, WAIT_S, asking, environment, held_ports, node, start
-from waiting import until
+from waiting import result_of, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import NotReady, Unavailable, from_wire
@@ -34,9 +34,7 @@ async def whole(client: DHTClient) -> None:
             if not its.get("peers") or not all(p["connected"] for p in its["peers"].values())
         ]
 
-    async with asyncio.timeout(WAIT_S):
-        while await missing():  # noqa: ASYNC110  # the nodes are other processes
-            await asyncio.sleep(0.02)
+    await result_of(missing, lambda found: not found)
 
 
 def is_ready(status: dict[str, Any]) -> bool:
@@ -97,10 +95,11 @@ async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(t
             assert status["epoch"] == 1 and status["boot"] == 2 and not status["ready"]
             assert status["waiting_for"].startswith("too few peers are connected for quorums: n1, n2 missing (")
             numbers = count(10)  # First the node waits a moment for the others.
-            async with asyncio.timeout(WAIT_S):
-                while (read := await asker.ask(Get(next(numbers), Consistency.ONE, 5000, [b"k"]))).error is not None:
-                    assert type(from_wire(*read.error)) is NotReady
-                    await asyncio.sleep(0.02)
+            read = await result_of(
+                lambda: asker.ask(Get(next(numbers), Consistency.ONE, 5000, [b"k"])),
+                lambda reply: reply.error is None or type(from_wire(*reply.error)) is not NotReady,
+            )
+            assert read.error is None
             assert read.records[0].endswith(b"v")
             for request in (
                 Put(2, Consistency.QUORUM, 5000, [b"k"], [b"w"]),
@@ -152,8 +151,7 @@ async def test_node_restarted_on_another_port_is_found_there(tmp_path: Path) -> 
                 "network.reuse_port=true",
             ]
             async with node(tmp_path, *arguments, name="moved", storage="rocksdb"), asyncio.timeout(WAIT_S):
-                while (topology := await client.topology())["epoch"] < 2:  # noqa: ASYNC110  # there is no signal
-                    await asyncio.sleep(0.02)
+                topology = await result_of(client.topology, lambda found: found["epoch"] >= 2)
                 [moved] = [member for member in topology["members"] if member["node_id"] == "n1"]
                 assert moved["address"] == f"127.0.0.1:{port}"
                 await whole(client)

@@ -19,7 +19,7 @@ from contract.storage_harness import redis_server
 from process_harness import ANY_PORTS, ONE_CLOCK, asking, node, options, refused
 from test_changes_processes import Load, cli, dead
 from test_recovery_processes import QUICK
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BootstrapConflict, ClonedNode, DHTError, FolderMismatch
@@ -350,4 +350,4 @@ async def test_a_wiped_node_without_peers_serves_no_empty_store(
         reader, writer = await asyncio.open_connection("127.0.0.1", wiped.announced["redis_port"])
         with contextlib.closing(writer):
             writer.write(b"GET k\r\n")
-            assert (await asyncio.wait_for(reader.readline(), 30)).startswith(b"-")
+            assert (await asyncio.wait_for(reader.readline(), HANG_S)).startswith(b"-")

@@ -15,7 +15,7 @@ import grpc
 import pytest
 from grpc import aio
 from process_harness import NodeProcess, asking, node, start
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import ConnectFailed, IdentityRefused
 from agi.core.dht.node.http.server import HTTPS_ONLY
@@ -38,7 +38,7 @@ async def page(address: str, path: str) -> bytes:
     for piece in (b"G", f"ET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n".encode()):
         writer.write(piece)
         await asyncio.sleep(0.02)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_S):
         answer = await reader.read()
     writer.close()
     return answer

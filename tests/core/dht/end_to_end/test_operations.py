@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import urllib.error
 import urllib.request
 from pathlib import Path
 from typing import Any
+
+from waiting import HANG_S, result_of
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -44,20 +47,15 @@ async def test_http_pages_report_health_readiness_and_metrics(tmp_path: Path) ->
             if line.startswith('dht_operations_total{operation="put"}')
         ]  # fmt: skip
         assert sum(counted) == 20
-        async with asyncio.timeout(WAIT_S):
-            while json.loads((await _page(cluster, 0, "/readyz"))[1])["replication"]:  # noqa: ASYNC110  # there is no signal
-                await asyncio.sleep(0.02)
+        readiness = functools.partial(_page, cluster, 0, "/readyz")
+        await result_of(readiness, lambda page: not json.loads(page[1])["replication"])
         page = await _page(cluster, 0, "/readyz")
         assert page == (200, '{"ready":true,"reason":"","node_id":"n0","replication":[]}\n')
         await cluster.kill(1)
-        async with asyncio.timeout(WAIT_S):
-            while not (told := json.loads((await _page(cluster, 0, "/readyz"))[1]))["replication"]:  # noqa: ASYNC110  # as above
-                await asyncio.sleep(0.02)
+        told = json.loads((await result_of(readiness, lambda page: json.loads(page[1])["replication"]))[1])
         assert told["ready"] and told["replication"][0].startswith(("n1 is not connected: ", "n1 is down"))
         await cluster.kill(2)
-        async with asyncio.timeout(WAIT_S):
-            while (page := await _page(cluster, 0, "/readyz"))[0] == 200:  # noqa: ASYNC110  # as above
-                await asyncio.sleep(0.02)
+        page = await result_of(readiness, lambda page: page[0] != 200)
         assert page[0] == 503 and "n1, n2 missing" in page[1]
         assert await _page(cluster, 0, "/healthz") == (200, '{"status":"ok"}\n')
 
@@ -79,4 +77,4 @@ async def test_a_stopped_node_exits_with_zero_and_nodes_exit_with_their_launcher
         node = cluster.node(1).process
         assert node.stdin is not None
         node.stdin.close()  # The death of this process would do the same.
-        assert await asyncio.wait_for(node.wait(), WAIT_S) == 0
+        assert await asyncio.wait_for(node.wait(), HANG_S) == 0

@@ -8,6 +8,7 @@ import threading
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import Unavailable
 from agi.core.dht.errors import ConfigError
@@ -72,7 +73,7 @@ def test_the_fixtures_isolate_tests(tmp_path: Path) -> None:
 def threads_besides(known: set[threading.Thread]) -> set[threading.Thread]:
     for thread in set(threading.enumerate()) - known:
         if "waitpid-" in thread.name:  # In Python 3.11, asyncio's thread ends just after it has reported the exit.
-            thread.join(5)
+            thread.join(HANG_S)
     return set(threading.enumerate()) - known
 
 

@@ -51,8 +51,7 @@ async def test_cluster_recovers_from_losing_three_of_five_nodes(tmp_path: Path) 
 
         async with DHTClient(timeout=10) as client, asyncio.timeout(WAIT_S):
             await client.connect(cluster.addresses[:2])
-            while not await all_held_dead(client, ("n2", "n3", "n4")):  # noqa: ASYNC110  # the nodes are other processes
-                await asyncio.sleep(0.05)
+            await until(lambda: all_held_dead(client, ("n2", "n3", "n4")), every_s=0.05)
         code, said = await cli("status", "--json", "--connect", connect)
         assert {node["node_id"] for node in json.loads(said)["nodes"] if node["reachable"]} == {"n0", "n1"}
         code, said = await cli("remove", "n4", "--connect", connect)

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import DHTClient, OutcomeUnknown, Unavailable
 from agi.core.dht.client.cluster import remote_node
@@ -142,6 +143,6 @@ async def test_a_dump_gets_through(client: DHTClient) -> None:
 @pytest.mark.parametrize("call", ["put", "get"])
 async def test_a_transfer_that_stalls_times_out(call: str, client: DHTClient, link: SlowLink) -> None:
     link.budget = MIB
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(HANG_S):
         with pytest.raises((Unavailable, OutcomeUnknown)):
             await (client.put("stalled", DATA[: 5 * MIB]) if call == "put" else client.get("old:record"))

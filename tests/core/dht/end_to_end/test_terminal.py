@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from end_to_end.process_harness import ANY_PORTS, command, environment, held_ports
+from waiting import HANG_S
 
 pytestmark = pytest.mark.heavy
 
@@ -36,7 +37,7 @@ class Terminal:
         asyncio.get_running_loop().remove_reader(self._descriptor)
 
     async def shows(self, pattern: str) -> None:
-        async with asyncio.timeout(30):
+        async with asyncio.timeout(HANG_S):
             while not re.search(pattern, self.text):
                 self._news.clear()
                 await self._news.wait()

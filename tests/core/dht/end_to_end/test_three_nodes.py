@@ -12,6 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ConnectFailed
@@ -44,7 +45,7 @@ async def _start(port: int, peers: list[int], folder: Path) -> asyncio.subproces
     log.close()
     try:
         assert process.stdout is not None
-        line = await asyncio.wait_for(process.stdout.readline(), START_S)
+        line = await asyncio.wait_for(process.stdout.readline(), HANG_S)
         assert json.loads(line)["port"] == port
     except BaseException:
         process.kill()
@@ -67,7 +68,7 @@ async def test_acknowledged_writes_survive_the_kill_of_a_node_and_its_return(tmp
         await client.put_many(expected)
         await client.wait_healthy(START_S)  # A quorum serves before the third node is in it.
         nodes[0].send_signal(signal.SIGKILL)  # The client started with this node.
-        await asyncio.wait_for(nodes[0].wait(), 10)
+        await asyncio.wait_for(nodes[0].wait(), HANG_S)
         for i in range(500, 700):
             await client.put(f"k{i}", b"%d" % i)
             expected[f"k{i}"] = b"%d" % i
@@ -82,7 +83,7 @@ async def test_acknowledged_writes_survive_the_kill_of_a_node_and_its_return(tmp
         for node in nodes:
             if node.returncode is None:
                 node.send_signal(signal.SIGTERM)
-        codes = [await asyncio.wait_for(node.wait(), 20) for node in nodes]
+        codes = [await asyncio.wait_for(node.wait(), HANG_S) for node in nodes]
     assert codes == [0, 0, 0]
 
 
@@ -96,7 +97,7 @@ async def test_port_in_use_gives_a_one_line_error_and_an_exit_code(tmp_path: Pat
             "--set", "network.data_port=0", "--set", "network.http_port=0", "--set", "network.unix_socket=",
             stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
         )  # fmt: skip
-        out, err = await asyncio.wait_for(process.communicate(), START_S)
+        out, err = await asyncio.wait_for(process.communicate(), HANG_S)
     assert process.returncode == ConnectFailed.exit_code and out == b""
     assert [line.partition(": another program")[0] for line in err.decode().splitlines() if line[0] != "{"] == [
         f"error: cannot listen on 127.0.0.1:{port} for the node"

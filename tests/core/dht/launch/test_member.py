@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.launch import member
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members
@@ -23,7 +24,7 @@ PLACES = [MemberPlace(0, "n1", "10.0.0.1:5000"), MemberPlace(1, "n2", "10.0.0.2:
 
 
 def run(script: str, *more: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-c", MEMBER, script, *more], capture_output=True, text=True, timeout=30)
+    return subprocess.run([sys.executable, "-c", MEMBER, script, *more], capture_output=True, text=True, timeout=HANG_S)
 
 
 def test_a_killed_node_restarts_with_extra_arguments() -> None:
@@ -64,9 +65,9 @@ sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambd
             assert running.poll() is None
             if end == "signal":
                 running.terminate()
-                assert running.wait(30) == 3
+                assert running.wait(HANG_S) == 3
             running.stdin.close()
-            assert running.wait(30) == 3
+            assert running.wait(HANG_S) == 3
 
 
 def test_a_restarted_in_memory_node_replaces_itself() -> None:

@@ -63,7 +63,7 @@ def test_failing_member_aborts_the_launch(scripts: list[str], kind: type[DHTErro
 def test_launch_detects_that_all_nodes_exited_while_their_members_still_run() -> None:
     with start(f"{FAILED % 0}; read end") as members:
         members.members = [MemberPlace(1, "n1", "127.0.0.1:1")]
-        asyncio.run(asyncio.wait_for(members.ended(), 30))
+        asyncio.run(asyncio.wait_for(members.ended(), HANG_S))
         assert members._starters[0].poll() is None
 
 

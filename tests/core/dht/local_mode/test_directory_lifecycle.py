@@ -19,6 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient, system
 from agi.core.dht.client.cluster.local_mode import LocalModeConnector
@@ -380,7 +381,7 @@ async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(t
         node.chores.finish = mock.AsyncMock()  # type: ignore[method-assign]
         await node.start()
         try:
-            await asyncio.wait_for(node.formed.wait(), 30)
+            await asyncio.wait_for(node.formed.wait(), HANG_S)
             await node.tidy()
             return node.clock.wall_ms()
         finally:
@@ -573,7 +574,7 @@ def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypa
     with SyncDHTClient.open(tmp_path, timeout=30):
         monkeypatch.setattr(autostart, "find_or_start_node", noted)
         os.kill(lock_files.holder_of(str(tmp_path))["pid"], signal.SIGKILL)
-        assert reaching.wait(30)
+        assert reaching.wait(HANG_S)
     assert reached.is_set() and not in_use(tmp_path)
 
 

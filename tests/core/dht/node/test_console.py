@@ -7,8 +7,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster import CLOCK, WAIT_S, Cluster
-from waiting import until
+from cluster import CLOCK, Cluster
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.http import console as module
@@ -275,7 +275,7 @@ async def test_probes_are_answered_while_viewers_take_all_connections() -> None:
         answers = asyncio.as_completed(lines)  # The system decides which requests are read first.
         busy = [await next(answers) for _ in range(CONNECTIONS_MAX - WAITING_MAX)]
         assert all(b" 503 " in line for line in busy)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             reader, writer = await asyncio.open_connection("127.0.0.1", server.port)
             writer.write(b"GET /healthz HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             assert b" 200 " in await reader.readline()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from served import (
     serving,
     stored,
 )
-from waiting import until
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.node.grpc import service as service_module
 from agi.core.dht.node.grpc.messages import BATCH_KEYS_MAX, CLIENT_ID_BYTES_MAX, cursor_of
@@ -70,7 +71,7 @@ async def test_ttl_is_returned_as_an_expiry_time(one: Served) -> None:
     version = await one.put("k", ttl_ms=3_600_000)
     assert (await one.get("k")).record.expires_at_ms - (version >> 16) in range(3_599_000, 3_601_000)
     await one.put("short", ttl_ms=1)
-    async with asyncio.timeout(PATIENT_S):
+    async with asyncio.timeout(HANG_S):
         while (await one.get("short")).found:
             pass
 
@@ -293,11 +294,13 @@ async def test_a_call_that_was_answered_leaves_no_timer(one: Served, monkeypatch
 
 
 async def test_a_call_without_a_deadline_gets_the_configured_one() -> None:
-    async with Cluster(3, settings={"dht.network.timeout_ms": 300}) as cluster, serving(cluster.node(0)) as served:
+    async with Cluster(3, settings={"dht.network.timeout_ms": 6000}) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite))
-        async with asyncio.timeout(5):
+        began = time.monotonic()
+        async with asyncio.timeout(HANG_S):
             status, detail = await failure(served.stub.Put(pb.PutRequest(key="k", value=b"v")))
         assert (status, detail.code) == (UNKNOWN, 40)
+        assert time.monotonic() - began > 5.5, "the default is 5 s"
 
 
 async def test_a_longer_deadline_than_the_configured_one_is_used() -> None:
@@ -362,11 +365,12 @@ async def test_a_request_level_error_fails_the_whole_call() -> None:
 async def test_pending_calls_fail_when_the_node_stops() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite, ReplicaRead))
-        calls = [asyncio.ensure_future(failure(call)) for call in (served.get("k"), served.put("k"))]
+        pending = (served.get("k", timeout=NEVER_S), served.put("k", timeout=NEVER_S))
+        calls = [asyncio.ensure_future(failure(call)) for call in pending]
         await until(lambda: len(served.service._gateway._waiting) == 2)
         await cluster.down(0, noticed=False)
         await served.service.stop()
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(HANG_S):
             got, put = await asyncio.gather(*calls)
         assert (got[0], got[1].code, put[0], put[1].code) == (UNAVAILABLE, 30, UNKNOWN, 40)
         assert "stopped" in got[1].message

@@ -14,7 +14,7 @@ from grpc_health.v1.health_pb2_grpc import HealthStub
 from grpc_reflection.v1alpha.reflection_pb2 import ServerReflectionRequest
 from grpc_reflection.v1alpha.reflection_pb2_grpc import ServerReflectionStub
 from served import EXHAUSTED, PATIENT_S, Served, failure, serving
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.grpc import health as service_health
@@ -30,7 +30,7 @@ async def test_health_follows_readiness_both_ways() -> None:
         stub: Any = HealthStub(served.channel)
 
         async def becomes(expected: int) -> None:
-            async with asyncio.timeout(PATIENT_S):
+            async with asyncio.timeout(HANG_S):
                 for name in ("", NAME):
                     while (await stub.Check(HealthCheckRequest(service=name))).status != expected:
                         pass  # The call itself is the wait.

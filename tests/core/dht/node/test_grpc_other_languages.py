@@ -9,8 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from cluster import WAIT_S
 from grpc import aio
+from waiting import HANG_S
 
 from agi.core.dht.transport.grpc import SERVER_OPTIONS
 
@@ -47,11 +47,11 @@ async def test_the_server_permits_the_recommended_keepalives_without_a_call() ->
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     try:
         writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + frame(SETTINGS, 0))
-        await asyncio.wait_for(reader.readexactly(1), WAIT_S)  # The server's own settings.
+        await asyncio.wait_for(reader.readexactly(1), HANG_S)  # The server's own settings.
         writer.write(frame(SETTINGS, ACK))
         for number in range(6):
             writer.write(frame(PING, 0, number.to_bytes(8)))
-            await asyncio.wait_for(reader.readuntil(frame(PING, ACK, number.to_bytes(8))), WAIT_S)
+            await asyncio.wait_for(reader.readuntil(frame(PING, ACK, number.to_bytes(8))), HANG_S)
             await asyncio.sleep(interval_ms / 100 / 1000)
     finally:
         writer.close()

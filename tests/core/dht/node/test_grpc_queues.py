@@ -9,6 +9,7 @@ import grpc
 import pytest
 from cluster import WAIT_S, Cluster
 from served import failure, serving
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.grpc.queues import POLL_INTERVAL_S
@@ -43,7 +44,7 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
         waiting = asyncio.ensure_future(following(wait, timeout=8))
         await asyncio.sleep(0.1)
         await queue.add(b"4")
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             assert (await waiting).body == b"4"
         status = await queue.status()
         assert (status.waiting, status.done, [job.worker for job in status.running]) == (0, 3, ["w"])
@@ -88,15 +89,20 @@ async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
         assert [(await ask(1)).body for _ in range(2)] == [b"", b"3"]
 
 
+async def until_waiting(steps: QueueSteps, workers: int) -> None:
+    async def reached() -> bool:
+        return len((await steps.head()).waiting) == workers
+
+    await until(reached, f"{workers} workers wait", every_s=0.01)
+
+
 @pytest.mark.real_time
 async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client, following = await cluster.client(), served.stub.NextJob
         waiting = following(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
         steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
-        async with asyncio.timeout(WAIT_S):
-            while not (await steps.head()).waiting:  # noqa: ASYNC110  # polled
-                await asyncio.sleep(0.01)
+        await until_waiting(steps, 1)
         assert await client.delete(steps.keys.worker("a"))  # As if the lease had expired.
         await served.stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"pay"]))
         assert (await waiting).body == b"pay"
@@ -120,19 +126,18 @@ async def test_a_waiting_worker_keeps_a_short_lease() -> None:
 @pytest.mark.real_time
 @pytest.mark.parametrize("ends", ["node", "worker"])
 async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None:
-    async with Cluster(1) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(WAIT_S):
-        waiting = served.stub.NextJob(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(HANG_S):
+        request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=int(1000 * NEVER_S))
+        waiting = served.stub.NextJob(request, timeout=NEVER_S)
         steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
-        while not (await steps.head()).waiting:  # noqa: ASYNC110  # polled
-            await asyncio.sleep(0.01)
+        await until_waiting(steps, 1)
         if ends == "node":
             served.service.withdraw()
             _, detail = await failure(waiting)
             assert detail.retryable and "is stopping" in detail.message
         else:
             waiting.cancel()
-            while (await steps.head()).waiting:  # noqa: ASYNC110  # polled
-                await asyncio.sleep(0.01)
+            await until_waiting(steps, 0)
 
 
 @pytest.mark.real_time
@@ -140,7 +145,7 @@ async def test_a_job_above_the_receive_limit_is_dead_lettered() -> None:
     async with (
         Cluster(1) as cluster,
         serving(cluster.node(0)) as served,
-        asyncio.timeout(WAIT_S),
+        asyncio.timeout(HANG_S),
     ):
         queue = (await cluster.client()).queue("q")
         await queue.add_many([bytes(4 << 20), b"small"])

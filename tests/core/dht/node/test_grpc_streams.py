@@ -11,7 +11,8 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
-from served import EXHAUSTED, FAILED, INVALID, PATIENT_S, UNAVAILABLE, Served, failure, serving
+from served import EXHAUSTED, FAILED, INVALID, UNAVAILABLE, Served, failure, serving
+from waiting import result_of
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api import chunk_store, large_values
@@ -59,9 +60,11 @@ async def download(served: Served, key: str = "k", **fields: Any) -> tuple[Any, 
 
 async def left(client: DHTClient, count: int) -> None:
     """Waits until this many chunks and work records exist."""
-    async with asyncio.timeout(PATIENT_S):
-        while len([key async for key in client.iterate_keys("large:")]) != count:  # noqa: ASYNC110  # polled
-            await asyncio.sleep(0.005)
+
+    async def keys() -> list[str]:
+        return [key async for key in client.iterate_keys("large:")]
+
+    await result_of(keys, lambda found: len(found) == count)
 
 
 async def test_streams_and_python_read_each_others_values() -> None:

@@ -10,8 +10,8 @@ import pytest
 from certificates import Certificates
 from cluster import Cluster
 from grpc import StatusCode
-from served import INVALID, PATIENT_S, UNAVAILABLE, Served, failure, serving
-from waiting import until
+from served import INVALID, UNAVAILABLE, Served, failure, serving
+from waiting import HANG_S, until
 from wine import large_grpc_messages
 
 from agi.core.dht.node.handlers import watch_relay
@@ -106,7 +106,7 @@ async def test_an_oversized_value_does_not_break_a_watch() -> None:
 async def test_a_node_ends_its_watches_once_it_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_relay, "POLL_S", 0.0)
     monkeypatch.setattr(watch_relay, "NO_QUORUM_TIMEOUT_S", 0.0)
-    async with Cluster(3) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(PATIENT_S):
+    async with Cluster(3) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(HANG_S):
         stream = _watch(served, key="k")
         assert (await stream.read()).complete
         await cluster.down(1)

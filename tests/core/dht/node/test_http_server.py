@@ -8,12 +8,11 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.node.http import server as http
 from agi.core.dht.node.http.server import Answer, HttpServer
-
-WAIT_S = 10.0
 
 
 async def _page() -> Answer:
@@ -46,7 +45,7 @@ class Client:
     async def ask(self, text: bytes) -> tuple[int, dict[str, str], bytes]:
         """Returns status, headers and body. A HEAD has no body."""
         self.writer.write(text)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             head = (await self.reader.readuntil(b"\r\n\r\n")).decode()
             status, *lines = head.strip().split("\r\n")
             headers = dict(line.lower().split(": ", 1) for line in lines)
@@ -55,7 +54,7 @@ class Client:
 
     async def ended(self) -> bool:
         """Whether the server has closed the connection."""
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             try:
                 return await self.reader.read(1) == b""
             except ConnectionResetError:
@@ -105,7 +104,7 @@ async def test_bad_requests_get_an_error_and_do_not_affect_other_clients(
 async def test_an_endless_header_is_not_buffered(server: HttpServer) -> None:
     async with Client(server.port) as client:
         client.writer.write(b"GET / HTTP/1.1\r\nhost: a\r\nx: " + b"y" * 4 * http.REQUEST_BYTES_MAX)
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             try:
                 answer = await client.reader.read()
             except ConnectionResetError:  # The server closed with bytes unread, so its answer may be lost.
@@ -139,9 +138,7 @@ async def test_peer_that_reads_no_responses_leaks_no_descriptor(monkeypatch: pyt
     async with Client(server.port) as client:  # The server has a connection free.
         # The kernel's buffers do not hold this many answers.
         client.writer.write(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n" * 400)
-        async with asyncio.timeout(WAIT_S):
-            while not asked or _open_files() > before + 1:  # noqa: ASYNC110  # polled
-                await asyncio.sleep(0.01)
+        await until(lambda: asked and _open_files() <= before + 1, every_s=0.01)
         assert asked < 400
     await server.close()
 

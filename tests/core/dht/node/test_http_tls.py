@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 from certificates import Certificates
+from waiting import HANG_S
 
 from agi.core.dht import system
 from agi.core.dht.node.http.server import HTTPS_ONLY, Answer, HttpServer
 from agi.core.dht.security.identity import Identity
 
-WAIT_S = 10.0
 Run = Callable[[Coroutine[Any, Any, None]], None]
 
 
@@ -29,7 +29,7 @@ async def _asked(port: int, requests: list[bytes], identity: Identity | None) ->
     reader, writer = await asyncio.open_connection("127.0.0.1", port, **tls)
     with contextlib.closing(writer):
         answers = []
-        async with asyncio.timeout(WAIT_S):
+        async with asyncio.timeout(HANG_S):
             for request in requests[:-1]:
                 writer.write(request)
                 answers.append(await reader.readuntil(b"hello"))

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from waiting import HANG_S
 
 pytestmark = pytest.mark.real_time
-WAIT_S = 30.0
 BEGIN = """
 import logging, os, sys, warnings
 import structlog
@@ -25,7 +25,7 @@ log = structlog.get_logger()
 def _said(program: str, **options: Any) -> tuple[int, str]:
     """Returns the program's exit code and its output on stderr."""
     command = [sys.executable, "-c", BEGIN + program]
-    done = subprocess.run(command, stderr=subprocess.PIPE, timeout=WAIT_S, **options)
+    done = subprocess.run(command, stderr=subprocess.PIPE, timeout=HANG_S, **options)
     return done.returncode, done.stderr.decode()
 
 
@@ -71,7 +71,7 @@ warnings.warn("old")
 def test_a_blocked_stderr_does_not_stop_the_process(closed: str, tmp_path: Path) -> None:
     program = BEGIN + "log.critical('lost')\nlog.exception('lost')\nopen('went-on', 'w').close()"
     ended = subprocess.run(
-        ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", program], cwd=tmp_path, timeout=WAIT_S
+        ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", program], cwd=tmp_path, timeout=HANG_S
     )
     assert ended.returncode == 0 and (tmp_path / "went-on").exists()
 

@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller
 from structlog.testing import capture_logs
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import BatchError, DHTError, StorageFull, TimedOut
 from agi.core.dht.parts.redis_lists import CHUNK_PREFIX
@@ -42,7 +42,7 @@ async def replies_to(caller: Caller, requests: bytes) -> bytes:
         client.setblocking(False)
         server = await loop.create_server(lambda: Connection(caller.session.port), sock=listening)
         await loop.sock_connect(client, listening.getsockname())
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             await loop.sock_sendall(client, requests)
             heard = b""
             while part := await loop.sock_recv(client, 1 << 20):
@@ -219,7 +219,7 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
 
     monkeypatch.setattr(transactions, "run_together", slow)
     monkeypatch.setattr(connection, "KEEPALIVE_S", 0.02)
-    async with Cluster(1, factor=1) as cluster, asyncio.timeout(30):
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(HANG_S):
         port = Caller(await cluster.client()).session.port
         async with await asyncio.get_running_loop().create_server(lambda: Connection(port), "127.0.0.1", 0) as server:
             reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
@@ -237,7 +237,7 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
 
 @pytest.mark.real_time
 async def test_a_drain_answers_received_commands_and_drops_blocked_ones() -> None:
-    async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(HANG_S):
         ask = Caller(await cluster.client())
         port = ask.session.port
         await ask("RPUSH l a")
@@ -257,7 +257,7 @@ async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
     error: DHTError, is_down: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoints, "ADVERTISE_S", 0.01)
-    async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
+    async with Cluster(1, factor=1) as cluster, asyncio.timeout(HANG_S):
         ask = Caller(await cluster.client())
         port = ask.session.port
         connected = asyncio.create_task(replies_to(ask, b"PING\r\n"))

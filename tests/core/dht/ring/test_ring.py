@@ -17,6 +17,7 @@ import pytest
 import xxhash
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from waiting import HANG_S
 
 from agi.core.dht.errors import ConfigError, InvalidKey, InvalidRequest, Unavailable
 from agi.core.dht.protocol.hlc import node_hash
@@ -179,7 +180,7 @@ def test_lookup_is_the_same_under_every_hash_seed() -> None:
             capture_output=True,
             text=True,
             check=True,
-            timeout=30,
+            timeout=HANG_S,
         ).stdout
         for seed in ("0", "1", "42")
     }

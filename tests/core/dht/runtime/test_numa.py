@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.runtime import numa
@@ -54,5 +55,5 @@ def test_binding_never_widens_the_cpu_affinity(tmp_path: Path, bound: list[set[i
 @pytest.mark.skipif(0 not in numa.own_domains(), reason="this machine does not report its NUMA domains")
 def test_the_kernel_is_told_which_memory_to_prefer() -> None:
     program = "from agi.core.dht.runtime import numa; print([numa.bind(0)], open('/proc/self/numa_maps').read())"
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=30)
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=HANG_S)
     assert done.stdout.startswith("['']") and "prefer:0" in done.stdout, done

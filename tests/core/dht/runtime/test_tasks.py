@@ -7,6 +7,7 @@ import contextlib
 import threading
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.runtime import tasks
 
@@ -77,7 +78,7 @@ async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest
     may_end, ended = threading.Event(), threading.Event()
 
     def work() -> None:
-        may_end.wait(5)
+        may_end.wait(HANG_S)
         ended.set()
 
     running = asyncio.create_task(tasks.in_thread(work))

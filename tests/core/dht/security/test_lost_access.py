@@ -23,7 +23,7 @@ from node.served import Served, _channel, failure
 from node.test_audit_witnesses import audited
 from security.test_audited_access import lines_of
 from structlog.testing import capture_logs
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, StorageFull
@@ -219,7 +219,7 @@ async def test_running_grpc_calls_end(
     for call, status in [(job, grpc.StatusCode.UNKNOWN), (lock, grpc.StatusCode.UNKNOWN)] + [
         (call, refusal) for call in (watch.read(), download.read(), upload)
     ]:
-        found, detail = await failure(asyncio.wait_for(call, 10))
+        found, detail = await failure(asyncio.wait_for(call, HANG_S))
         assert found is status and reason in detail.message and not detail.retryable
 
 
@@ -246,6 +246,8 @@ async def test_a_full_node_applies_a_revocation_and_stores_it_later(site: Site) 
             await _revoke(site)
         with pytest.raises(aio.AioRpcError, match="was revoked"):
             await served.get("k")
-    async with asyncio.timeout(10):
-        while "ann" not in unpack_table(await stored.load()).revoked:  # noqa: ASYNC110  # polled
-            await asyncio.sleep(0.05)
+
+    async def is_stored() -> bool:
+        return "ann" in unpack_table(await stored.load()).revoked
+
+    await until(is_stored, every_s=0.05)

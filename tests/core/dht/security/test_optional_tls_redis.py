@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 from certificates import Certificates
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.config import Config
 from agi.core.dht.config.schema import SecurityConfig
@@ -48,7 +48,7 @@ async def test_only_local_plaintext_clients_need_no_login(
     if client == "tls":
         tls = ssl.create_default_context(cafile=tmp_path / "ca.crt")
     source = ("127.0.0.2" if client == "remote" else "127.0.0.1", 0)
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(HANG_S):
         reader, writer = await asyncio.open_connection(*listening.getsockname(), ssl=tls, local_addr=source)
         if client == "password":
             password = certificates.authority.password(Principal("dht", USER, "ann", ("reader",)))

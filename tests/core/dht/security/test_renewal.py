@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 from structlog.testing import capture_logs
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.auth.guard import Guard
@@ -175,7 +175,7 @@ async def test_a_hanging_directory_blocks_nothing(tmp_path: Path, monkeypatch: p
 
     def read() -> None:
         asked.set()
-        answered.append(answers.wait(10))
+        answered.append(answers.wait(HANG_S))
 
     monkeypatch.setattr(identity, "_read", read)
     guard = Guard(identity, "dht")

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from contract.storage_harness import all_by_key, inserts, rec, token_of
 from test_rocksdb_faults import opened, until
+from waiting import HANG_S
 
 from agi.core.dht import system
 from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
@@ -143,7 +144,7 @@ async def test_a_compaction_that_meets_a_bad_block_does_not_stop_the_store(tmp_p
             with contextlib.suppress(Exception):  # The compaction may have failed by now.
                 store.write(inserts({b"new %d" % number: rec(b"new %d" % number, b"")}))
                 store._open_engine().flush()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             while not store._tables.damaged or store.stuck():
                 with contextlib.suppress(StorageFull):
                     await store.put_meta("probe", b"")

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, Cluster, KeptStore
+from cluster import Cluster, KeptStore
 from contract.storage_harness import (
     RedisServer,
     all_promises,
@@ -21,7 +21,7 @@ from contract.storage_harness import (
     token_of,
 )
 from test_redis_store import opened, raw
-from waiting import until
+from waiting import result_of, until
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.membership import epochs
@@ -50,9 +50,7 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
 
 async def rewritten(client: Any) -> None:
     """Waits until the server has finished its AOF rewrite."""
-    async with asyncio.timeout(WAIT_S):
-        while (await client.info("persistence"))["aof_rewrite_in_progress"]:  # noqa: ASYNC110  # must poll
-            await asyncio.sleep(0.01)
+    await result_of(lambda: client.info("persistence"), lambda info: not info["aof_rewrite_in_progress"])
 
 
 async def assert_fails(store: RedisStore, told: list[StorageError], why: str) -> None:

@@ -26,7 +26,7 @@ from contract.storage_harness import (
 )
 from redis.asyncio import Redis
 from structlog.testing import capture_logs
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import TOMBSTONE
@@ -120,7 +120,7 @@ async def linked(server: RedisServer) -> AsyncIterator[Link]:
     listener = await asyncio.start_server(link.carry, "127.0.0.1", 0)
     link.url = f"redis://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
     try:
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             yield link
     finally:
         listener.close()
@@ -161,7 +161,7 @@ async def test_a_group_is_one_transaction(server: RedisServer) -> None:
         records = {b"a": rec(b"a", expires_ms=9), b"b": rec(b"b")}
         await store.apply(RecordBatch(records, [b"a", b"b"], [], {b"a": promise(1), b"b": b""}))
         said: list[str] = []
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_S):
             async for command in monitor.listen():
                 said.append(command["command"].split()[0])
                 if said[-1] == "EXEC":
@@ -272,7 +272,7 @@ async def test_a_silent_server_costs_one_timeout() -> None:
     listener = await asyncio.start_server(say_nothing, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
     try:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_S):
             with pytest.raises(StorageError):
                 await RedisStore(f"redis://127.0.0.1:{port}", "node", token_of, timeout_s=0.2).open()
     finally:

@@ -16,6 +16,7 @@ from unittest import mock
 import pytest
 from contract.storage_harness import all_by_key, all_promises, inserts, many, promise, rec, token_of
 from test_rocksdb_faults import as_root, exact_count, opened, run, until
+from waiting import HANG_S
 
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
 from agi.core.dht.storage import reserve
@@ -112,7 +113,7 @@ async def test_a_full_disk_stops_writes_until_there_is_space(small_disk: Path, t
         # Reads still work, and a sync makes the earlier writes durable.
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
-        assert await asyncio.wait_for(reported, 10) is None
+        assert await asyncio.wait_for(reported, HANG_S) is None
         store._cache.clear()
         assert store.read(list(acknowledged)) == list(acknowledged.values())
         assert await all_by_key(store, 1000) == sorted(acknowledged.items())
@@ -125,7 +126,7 @@ async def test_a_full_disk_stops_writes_until_there_is_space(small_disk: Path, t
         # Writes work again without a restart once there is space.
         ballast.unlink()
         resumed = rec(b"resumed")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(HANG_S):
             while True:
                 try:
                     await store.apply(RecordBatch({b"resumed": resumed}, [b"resumed"], promises=changes))
@@ -313,7 +314,7 @@ async def test_full_disk_refuses_large_records_and_loses_none(
         kept: dict[bytes, bytes] = {}
         for number in range(1000):  # 100 MB on a disk of 24.
             key = b"%d" % (number % 20)
-            async with asyncio.timeout(20):
+            async with asyncio.timeout(HANG_S):
                 while True:
                     try:
                         store.write(RecordBatch({key: large(number)}, [] if key in kept else [key]))
@@ -340,7 +341,7 @@ async def test_full_disk_refuses_large_records_and_loses_none(
 
 async def taken(store: RocksStore, batch: RecordBatch) -> None:
     """Stores a batch, retrying until there is space."""
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(HANG_S):
         while True:
             with contextlib.suppress(StorageFull):
                 await store.apply(batch)

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from contract.storage_harness import all_by_key, all_hints, all_promises, copy_store, hint, inserts, many, promise, rec
 from test_rocksdb_faults import exact_count, opened, until
+from waiting import HANG_S
 
 from agi.core.dht.errors import Overloaded, StorageError
 from agi.core.dht.storage import sync_thread, unsynced
@@ -51,7 +52,7 @@ async def test_sync_reports_in_the_loop_and_covers_what_was_written(tmp_path: Pa
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
         assert not reported.done()
-        assert await asyncio.wait_for(reported, 10) is None
+        assert await asyncio.wait_for(reported, HANG_S) is None
 
 
 async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
@@ -70,7 +71,7 @@ async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
                 await refused
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
-        assert isinstance(await asyncio.wait_for(reported, 10), StorageError)
+        assert isinstance(await asyncio.wait_for(reported, HANG_S), StorageError)
         assert store.read([b"a"]) == [rec(b"a")]
         assert [key for key, _ in await all_by_key(store, 10)] == [b"a", b"b"]
         assert (await store.stats()).engine["refuses_writes"] == 1
@@ -97,7 +98,7 @@ async def test_stalled_sync_is_reported_until_it_completes(tmp_path: Path, monke
         await until(store.stuck, "the sync is missed")
         assert store.stuck().startswith("a disk sync has been running for ")
         goes_on.set()
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_S):
             await synced.wait()
         assert store.stuck() == ""
 
@@ -206,7 +207,7 @@ class Slow(Counting):
     def flush_wal(self, sync: bool) -> None:
         self.in_flight += 1
         self.most_at_once = max(self.in_flight, self.most_at_once)
-        assert self.go.wait(10)
+        assert self.go.wait(HANG_S)
         super().flush_wal(sync)
         self.in_flight -= 1
 
@@ -222,14 +223,14 @@ async def test_a_sync_works_whatever_the_mode(tmp_path: Path, mode: WalSync) -> 
         assert counting.syncs == 0
         reported: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
-        assert await asyncio.wait_for(reported, 10) is None
+        assert await asyncio.wait_for(reported, HANG_S) is None
         await asyncio.sleep(0.15)
         assert counting.syncs == 1, "what was synced is not synced again at the next interval"
         engine.db = Broken(counting._db)
         store.write(RecordBatch(promises={b"a": promise(2)}))
         reported = asyncio.get_running_loop().create_future()
         store.sync(reported.set_result)
-        assert isinstance(await asyncio.wait_for(reported, 10), StorageError)
+        assert isinstance(await asyncio.wait_for(reported, HANG_S), StorageError)
         engine.db = counting._db
         with pytest.raises(StorageError, match="the store rejects writes"):
             store.write(RecordBatch(promises={b"a": promise(3)}))

@@ -7,6 +7,7 @@ import socket
 import threading
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.errors import ConnectFailed, InvalidAddress
 from agi.core.dht.transport.native import NativeTransport
@@ -52,7 +53,7 @@ async def test_a_hanging_lookup_times_out_and_is_not_duplicated(monkeypatch: pyt
     def slow(host: str, *_: object, **__: object) -> list[tuple[object, ...]]:
         asked.append(host)
         if host == "slow":
-            go_on.wait(30)
+            go_on.wait(HANG_S)
         return answers("10.0.0.1")
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)

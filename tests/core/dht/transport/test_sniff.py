@@ -9,6 +9,7 @@ import ssl
 from unittest.mock import Mock, patch
 
 import pytest
+from waiting import HANG_S
 
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import MAGIC, encode
@@ -92,7 +93,7 @@ async def test_a_frame_whose_length_resembles_tls_is_plaintext(length: int) -> N
     listening = socket.create_server(("127.0.0.1", 0))
     door = SniffingListener([listening], lambda start: handler)
     try:
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(HANG_S):
             reader, writer = await asyncio.open_connection(*listening.getsockname())
             with contextlib.closing(writer):
                 for at in range(7):  # The decision must wait for bytes that arrive separately.

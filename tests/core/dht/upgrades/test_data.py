@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from upgrades import records
 from upgrades.unpacked import VERSIONS, data
+from waiting import result_of
 
 from agi.core.dht import ConnectFailed, DHTClient, Fence, FenceRejected, NotReady, WrongFence
 from agi.core.dht.local import LocalCluster
@@ -69,6 +70,4 @@ async def test_current_nodes_read_all_data_acknowledged_by_a_released_version(ve
         async with client.lock("released") as lock:
             assert lock.token > token
             await client.put("fenced", b"today's", fence=lock)
-        async with asyncio.timeout(60):
-            while not (await client.status())["n1"]["sealed"]["whole"]:  # noqa: ASYNC110  # the node is another process
-                await asyncio.sleep(0.1)
+        await result_of(client.status, lambda status: status["n1"]["sealed"]["whole"])

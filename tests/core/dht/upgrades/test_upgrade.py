@@ -16,6 +16,7 @@ import pytest
 from end_to_end.process_harness import ONE_CLOCK
 from upgrades import calls
 from upgrades.unpacked import ROLLING, VERSIONS, package
+from waiting import until
 
 from agi.core.dht import DHTClient, OlderNode
 from agi.core.dht.client.api.membership import ChangeMonitor
@@ -189,10 +190,8 @@ async def test_a_node_before_0_7_is_refused_with_the_upgrade_path(tmp_path: Path
 
         await cluster.change(1, None)
         refusal = f"n0 must run version 0.7 or later, but is older: {UPGRADE_PATH}"
-        async with asyncio.timeout(30):  # Each node tries to connect to the other.
-            for i, text in ((0, refusal), (1, refusal), (1, "serves only gRPC")):
-                while text not in cluster.log(i).read_text():  # noqa: ASYNC110  # A log file has no event.
-                    await asyncio.sleep(0.1)
+        logged = ((0, refusal), (1, refusal), (1, "serves only gRPC"))  # Each node tries to connect to the other.
+        await until(lambda: all(text in cluster.log(i).read_text() for i, text in logged), every_s=0.1)
 
         await cluster.change(0, None)
         async with DHTClient() as client:
