@@ -20,9 +20,11 @@ pytestmark = [pytest.mark.heavy, pytest.mark.real_time]
 
 
 def use_every_interface(address: str) -> None:
-    def shell(*arguments: str) -> list[dict]:
+    def shell(*arguments: str, note: str = "") -> list[dict]:
         command = [sys.executable, "-m", "agi.core.dht.cli", *arguments, "--connect", address, "--json"]
-        return [*map(json.loads, subprocess.run(command, capture_output=True, timeout=60).stdout.splitlines())]
+        ended = subprocess.run(command, capture_output=True, text=True, timeout=60)
+        assert note in ended.stderr
+        return [*map(json.loads, ended.stdout.splitlines())]
 
     with SyncDHTClient.open(address) as client, grpc.insecure_channel(address) as channel:
         stub, notes = DHTStub(channel), client.collection("notes:", dims=2)
@@ -47,6 +49,8 @@ def use_every_interface(address: str) -> None:
         )
         assert shell("search", "notes:", "--index", "--text-field", "title") == [{"indexed": 0}]
         assert shell("search", "notes:", "--index", "--text-field", "title", "--replace") == [{"indexed": 1}]
+        client.put("plain:a", b"tea")
+        assert shell("search", "plain:", "--language", "simple", "--index", note="plain values") == [{"indexed": 0}]
         assert "has a language" in shell("check-downgrade", "0.10.3")[0]["obstacles"][0]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/console/find?collection=notes:&text=sencha", timeout=60) as page:

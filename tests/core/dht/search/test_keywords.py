@@ -161,6 +161,9 @@ def test_stored_terms_never_change(language: str, forms: str, terms: str) -> Non
         ("english", "auth/session.py:42", "session.py"),
         ("english", "errors.ERR_4031", "err_4031"),
         ("english", "ConnectionResetError in HTTPServer", "reset servers connectionreseterror"),
+        ("english", "S3Client, base64Encode and Float32Array", "s3 client base64 encode float float32 array"),
+        ("english", "OAuth2Token, parseURLs, userIDs", "token url id"),
+        ("english", "two GPUs and a CPU", "gpu cpus"),
         ("english", "Acme\u2122 by Smith\u00b9, \u21164031", "acme smith 4031"),
         ("english", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7"),
         ("turkish", "KIRMIZI EVLER\u0130M\u0130Z", "k\u0131rm\u0131z\u0131 evlerimiz"),
@@ -217,15 +220,19 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
     old = await client.collection("notes:", dims=1, metric="dot")
     await old.put_many({f"{n:03}": NewItem([1], b"tea %d" % n, {"title": "green"}) for n in range(99)}, ttl_seconds=500)
     await old.put("large", [1], b"oolong" + b" " * 900_000)
+    handles = [await client.collection("notes:") for _ in range(4)]
     notes = await client.collection("notes:", language="english")
+    await handles[0].put("early", [1], text="mate")  # Each call with a text learns the language at once.
+    await handles[1].put_many({"early": NewItem([1], text="mate")})
+    assert len(await handles[2].search(text="mate")) == await handles[3].index_texts(lambda item: None) + 1 == 1
+    await notes.delete("early")
     assert await notes.search(text="tea") == [] and notes.definition.dims == 1
     assert await notes.index_texts(progress=seen.append) == seen[-1] == 100 and await notes.index_texts() == 0
     (hit,) = await notes.search(text="7")
     assert hit.entry.expires_at and (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
-    await asyncio.sleep(1)
     await old.put("binary", [1], b"\xff")
     await old.put("later", [1], b"oolong")
-    await old.put("own text", [1], b"coffee", text="ERR_4031")  # The handle has learned the language.
+    await old.put("own text", [1], b"coffee", text="ERR_4031")
     with pytest.raises(BatchError, match="'binary' must be UTF-8"):
         await notes.index_texts()
     assert [hit.key for hit in await notes.search(text="err_4031 coffee")] == ["own text"]

@@ -239,6 +239,8 @@ def _index(items: SyncCollection, field: str | None, *, replace: bool) -> int:
         changed = items.index_texts(
             None if field is None else text_of, replace=replace, progress=lambda done: bar.update(task, completed=done)
         )
+    if not changed and not items.list_items(1):
+        output.note(f"{items.prefix!r:.80} has no items, and plain values from `put` or `load` are not indexed")
     if lacking:
         output.note(f"{output.keys_text(len(lacking))} lack the field {field!r:.40}, such as {lacking[0]!r:.80}")
     return changed
