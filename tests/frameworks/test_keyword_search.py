@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 from datetime import date
 
+import numpy as np
 import pytest
 from langchain_core.embeddings import DeterministicFakeEmbedding
 from langchain_core.language_models import FakeListChatModel
+from langchain_core.vectorstores.utils import maximal_marginal_relevance
 
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import BatchError, InvalidRequest
 from agi.core.dht.integrations.langchain import DHTVectorStore
 from agi.core.dht.integrations.langgraph import DHTStore
 
@@ -37,7 +39,12 @@ def test_the_langgraph_store_gains_a_language(client, prefix, index) -> None:
     old, new = (DHTStore(client, prefix=prefix, index=index, language=language) for language in ("", "english"))
     for number in range(70):
         old.put(("notes",), str(number), {"text": f"code ERR_{number}", "day": date(2026, 1, 1)}, ttl=5)
-    assert new.index_texts() == 70 and new.index_texts() == 0
+    old.put(("a",), "long", {"text": "x" * 1_000_001})
+    with pytest.raises(BatchError, match="at most 1,000,000 characters") as caught:
+        new.index_texts()
+    assert [*caught.value.failed] == ["a:long"] and new.search(("notes",), query="ERR_69")[0].key == "69"
+    old.put(("a",), "long", {"text": "short"})
+    assert new.index_texts() == 1 and new.index_texts() == 0
     new.put(("notes",), "new", {"text": "ERR_99", "tags": {"tea"}})
     for query, key in (("ERR_7", "7"), ("err_99 tea", "new")):
         assert new.search(("notes",), query=query)[0].key == key
@@ -56,9 +63,22 @@ def test_the_langchain_store_gains_a_language_and_searches_hybrid(client, prefix
     assert store.index_texts() == 2
     retriever = store.as_retriever(search_kwargs={"k": 1, "keyword_weight": 0.9})
     assert [retriever.invoke(query)[0].page_content for query in ("err_4031", "tea", "chess")] == TEXTS[:3]
+    diverse = store.as_retriever(search_type="mmr", search_kwargs={"k": 2, "keyword_weight": 0.9})
+    assert [diverse.invoke(query)[0].page_content for query in ("err_4031", "tea", "chess")] == TEXTS[:3]
     assert asyncio.run(store.asimilarity_search("北京", 1))[0].page_content == TEXTS[3]
     with pytest.raises(InvalidRequest, match="keyword_weight needs a store with a language"):
         old.similarity_search("tea", keyword_weight=0.5)
+
+
+@pytest.mark.parametrize("lambda_mult", [0, 0.3, 1])
+def test_without_a_language_diverse_documents_are_those_that_langchain_picks(client, prefix, lambda_mult) -> None:
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix)
+    store.add_texts(texts := [f"text {number}" for number in range(20)])
+    query, vectors = np.array(EMBEDDING.embed_query("query")), EMBEDDING.embed_documents(texts)
+    found = store.max_marginal_relevance_search("query", 8, 20, lambda_mult)
+    assert [each.page_content for each in found] == [
+        texts[place] for place in maximal_marginal_relevance(query, vectors, lambda_mult, 8)
+    ]
 
 
 def test_mem0_boosts_memories_by_their_keywords(client, prefix, tmp_path, monkeypatch) -> None:

@@ -25,7 +25,6 @@ with needs("langchain"):
     from langchain_core.documents import Document
     from langchain_core.embeddings import Embeddings
     from langchain_core.vectorstores import VectorStore, VectorStoreRetriever
-    from langchain_core.vectorstores.utils import maximal_marginal_relevance
 
 Where = Mapping[str, Any] | None
 
@@ -322,7 +321,8 @@ class DHTVectorStore(Integration, VectorStore):
     ) -> list[Document]:
         """Returns documents that are similar to the query but diverse, by maximal marginal relevance."""
         vector = self._embedding.embed_query(query)
-        return self.max_marginal_relevance_search_by_vector(vector, k, fetch_k, lambda_mult, filter=filter, **kwargs)
+        hits = self._wait(self._search(vector, max(k, fetch_k), filter, kwargs, text=query))
+        return [*map(_document, _diverse(hits, k, lambda_mult))]
 
     def max_marginal_relevance_search_by_vector(
         self,
@@ -335,12 +335,8 @@ class DHTVectorStore(Integration, VectorStore):
         **kwargs: Any,
     ) -> list[Document]:
         """Like `max_marginal_relevance_search`, for an embedding."""
-        import numpy as np
-
         hits = self._wait(self._search(embedding, max(k, fetch_k), filter, kwargs))
-        vectors = [np.asarray(hit.vectors[0]) for hit in hits]
-        chosen = maximal_marginal_relevance(np.array(embedding), vectors, lambda_mult, k)
-        return [_document(hits[place]) for place in chosen]
+        return [*map(_document, _diverse(hits, k, lambda_mult))]
 
     def _select_relevance_score_fn(self) -> Callable[[float], float]:
         return _relevance
@@ -368,6 +364,23 @@ class DHTVectorStore(Integration, VectorStore):
         where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
         hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted, test), **keywords)
         return [hit for hit in hits if threshold is None or _relevance(hit.score) >= float(threshold)]
+
+
+def _diverse(hits: list[Hit], k: int, lambda_mult: float) -> list[Hit]:
+    """Picks hits by maximal marginal relevance. LangChain's own function cannot take hybrid scores."""
+    import numpy as np
+
+    if k <= 0 or not hits:
+        return []
+    vectors, scores = np.array([hit.vectors[0] for hit in hits], float), np.array([hit.score for hit in hits])
+    vectors /= np.linalg.norm(vectors, axis=1, keepdims=True).clip(np.finfo(float).tiny)
+    chosen, redundancy = [0], np.full(len(hits), -np.inf)
+    while len(chosen) < min(k, len(hits)):
+        redundancy = np.maximum(redundancy, vectors @ vectors[chosen[-1]])
+        gains = lambda_mult * scores - (1 - lambda_mult) * redundancy
+        gains[chosen] = -np.inf
+        chosen.append(int(gains.argmax()))
+    return [hits[place] for place in chosen]
 
 
 def _relevance(cosine: float) -> float:
