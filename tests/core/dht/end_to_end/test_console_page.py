@@ -235,3 +235,23 @@ async def test_a_button_cancels_a_job(tmp_path: Path) -> None:
         await tab.run("window.confirm = () => true; document.querySelector('td button').click()")
         await tab.shows(None, "\tcancelled\t")
         assert (await handle.status()).state == "cancelled"
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_the_search_box_searches_the_chosen_collection_anew_each_time(tmp_path: Path) -> None:
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        first, second = [await client.collection(name, language="simple") for name in ("first:", "second:")]
+        await first.put("wrong", text="tea")
+        await tab.shows("search", "first:", "second:")
+        await tab.run("""
+            const form = document.querySelector('form[role=search]'), [list, box] = form.elements;
+            list.selectedIndex = 1; list.dispatchEvent(new Event('change'));
+            box.value = 'tea'; box.dispatchEvent(new Event('input'));
+        """)
+        for key in ("green", "black"):
+            await second.put(key, text="tea")
+            await tab.run("form.requestSubmit()")
+            assert "wrong" not in await tab.shows(None, f"second:{key}")

@@ -294,13 +294,13 @@ async def test_a_call_that_was_answered_leaves_no_timer(one: Served, monkeypatch
 
 
 async def test_a_call_without_a_deadline_gets_the_configured_one() -> None:
-    async with Cluster(3, settings={"dht.network.timeout_ms": 6000}) as cluster, serving(cluster.node(0)) as served:
+    async with Cluster(3, settings={"dht.network.timeout_ms": 3000}) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite))
         began = time.monotonic()
         async with asyncio.timeout(HANG_S):
             status, detail = await failure(served.stub.Put(pb.PutRequest(key="k", value=b"v")))
         assert (status, detail.code) == (UNKNOWN, 40)
-        assert time.monotonic() - began > 5.5, "the default is 5 s"
+        assert time.monotonic() - began > 2.5, "the default is 2 s"
 
 
 async def test_a_longer_deadline_than_the_configured_one_is_used() -> None:

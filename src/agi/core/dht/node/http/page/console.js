@@ -315,14 +315,16 @@ function Locks() {
 /** A keyword search in one of these collections. */
 function Find({ collections }) {
   const [chosen, setChosen] = useState(""), [text, setText] = useState(""), [path, setPath] = useState("");
-  const known = useAnswers(path, HOUR_MS), collection = collections.includes(chosen) ? chosen : collections[0];
+  const [searches, setSearches] = useState(0);  // Repeating a search must show new items.
+  const known = useAnswers(path, HOUR_MS, undefined, searches), collection = collections.includes(chosen) ? chosen : collections[0];
   const find = (event) => {
     event.preventDefault();
+    setSearches(searches + 1);
     setPath(`console/find?collection=${encodeURIComponent(collection)}&text=${encodeURIComponent(text)}`);
   };
   return html`<form role="search" onSubmit=${find}>
       <label>Collection<select value=${collection} onChange=${(event) => setChosen(event.target.value)}>
-        ${collections.map((name) => html`<option>${name}</option>`)}</select></label>
+        ${collections.map((name) => html`<option value=${name}>${name}</option>`)}</select></label>
       <label>Keywords<input type="search" value=${text} required maxlength="500" autocomplete="off"
         onInput=${(event) => setText(event.target.value)} /></label><button>Search</button></form>
     <div aria-live="polite">${path && html`<${Answer} known=${known} rows=${(found) => found.hits} none="No item has any of these words."
@@ -390,7 +392,7 @@ function Jobs() {
   const toggle = async () => {
     try {
       await ask(`console/${paused ? "resume" : "pause"}?${query}`, { method: "POST", headers: { "x-agi-dht-console": "1" } });
-      setOutcome(`The queue was ${paused ? "resumed" : "paused"}.`);
+      setOutcome(`The queue was ${paused ? "resumed" : "paused"} at ${time(Date.now() / 1000)}.`);
     } catch (error) {
       setOutcome(`The change was not confirmed: ${said(error)}`);
     }
