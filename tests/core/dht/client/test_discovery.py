@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
-from cluster import CLOCK, Cluster
+from cluster import CLOCK, LOST, Cluster
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
 from agi.core.dht.client.cluster.diagnose import diagnose_address
@@ -71,6 +71,14 @@ async def test_a_member_that_founds_its_own_cluster_on_an_empty_disk_is_not_used
             assert {key: await client.get(key, consistency="LINEARIZABLE") for key in values} == values
         with pytest.raises(ProtocolMismatch, match="another cluster"):  # As when the other members are unreachable.
             await running._core.live().topology.learn("n0:7000")
+
+
+async def test_a_hung_first_address_hardly_delays_connecting() -> None:
+    async with Cluster(3) as cluster:
+        cluster.rule(lambda source, target, _: LOST if "n0" in (source, target) else None)
+        began = CLOCK.monotonic()
+        client = await cluster.client(fresh=True)
+        assert CLOCK.monotonic() - began < 1.5 and await client.get("k") is None
 
 
 async def test_addresses_may_be_one_comma_separated_string() -> None:
