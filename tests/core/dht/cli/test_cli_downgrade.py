@@ -9,6 +9,8 @@ import json
 import pytest
 
 from agi.core.dht import DHTClient, DHTError
+from agi.core.dht.cli.commands.downgrade import obstacles
+from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.local import LocalCluster
 
 pytestmark = [pytest.mark.heavy, pytest.mark.posix]
@@ -57,6 +59,11 @@ async def test_a_commit_that_only_a_crashed_node_has_must_be_resolved_first(run_
             paying.cancel()
         assert "of unfinished commits" in busy.json["obstacles"][0] and later.json["safe"]
     assert "0.7.0 or later" in check("0.6", "1").err + check("0.6", "1").text
+
+
+def test_a_node_that_was_not_upgraded_hinders_only_a_return_to_versions_with_older_formats() -> None:
+    states = {"n0": InvalidRequest("unknown query 'formats'")}
+    assert [len([*obstacles(target, states)]) for target in ((0, 10, 3), (0, 10, 1), (0, 10, 0))] == [0, 0, 1]
 
 
 async def test_a_snapshot_says_which_version_it_needs(run_cli, tmp_path) -> None:

@@ -62,7 +62,9 @@ def check_downgrade(version: str, wait: float) -> None:
                 break
             threading.Event().wait(POLL_S if found else 0)
     verdict = f"it is {'not ' if found else ''}safe to go back to {version}"
-    output.result({"safe": not found, "obstacles": found}, "\n".join([verdict, *found]))
+    output.result({"safe": not found, "obstacles": found}, verdict)
+    for obstacle in () if output.as_json() else found:
+        output.line(obstacle)
     if found:
         raise click.exceptions.Exit(NotReady.exit_code)
 
@@ -71,7 +73,8 @@ def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
     """Yields what keeps each node from going back, given its answer or error."""
     for name, state in states.items():
         if isinstance(state, InvalidRequest) and "unknown query" in state.message:
-            yield f"{name} runs a version that cannot check its data: run this before any node goes back"
+            if target < OPENS_FULL_STORE:  # Later versions can read whatever it stores.
+                yield f"{name} runs a version that cannot check its data: upgrade it first"
         elif isinstance(state, DHTError):
             yield f"{name} cannot be checked, so start it or remove it: {state}"
         else:
