@@ -18,9 +18,11 @@ import sys
 import tempfile
 import threading
 import tracemalloc
+import zipfile
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from unittest import mock
 
 import fsspec
 import numpy
@@ -253,6 +255,29 @@ def test_a_failed_parquet_write_keeps_the_old_file(root):
     with pytest.raises(ValueError, match="would lose data"):
         frame.to_parquet(url, coerce_timestamps="ms")
     assert len(pd.read_parquet(url)) == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "owner", "method"),
+    [("t.csv.zip", zipfile.ZipFile, "writestr"), ("t.csv.gz", gzip.GzipFile, "__init__"), ("t.csv", None, None)],
+)
+def test_pandas_keeps_the_old_file_wherever_it_is_interrupted(name, owner, method, root, caplog):
+    import pandas as pd
+
+    def save(frame):
+        if owner is not None:
+            return frame.to_csv(url)
+        # As `to_excel` does, which needs a library that the tests lack.
+        code = "handles = get_handle(url, 'w')\ntry: raise KeyboardInterrupt\nfinally: handles.close()"
+        return exec(code, {**vars(pd.io.common), "url": url})
+
+    pd.DataFrame({"n": [1]}).to_csv(url := f"{root}/{name}")
+    interrupted = mock.patch.object(owner, method, side_effect=KeyboardInterrupt) if owner else contextlib.nullcontext()
+    with interrupted, contextlib.suppress(KeyboardInterrupt):
+        save(pd.DataFrame({"n": [1, 2]}))
+    del interrupted
+    gc.collect()
+    assert len(pd.read_csv(url)) == 1 and "is unchanged, because pandas" in caplog.text
 
 
 def test_large_reads_fill_the_cache_that_was_asked_for(fs):
