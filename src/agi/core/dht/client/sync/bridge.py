@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 CHUNK = 100
 """The number of items that a blocking iterator fetches from the client's thread at a time."""
-STEP_END_POLL_S = 0.001
+STEP_END_POLL_S, STEP_END_S = 0.001, 10.0
 HELD_BY_PARENT = "this object cannot be used after a fork: get a new one from the client in this process"
 
 
@@ -137,8 +137,13 @@ async def next_of(items: AsyncIterator[T], at_once: int = CHUNK) -> list[T]:
 
 
 async def _end(items: AsyncIterator[Any]) -> None:
-    """Closes an iterator. If its caller was interrupted, it first lets the cancelled step end."""
-    while getattr(items, "ag_running", False):  # noqa: ASYNC110  # A generator has no event for this.
+    """Closes an iterator. If its caller was interrupted, it first lets the cancelled step end. A step that
+    takes longer than STEP_END_S ends the iterator later, by its CancelledError."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + STEP_END_S
+    while getattr(items, "ag_running", False):  # A generator has no event for this.
+        if loop.time() > deadline:
+            return
         await asyncio.sleep(STEP_END_POLL_S)
     close = getattr(items, "aclose", None)
     if close is not None:
