@@ -16,6 +16,7 @@ import numpy as np
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import cut_off, in_virtual_time
+from waiting import until
 
 from agi.core.dht import (
     Arrays,
@@ -485,3 +486,49 @@ def test_a_job_that_always_stops_its_worker_is_dead_lettered(thread: str, ending
         assert len(started) == runs and (await queue.status()).dead == 1
 
     run()
+
+
+@pytest.mark.parametrize(("count", "every", "size"), [(256, 60, 1), (100, 0.1, 1), (8, 60, 1 << 20)])
+def test_jobs_start_promptly_beside_many_schedules(count: int, every: float, size: int) -> None:
+    @in_virtual_time()
+    async def scenario(cluster: Cluster) -> None:
+        queue, ran = (await cluster.client()).queue("jobs"), set()
+
+        async def note(body):
+            ran.add(body.strip())
+
+        for number in range(count):
+            await queue.schedule(f"s{number}", (b"%d" % number).ljust(size), every=every)
+        await asyncio.sleep(every)
+        cluster.rule(lambda *_: [0.002])
+        async with contextlib.AsyncExitStack() as workers:
+            for _ in range(3):
+                await workers.enter_async_context(working((await cluster.client()).queue("jobs"), note, concurrency=8))
+            await asyncio.sleep(0.1)
+            await (await queue.submit(b"urgent", priority="high")).result(timeout=1)
+            await until(lambda: len(ran) == count + 1, timeout_s=5, every_s=0.1)
+
+    scenario()
+
+
+@in_virtual_time()
+async def test_concurrent_calls_on_new_queues_all_succeed(cluster: Cluster) -> None:
+    client = await cluster.client()
+    cluster.rule(lambda *_: [0.002])
+    queues = [client.queue(f"tenant {number}") for number in range(150)]
+    await asyncio.gather(*(queues[0].submit(b"job", key=f"key {number}") for number in range(300)))
+    await asyncio.gather(*(queue.submit(b"job") for queue in queues))
+    assert [each.waiting for each in await asyncio.gather(*(queue.status() for queue in queues))] == [301] + [1] * 149
+
+
+@in_virtual_time()
+async def test_a_queue_is_drained_once_its_awaited_retries_are_cancelled(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    handles = await queue.submit_many([b"job"] * 70)
+    for _ in handles:
+        await (await queue.take()).fail("later", delay=100)
+    assert await queue.cancel_many(handles[:-1]) == 69
+    with pytest.raises(TimedOut):
+        await queue.join(timeout=1)
+    await handles[-1].cancel()
+    await queue.join(timeout=1)

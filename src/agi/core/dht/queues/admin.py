@@ -143,7 +143,7 @@ async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
     keys, store = steps.keys, steps.store
     return bool(
         await store.count(keys.outbox, f"{keys.outbox}~", 1)
-        or await store.count(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}", 1)
+        or await steps.has_retries(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}")
         or await store.count(keys.later, f"{keys.later}{now_ms + 1:013d}", 1)
     )
 

@@ -225,7 +225,7 @@ class QueueDump:
         began, found = self._store.boottime(), set()
         async for entry in self._store.iterate_entries(self._keys.retry):
             with contextlib.suppress(IndexError, ValueError):  # Foreign data.
-                found.add((entry.key, bytes.fromhex(entry.key.removeprefix(self._keys.retry).split(":")[1])))
+                found.add((entry.key, self._keys.job_of_retry(entry.key)))
         return began, found
 
     async def _head(self) -> tuple[Entry | None, QueueHead]:

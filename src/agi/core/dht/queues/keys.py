@@ -159,6 +159,10 @@ class QueueKeys:
     def done(self, job: StoredJob) -> str:
         return f"{self.prefix}job-done:{job.id[:ID_SIZE].hex()}"
 
+    def job_of_retry(self, key: str) -> bytes:
+        """Returns the id of the job whose retry a key announces."""
+        return bytes.fromhex(key.removeprefix(self.retry).split(":")[1])
+
     def dead_job(self, job: StoredJob) -> str:
         """Returns a job's dead-letter key. It differs after `retry_dead`, which increases `added_ms` (Q10)."""
         return f"{self.dead}{job.id.hex()}:{job.added_ms:013d}"

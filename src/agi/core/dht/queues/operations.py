@@ -188,6 +188,10 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
             await self.store.delete(written)
         return False
 
+    async def has_retries(self, start: str, end: str) -> bool:
+        """Returns whether a range of the keys that announce retries has one whose job will run."""
+        return bool(await self.store.count(start, end, 1))
+
     async def count_shutdown(self, job: LoadedJob, kind: str) -> int:
         """Counts a worker's shutdown that this job did not survive, and returns how many of this kind it has had
         (Q15)."""

@@ -5,13 +5,15 @@ Any worker may handle a tick. The transaction that submits the job also advances
 
 from __future__ import annotations
 
+from itertools import accumulate
+
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction
-from agi.core.dht.client.queues.submissions import JobOptions, Submitter, checked_job_body
-from agi.core.dht.errors import InvalidKey, InvalidRequest
+from agi.core.dht.client.queues.submissions import BATCH_BYTES, BATCH_JOBS, JobOptions, Submitter, checked_job_body
+from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest
 from agi.core.dht.queues.arguments import priority_of, result_ttl_of, seconds_of
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.queues.records import job_id_for_key, record_of
 from agi.core.dht.queues.schedules import Schedule, schedule_of
 from agi.core.dht.queues.settings import QueueLimits, QueueSettings, settings_of
 from agi.core.dht.queues.submitted import JobRecords
@@ -118,21 +120,59 @@ class StoredQueueSettings:
         pages = self._lanes.plain.pages(start, start[:-1] + ";", SCHEDULES_MAX)  # ";" follows ":".
         return [schedule_of(value) async for page in pages for _, value in page]
 
-    async def tick(self, name: str) -> None:
-        """Submits a schedule's job if its next tick is due. Several missed ticks produce a single job."""
+    async def tick(self, names: list[str]) -> dict[str, DHTError | None]:
+        """Submits the jobs of the first of these schedules that are due, as many as fit into one transaction. Returns
+        the outcome for each that it has tried. Several missed ticks produce a single job."""
+        names = names[:BATCH_JOBS]
+        outcomes: dict[str, DHTError | None] = {}
 
         async def change(tx: Transaction) -> None:
-            (old, settings), now_ms = await self._read(tx, name), self._now_ms()
-            new = old
-            if old is not None and old.next_tick <= now_ms:
-                new = replace(old, next_tick=old.tick_after(now_ms))
-                if old.overlap or not await self._is_unfinished(tx, old.last_job):
-                    options = JobOptions(old.priority, old.result_ttl, key=f"{name}@{old.next_tick}")
-                    (job_id,) = await self._submitter.submit_on_commit(tx, [old.body], options)
-                    new = replace(new, last_job=job_id)
-            self._write(tx, name, old, new, settings)
+            outcomes.update(dict.fromkeys(names))
+            found = await tx.get_many([*map(self._keys.schedule, names), self._keys.settings])
+            settings, due = settings_of(found[self._keys.settings]), []
+            ticks = dict(settings.ticks)
+            for name in names:
+                if (value := found[self._keys.schedule(name)]) is None:
+                    ticks.pop(name, None)
+                    continue
+                try:
+                    ticks[name] = (old := schedule_of(value)).next_tick
+                    if old.next_tick <= (now_ms := self._now_ms()):
+                        ticks[name] = old.tick_after(now_ms)
+                        due.append(old)
+                except DHTError as error:  # This worker may lack its time zone, for example.
+                    outcomes[name] = error
+            for schedule in await self._submit_ticks(tx, due):
+                tx.put(self._keys.schedule(schedule.name), replace(schedule, next_tick=ticks[schedule.name]).encode())
+            self._store(tx, settings, replace(settings, ticks=ticks))
 
-        await self._submitter.transact(change, TIMEOUT_S)
+        try:
+            names = await self._first_that_fit(names)
+            await self._submitter.transact(change, TIMEOUT_S)
+        except DHTError as error:
+            return dict.fromkeys(names, error)
+        return outcomes
+
+    async def _first_that_fit(self, names: list[str]) -> list[str]:
+        if len(names) == 1:
+            return names
+        found = await self._lanes.plain.store.get([*map(self._keys.schedule, names)])
+        sizes = accumulate(len(found[self._keys.schedule(name)] or b"") for name in names)
+        return names[: max(1, sum(size <= BATCH_BYTES for size in sizes))]
+
+    async def _submit_ticks(self, tx: Transaction, due: list[Schedule]) -> list[Schedule]:
+        """Submits each schedule's job unless it must not overlap. Returns the schedules with their last jobs."""
+        keys = [f"{each.name}@{each.next_tick}" for each in due]
+        last_jobs = [each.last_job for each in due if each.last_job and not each.overlap]
+        await tx.get_many(map(self._keys.record, [*last_jobs, *map(job_id_for_key, keys)]))  # One request for all.
+        ticked = []
+        for schedule, key in zip(due, keys, strict=True):
+            job_id = schedule.last_job
+            if schedule.overlap or not await self._is_unfinished(tx, job_id):
+                options = JobOptions(schedule.priority, schedule.result_ttl, key=key)
+                (job_id,) = await self._submitter.submit_on_commit(tx, [schedule.body], options)
+            ticked.append(replace(schedule, last_job=job_id))
+        return ticked
 
     def _now_ms(self) -> int:
         return self._submitter.manager.now_ms()

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
+from typing import TypeAlias
 
 from agi.core.dht.client.queues.attempts import Attempt, interrupt_cancelled
 from agi.core.dht.client.queues.view import QueueView
@@ -24,22 +25,25 @@ TICK_RETRY_S, TRANSIENT_RETRY_S = 5.0, 0.25
 """How long a worker leaves a schedule alone after its tick has failed, and if that error is transient."""
 TICK_JITTER_S = 0.05
 """Jitter, so that most workers find a tick already handled."""
+TICK_GAP_MS = 250
+"""For this long after it has handled ticks, a worker takes waiting jobs without handling more. Otherwise schedules that
+are always due would starve the jobs."""
+
+Tick: TypeAlias = Callable[[list[str]], Awaitable[Mapping[str, DHTError | None]]]
+"""Submits the jobs of some of the schedules that are due, and returns the error, if any, of each that it has tried."""
 
 
 class WorkerMaintenance:
-    """The background work of one `Queue` object's worker.
+    """The background work of one `Queue` object's worker."""
 
-    Args:
-        tick: called with the name of a schedule that is due, to submit its job.
-    """
-
-    def __init__(self, manager: QueueManager, view: QueueView, tick: Callable[[str], Awaitable[None]]) -> None:
+    def __init__(self, manager: QueueManager, view: QueueView, tick: Tick) -> None:
         self._manager = manager
         self._view = view
         self._tick = tick
         self._attempts: dict[Attempt, None] = {}
         self._pauses: dict[QueueWorker, asyncio.Timeout] = {}
         self._ticking = asyncio.Lock()
+        self._ticked_ms = -math.inf
         self._retry_ms: dict[str, float] = {}
         """The schedules whose last tick has failed, each with the time of the next try."""
 
@@ -53,7 +57,10 @@ class WorkerMaintenance:
         """Submits the jobs of the schedules that are due, and sets the timer for the next. A worker does this before it
         chooses a job."""
         if self._view.settings.ticks:
-            await self._submit_scheduled_jobs()
+            is_recent = 0 <= self._manager.now_ms() - self._ticked_ms < TICK_GAP_MS
+            has_jobs = any(head.ready for head in self._view.state.heads.values())
+            if not (has_jobs and (is_recent or self._ticking.locked())):
+                await self._submit_scheduled_jobs()
             self._wake_within(worker, self._seconds_to_next_tick())
 
     def _wake_within(self, worker: QueueWorker, seconds: float) -> None:
@@ -101,20 +108,23 @@ class WorkerMaintenance:
         if not self._due():
             return
         async with self._ticking:
-            for name in (due := self._due()):
-                try:
-                    await self._tick(name)
-                except DHTError as error:
-                    pause_s = TRANSIENT_RETRY_S if is_transient(error) else TICK_RETRY_S
-                    self._retry_ms = {
-                        each: at for each, at in self._retry_ms.items() if each in self._view.settings.ticks
-                    }
-                    self._retry_ms[name] = self._manager.now_ms() + 1000 * pause_s
-                    queue = self._view.lanes.plain.keys.name
-                    _log.warning("the schedule %r of %r is due, but has no job yet: %s", name, queue, error)
-            if due:
+            left = self._due()
+            while left:
+                self._postpone_failed(outcomes := await self._tick(left))
                 with contextlib.suppress(DHTError):
-                    await self._view.read()
+                    await self._view.read()  # Other workers may have handled the rest.
+                untried = set(left) - outcomes.keys()
+                left = [name for name in self._due() if name in untried]
+                self._ticked_ms = self._manager.now_ms()
+
+    def _postpone_failed(self, outcomes: Mapping[str, DHTError | None]) -> None:
+        self._retry_ms = {name: at for name, at in self._retry_ms.items() if name in self._view.settings.ticks}
+        for name, error in outcomes.items():
+            if error is not None:
+                pause_s = TRANSIENT_RETRY_S if is_transient(error) else TICK_RETRY_S
+                self._retry_ms[name] = self._manager.now_ms() + 1000 * pause_s
+                queue = self._view.lanes.plain.keys.name
+                _log.warning("the schedule %r of %r is due, but has no job yet: %s", name, queue, error)
 
     def _times_ms(self) -> dict[str, float]:
         """Returns when this worker should next handle each schedule. The ticks of a paused queue wait."""
