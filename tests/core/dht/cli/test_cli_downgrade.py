@@ -81,4 +81,4 @@ async def test_a_snapshot_says_which_version_it_needs(run_cli, tmp_path) -> None
         snapshot = asyncio.create_task(needs("busy"))
         while not snapshot.done():
             await client.transact(pay, timeout=30)
-        assert await snapshot == (2, "0.10.4")
+        assert await snapshot == (2, "0.11.0")

@@ -84,7 +84,7 @@ MODES = {
     "wait-healthy": [""],
     "repair": ["", "--lose-data"],
     "compact": [""],
-    "check-downgrade": ["0.10.4"],
+    "check-downgrade": ["0.11.0"],
     "plan": [""],
     "leave": ["n0", "n0 --dry-run"],
     "remove": ["n0", "n0 --dry-run"],
@@ -128,7 +128,7 @@ ALREADY_TRUE = {
     ("dump kk --to out.jsonl", "--overwrite"): "a file is always replaced",
     ("certs user ann --role reader", "--overwrite"): "there is no such file",
     ("certs node n3", "--overwrite"): "there is no such file",
-    ("check-downgrade 0.10.4", "--wait"): "there is nothing to wait for",
+    ("check-downgrade 0.11.0", "--wait"): "there is nothing to wait for",
     ("top --once", "--sort"): "there is one node",
 }
 """The options that ask for what the command does anyway."""

@@ -207,7 +207,7 @@ async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster)
             await call
     with mock.patch.object(client._core.session.cluster.up[0], "keywords", False):
         for call in (texts.put("k", text="a"), texts.search(text="a"), client.collection("plain:", language="simple")):
-            with pytest.raises(OlderNode, match=r"0\.10\.4 or later on every node, but n0 is older"):
+            with pytest.raises(OlderNode, match=r"0\.11\.0 or later on every node, but n0 is older"):
                 await call
     assert [key async for key in client.iterate_keys()] == ["vectors:dots:", "vectors:plain:", "vectors:texts:"]
     assert await client.get("vectors:plain:") == b'{"dims":1,"exclusive":true}'

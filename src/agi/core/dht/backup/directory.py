@@ -32,7 +32,7 @@ from agi.core.dht.storage.files import file_checksum, is_system_file
 
 FORMAT, FORMAT_WITH_LINKS = 1, 2
 """The formats differ only in that earlier versions refuse the second, instead of reporting damage."""
-FIRST_VERSIONS = {FORMAT: "0.8.0", FORMAT_WITH_LINKS: "0.10.4"}
+FIRST_VERSIONS = {FORMAT: "0.8.0", FORMAT_WITH_LINKS: "0.11.0"}
 CLOCK_SKEW_S = 3600
 """A snapshot that is dated further than this in the future was taken with a wrong clock."""
 _PARTIAL = ".partial"

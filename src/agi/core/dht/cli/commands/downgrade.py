@@ -25,7 +25,7 @@ from agi.core.dht.search.definitions import is_definition
 
 Version: TypeAlias = tuple[int, ...]
 
-OLDEST, READS_LINKS, OPENS_FULL_STORE, READS_TERMS = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 10, 4)
+OLDEST, READS_LINKS, OPENS_FULL_STORE, READS_TERMS = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 11, 0)
 POLL_S = 1.0
 QUERY_S = 10.0
 
