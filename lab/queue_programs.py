@@ -239,12 +239,13 @@ class QueueProgram:
         host = self._cluster.client_host(f"w{next(self._numbers)}")
         host.boot(run)
 
-    def _start(self, host: Host, body: bytes, key: str) -> tuple[PlannedJob, Running | None]:
+    def _start(self, host: Host, body: bytes, key: str, tries: int) -> tuple[PlannedJob, Running | None]:
         name, run = key or body.decode(), None
         self._note(f"{host.name} starts {name}")
         self.counts["starts"] += 1
         with self._checked():
             run = self._reference.start(name, host.name, self._sim.now)
+            run.is_last_attempt = tries + 1 >= TRIES
         return self._jobs[name.partition("@")[0]], run
 
     def _end(self, job: PlannedJob, run: Running | None, tries: int, *, has_failed: bool, within_s: float = 0) -> None:
@@ -263,7 +264,7 @@ class QueueProgram:
     async def _work(self, host: Host, queue: Queue) -> None:
         async def function(body: bytes) -> None:
             current = queue.current_job()
-            job, run = self._start(host, body, current.key)
+            job, run = self._start(host, body, current.key, current.tries)
             has_failed = job.failures > current.tries
             try:
                 await asyncio.sleep(job.seconds)
@@ -283,7 +284,7 @@ class QueueProgram:
 
     def _run_as_thread(self, host: Host, _: object, current: SyncJob, done: Future[object]) -> None:
         """Stands in for the thread of a blocking worker: it ends after its time, and cannot be interrupted."""
-        job, run = self._start(host, current.body, current.key)
+        job, run = self._start(host, current.body, current.key, current.tries)
         loop, seconds, has_failed = asyncio.get_running_loop(), job.seconds, job.failures > current.tries
 
         def end() -> None:
@@ -310,7 +311,7 @@ class QueueProgram:
                 with self._checked():
                     self._reference.polled_nothing(host.name, began, self._sim.now)
             else:
-                job, run = self._start(host, current.body, current.key)
+                job, run = self._start(host, current.body, current.key, current.tries)
                 await asyncio.sleep(min(job.seconds, 1))
                 self._end(job, run, current.tries, has_failed=False)
                 await current.done()
@@ -327,6 +328,9 @@ class QueueProgram:
             if not self._workers:
                 return
             host = self._rng.choice(self._workers)
+            is_busy = any(run.worker == host.name for run in reference.running)
+            if kinds[0] == "block" and is_busy and "time limit" in self._features:
+                continue  # Its jobs would end at the same instant as their time limits, so either could come first.
             self._note(f"{(kind := kinds[0])} {host.name}")
             self.counts[f"{kind}ed workers"] += 1
             if kind == "kill":

@@ -79,6 +79,7 @@ class Running:
     worker: str
     counts: float = math.inf
     may_count: float = math.inf
+    is_last_attempt: bool = False
 
 
 @dataclass(slots=True)
@@ -142,6 +143,8 @@ class ReferenceQueue:
 
     def changing(self, now: float, **changes: float) -> None:
         rules = replace(self._rules[-1][0], **changes)  # type: ignore[arg-type]  # A bool is a float.
+        if rules != self._rules[-1][0]:  # A rate that is lifted and set again starts anew.
+            self._last_rules = []
         self._rules.append((rules, math.inf))
         self.changed_at = now
 
@@ -224,11 +227,13 @@ class ReferenceQueue:
     def kill(self, worker: str, lease_s: float, now: float) -> None:
         self.capacity.pop(worker, None)
         self.unresponsive[worker] = until = now + lease_s + POLL_S
-        for run in self.running:
-            if run.worker == worker and run.may_count > now:
-                if run.counts > now:
-                    self.waiting[run.job.name] = replace(run.job, ready=until, is_timed=True, is_recovered=True)
-                run.counts, run.may_count = min(run.counts, now), until
+        runs = [run for run in self.running if run.worker == worker and run.may_count > now]
+        is_alone = sum(run.counts > now for run in runs) == 1
+        for run in runs:
+            if run.counts > now:  # The crash uses up an attempt of a job that ran alone.
+                ready = math.inf if is_alone and run.is_last_attempt else until
+                self.waiting[run.job.name] = replace(run.job, ready=ready, is_timed=True, is_recovered=True)
+            run.counts, run.may_count = min(run.counts, now), until
 
     def polled_nothing(self, worker: str, began: float, now: float) -> None:
         """Checks that a worker that asked for a job without waiting was right to get none."""

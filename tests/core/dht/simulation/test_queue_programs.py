@@ -19,7 +19,7 @@ from lab.queue_programs import run_program
 pytestmark = pytest.mark.heavy
 
 
-@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.smoke), *range(2, 13)])
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.smoke), *range(2, 13), 910042, 910047])
 def test_the_queue_follows_its_specification(seed: int) -> None:
     report = run_program(seed)
     assert not report.findings, f"{report}\n{report.plan}"
