@@ -173,7 +173,8 @@ class ReferenceQueue:
         for other in self.waiting.values():
             if other.lane == job.lane and other.ready < now - SLACK_S and other.name not in self.schedules:
                 other.placed = min(other.placed, now + SLACK_S)
-        self._last_start, self._last_rules = now, self._possible_rules(now)
+        # A recovered job may start late, because it first waits until it is alone.
+        self._last_start, self._last_rules = now, [] if job.is_recovered else self._possible_rules(now)
         self._last_possible_start, self._overdue_since = max(now, self._last_possible_start), math.inf
         self.changed_at = now
         self.running.append(run := Running(job, worker))

@@ -57,11 +57,15 @@ class WorkerMaintenance:
         """Submits the jobs of the schedules that are due, and sets the timer for the next. A worker does this before it
         chooses a job."""
         if self._view.settings.ticks:
-            is_recent = 0 <= self._manager.now_ms() - self._ticked_ms < TICK_GAP_MS
-            has_jobs = any(head.ready for head in self._view.state.heads.values())
-            if not (has_jobs and (is_recent or self._ticking.locked())):
-                await self._submit_scheduled_jobs()
+            if self._due() and not self._may_postpone_ticks():
+                async with self._ticking:
+                    if not self._may_postpone_ticks():
+                        await self._submit_scheduled_jobs()
             self._wake_within(worker, self._seconds_to_next_tick())
+
+    def _may_postpone_ticks(self) -> bool:
+        is_recent = 0 <= self._manager.now_ms() - self._ticked_ms < TICK_GAP_MS
+        return is_recent and any(head.ready for head in self._view.state.heads.values())
 
     def _wake_within(self, worker: QueueWorker, seconds: float) -> None:
         if (pause := self._pauses.get(worker)) is not None and not pause.expired():
@@ -89,8 +93,9 @@ class WorkerMaintenance:
             except DHTError as error:  # The error is permanent, so this worker's next call raises it too.
                 _log.info("a worker cannot read its queue: %s", error)
                 await asyncio.sleep(POLL_S)
-            if worker.is_used:
-                await self._submit_scheduled_jobs()
+            if worker.is_used and self._due():
+                async with self._ticking:
+                    await self._submit_scheduled_jobs()
 
     async def _pause(self, worker: QueueWorker) -> None:
         """Sleeps until the worker is notified of a change, a schedule is due, or it is time to poll. A worker that
@@ -105,17 +110,14 @@ class WorkerMaintenance:
                     del self._pauses[worker]
 
     async def _submit_scheduled_jobs(self) -> None:
-        if not self._due():
-            return
-        async with self._ticking:
-            left = self._due()
-            while left:
-                self._postpone_failed(outcomes := await self._tick(left))
-                with contextlib.suppress(DHTError):
-                    await self._view.read()  # Other workers may have handled the rest.
-                untried = set(left) - outcomes.keys()
-                left = [name for name in self._due() if name in untried]
-                self._ticked_ms = self._manager.now_ms()
+        left = self._due()
+        while left:
+            self._postpone_failed(outcomes := await self._tick(left))
+            with contextlib.suppress(DHTError):
+                await self._view.read()  # Other workers may have handled the rest.
+            untried = set(left) - outcomes.keys()
+            left = [name for name in self._due() if name in untried]
+            self._ticked_ms = self._manager.now_ms()
 
     def _postpone_failed(self, outcomes: Mapping[str, DHTError | None]) -> None:
         self._retry_ms = {name: at for name, at in self._retry_ms.items() if name in self._view.settings.ticks}
