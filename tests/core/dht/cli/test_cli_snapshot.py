@@ -20,7 +20,7 @@ import structlog.testing
 from certificates import Certificates
 from cluster import Cluster
 from redis_callers import Caller, quiet
-from waiting import HANG_S, NEVER_S, until
+from waiting import until
 
 from agi.core.dht import DHTClient, SyncDHTClient, errors, system
 from agi.core.dht.backup import merge
@@ -638,18 +638,6 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
     assert not list(tmp_path.glob("node*/snapshots/*"))
     refused(await command(*restoring, "--connect", tmp_path / "state"), errors.KeyFileUnusable, "use --into")
     assert not (tmp_path / "state").exists()
-
-
-async def test_monitoring_does_not_wait_for_an_address_that_drops_packets():
-    find = Connections._find
-
-    async def only_n0(self, connection, handler):
-        return await (find(self, connection, handler) if connection.node.node_id == "n0" else asyncio.Future())
-
-    async with Cluster(2) as cluster:
-        with mock.patch.object(Connections, "_find", only_n0):
-            session = (await cluster.client(0))._core.live()
-            assert (await asyncio.wait_for(session.query("n1", "stats", b"", NEVER_S), HANG_S))["node_id"] == "n1"
 
 
 async def test_a_snapshot_waits_for_the_client_to_reconnect(nodes_on_disk):

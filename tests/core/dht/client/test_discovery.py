@@ -7,11 +7,13 @@ import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import CLOCK, LOST, Cluster
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
+from agi.core.dht.client.cluster.connections import Connections
 from agi.core.dht.client.cluster.diagnose import diagnose_address
 from agi.core.dht.client.core.topology import TopologyTracker
 from agi.core.dht.errors import ProtocolMismatch
@@ -79,6 +81,18 @@ async def test_a_hung_first_address_hardly_delays_connecting() -> None:
         began = CLOCK.monotonic()
         client = await cluster.client(fresh=True)
         assert CLOCK.monotonic() - began < 1.5 and await client.get("k") is None
+
+
+async def test_monitoring_does_not_wait_for_an_address_that_drops_packets() -> None:
+    find = Connections._find
+
+    async def only_n0(self, connection, handler):
+        return await (find(self, connection, handler) if connection.node.node_id == "n0" else asyncio.Future())
+
+    async with Cluster(2) as cluster:
+        with mock.patch.object(Connections, "_find", only_n0):
+            session = (await cluster.client(0))._core.live()
+            assert (await asyncio.wait_for(session.query("n1", "stats", b"", 3), 3))["node_id"] == "n1"
 
 
 async def test_addresses_may_be_one_comma_separated_string() -> None:
