@@ -143,7 +143,7 @@ class ReferenceQueue:
 
     def changing(self, now: float, **changes: float) -> None:
         rules = replace(self._rules[-1][0], **changes)  # type: ignore[arg-type]  # A bool is a float.
-        if rules != self._rules[-1][0]:  # A rate that is lifted and set again starts anew.
+        if rules != self._rules[-1][0]:  # A rate that is lifted and set again starts afresh.
             self._last_rules = []
         self._rules.append((rules, math.inf))
         self.changed_at = now

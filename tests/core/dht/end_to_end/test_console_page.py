@@ -240,7 +240,7 @@ async def test_a_button_cancels_a_job(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
 @pytest.mark.timeout(300)
-async def test_the_search_box_searches_the_chosen_collection_anew_each_time(tmp_path: Path) -> None:
+async def test_the_search_box_searches_the_chosen_collection_each_time(tmp_path: Path) -> None:
     async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
         client = await cluster.client(timeout=WAIT_S)
         first, second = [await client.collection(name, language="simple") for name in ("first:", "second:")]
