@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
-import threading
-import time
 from pathlib import Path
 from urllib.request import urlopen
 
 import numpy as np
 import pytest
+from waiting import blocking_until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api.search import NewItem
@@ -81,10 +80,7 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def wait_for_process(vectors: FaissVectors) -> None:
-    until = time.monotonic() + 60
-    while vectors._found(CENTRES[0].astype(np.float32), 1, 3000, None) is None:
-        assert time.monotonic() < until
-        threading.Event().wait(0.05)
+    blocking_until(lambda: vectors._found(CENTRES[0].astype(np.float32), 1, 3000, None) is not None, every_s=0.05)
 
 
 def is_same(mine: tuple[np.ndarray, np.ndarray] | None, exact: tuple[np.ndarray, np.ndarray]) -> bool:
@@ -116,11 +112,7 @@ def test_all_ties_are_returned_even_if_the_helper_cannot_name_them(copies: int, 
     vectors, tied = near_centres(rng, 3000), np.sort(rng.permutation(3000)[:copies])
     vectors[tied] = query = near_centres(rng, 1)[0]
     mine.put(range(3000), vectors)
-    until = time.monotonic() + 60
-    while not mine.has_process:
-        assert time.monotonic() < until
-        threading.Event().wait(0.05)
-        mine.search(query, 10, 3000, None)
+    blocking_until(lambda: mine.search(query, 10, 3000, None) and mine.has_process, every_s=0.05)
     assert mine.search(query, 10, 3000, None)[0].tolist() == tied.tolist() and mine.has_process
 
 

@@ -11,7 +11,6 @@ import random
 import subprocess
 import sys
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 
 import optuna
@@ -20,6 +19,7 @@ from optuna.exceptions import StorageInternalError
 from optuna.storages import JournalStorage, RDBStorage, RetryFailedTrialCallback
 from optuna.storages.journal._storage import JournalOperation
 from optuna.testing.pytest_storages import StorageTestCase
+from waiting import blocking_until
 
 from agi.core.dht.integrations import optuna as module
 from agi.core.dht.integrations.optuna import BUFFERED_OPS, DELETE_STUDY, SET_PARAM, DHTJournalBackend, DHTStorage
@@ -88,9 +88,7 @@ def test_parameter_soon_becomes_visible_to_other_workers(nodes, prefix):
 
     def objective(trial):
         trial.suggest_float("x", 0, 1)
-        until = time.monotonic() + 30
-        while not other.trials[0].params:
-            assert time.monotonic() < until
+        blocking_until(lambda: other.trials[0].params, "the other worker sees the parameter")
         return 1.0
 
     study.optimize(objective, n_trials=1)
@@ -349,10 +347,7 @@ def test_a_preempted_trial_is_failed_and_retried_as_with_a_database(nodes, prefi
             assert states() == ["RUNNING", "RUNNING"]
         finally:
             worker.kill()
-    until = time.monotonic() + 60
-    while states() != ["RUNNING", "FAIL", "WAITING"]:
-        assert time.monotonic() < until
-        threading.Event().wait(0.2)
+    blocking_until(lambda: states() == ["RUNNING", "FAIL", "WAITING"], "the trial is retried", every_s=0.2)
     study = pickle.loads(pickle.dumps(study))
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
     _, failed, retried = study.trials

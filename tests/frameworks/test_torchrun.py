@@ -19,6 +19,7 @@ from torch.distributed import DistNetworkError, DistStoreError, PrefixStore
 from torch.distributed.elastic.rendezvous import RendezvousClosedError, RendezvousConnectionError, RendezvousParameters
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 from torch.distributed.launcher import LaunchConfig
+from waiting import blocking_until
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.integrations.torchrun import AgentStore, DHTRendezvousBackend
@@ -163,11 +164,10 @@ def test_an_agent_that_never_got_a_slot_reports_it(nodes, prefix):
     first, late = get_rendezvous_handler(job), get_rendezvous_handler(job)
     first.next_rendezvous()
     with ThreadPoolExecutor(1) as pool:
-        joining, end = pool.submit(late.next_rendezvous), time.monotonic() + 90
-        try:
-            while not first.is_closed() and not first._state_holder.state.redundancy_list:  # `is_closed` refreshes it.
-                assert time.monotonic() < end and not joining.done()
-                time.sleep(0.1)  # noqa: TID251  # torch signals nothing
+        joining, holder = pool.submit(late.next_rendezvous), first._state_holder
+        try:  # `is_closed` refreshes the state.
+            blocking_until(lambda: joining.done() or first.is_closed() or holder.state.redundancy_list, every_s=0.1)
+            assert not joining.done()
         finally:
             first.shutdown()
         with pytest.raises(RendezvousClosedError, match="ended before a slot became free"):

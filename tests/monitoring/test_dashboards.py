@@ -18,6 +18,7 @@ from typing import Any
 
 import pytest
 import yaml
+from waiting import result_of, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
@@ -70,15 +71,11 @@ class Prometheus:
                 error.close()
                 return False
 
-        async with asyncio.timeout(60):
-            while not await asyncio.to_thread(answers):  # noqa: ASYNC110  # there is no event to wait on
-                await asyncio.sleep(0.1)
+        await until(lambda: asyncio.to_thread(answers), "Prometheus is ready", every_s=0.1)
 
     async def until(self, query: str) -> None:
         """Waits until a query has a result."""
-        async with asyncio.timeout(60):
-            while not (await self.ask("/api/v1/query", query=query))["result"]:  # noqa: ASYNC110  # there is no event to wait on
-                await asyncio.sleep(0.2)
+        await result_of(lambda: self.ask("/api/v1/query", query=query), lambda answer: answer["result"])
 
 
 @contextlib.asynccontextmanager

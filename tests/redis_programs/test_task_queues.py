@@ -19,12 +19,13 @@ import pytest
 import redis
 import redis_lock
 from limits import RateLimitItemPerMinute, storage, strategies
+from waiting import HANG_S
 
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from conftest import SETTINGS, port_of
 
 COUNT = 30
-LONGEST_S = 40.0
+LONGEST_S = HANG_S
 DATABASES = itertools.count(1)
 
 

@@ -17,7 +17,7 @@ import agi.core.dht
 PACKAGE = "agi.core.dht"
 PRIVATE_OR_PATCH = r"_[a-zA-Z]\w*|patch|setattr"
 HOW_IT_RUNS = "real_time|fresh_interpreter"
-HANG_LIMITS = {"HANG_S", "PATIENT_S", "SOON_S", "START_S", "WAIT_S"}
+HANG_LIMITS = {"DEADLINE_S", "HANG_S", "LONGEST_S", "PATIENT_S", "SOON_S", "START_S", "WAIT_S"}
 HANG_LIMIT = (
     r"((?:asyncio\.timeout|\.wait|\.join)\((?:timeout=)?"
     r"|(?:\.wait_for|\.communicate|subprocess\.\w+)\(.*?(?:, |timeout=))"
@@ -61,7 +61,7 @@ class Statement:
         if self.defines and self.defines <= HANG_LIMITS:
             return ""
         code = re.sub(rf"(?m)^@pytest\.mark\.(?:{HOW_IT_RUNS})\n", "", ast.unparse(self.node))
-        code = re.sub(HANG_LIMIT, r"\1...)", code)
+        code = re.sub(HANG_LIMIT, r"\1...)", code).replace("WAIT_S", "HANG_S")
         return re.sub(r'(?ms)^ *""".*?"""$', "", code)
 
 

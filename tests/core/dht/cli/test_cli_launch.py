@@ -15,7 +15,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from waiting import blocking_until
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht import AccessDenied, ConnectFailed, IdentityRefused
 from agi.core.dht.cli import subprocesses
@@ -220,7 +220,7 @@ def test_a_warning_spares_the_workers_of_the_program(helpers: Any, tmp_path: Pat
 
 @pytest.mark.parametrize("trap", ["", "trap 'exit 0' USR1;"], ids=["killed", "trapped"])
 def test_a_warning_reaches_what_the_program_leaves_behind(tmp_path: Path, trap: str) -> None:
-    saved, deadline = tmp_path / "saved", time.monotonic() + 10
+    saved, deadline = tmp_path / "saved", time.monotonic() + HANG_S
     inner = f"trap 'touch {saved}; exit' USR1; kill -USR1 {os.getpid()}; while :; do sleep 0.05; done"
     command = ["sh", "-c", f"{trap} ({inner}) & wait"]
     result = subprocesses.run(command, os.environ, lambda: time.monotonic() < deadline, 0.0, [signal.SIGUSR1])

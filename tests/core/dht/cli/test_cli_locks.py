@@ -17,7 +17,7 @@ from unittest import mock
 
 import msgspec
 import pytest
-from waiting import HANG_S, NEVER_S
+from waiting import HANG_S, NEVER_S, blocking_until
 
 from agi.core.dht import SyncDHTClient, system
 from agi.core.dht.cli import subprocesses
@@ -182,11 +182,13 @@ def test_a_single_attempt_acquires_the_lock_of_a_killed_holder(dht: Any, helpers
         child.kill()
         child.wait(HANG_S)
         os.kill(orphan, signal.SIGKILL)
-    codes = [dht("lock", "c:cron", "--ttl", "2", "--timeout", "0", "--", "true").code]
-    until = time.monotonic() + 20
-    while codes[-1] and time.monotonic() < until:
-        codes.append(dht("lock", "c:cron", "--ttl", "2", "--timeout", "0", "--", "true").code)
-    assert codes[-1] == 0 and set(codes[:-1]) <= {30}, codes
+
+    def attempt() -> bool:
+        code = dht("lock", "c:cron", "--ttl", "2", "--timeout", "0", "--", "true").code
+        assert code in (0, 30)
+        return code == 0
+
+    blocking_until(attempt)
 
 
 def test_signal_terminates_the_command_and_releases_the_lock(dht: Any, helpers: Any, cluster: Any) -> None:
@@ -326,8 +328,8 @@ def test_orphans_cannot_keep_the_lock_for_ever(
 ) -> None:
     monkeypatch.setattr(subprocesses, "LINGER_S", linger_s)
     monkeypatch.setattr(subprocesses, "KILLED_S", 0.1)
-    pid, deadline = tmp_path / "pid", time.monotonic() + 10
-    script = f"trap '' INT; sleep 60 & echo $! > {pid}; {ending}"
+    pid, deadline = tmp_path / "pid", time.monotonic() + HANG_S
+    script = f"trap '' INT; sleep {NEVER_S:.0f} & echo $! > {pid}; {ending}"
     before = signal.signal(signal.SIGINT, lambda *_: None)  # The tests may run with SIGINT ignored.
     try:
         result = subprocesses.run(["sh", "-c", script], os.environ, lambda: time.monotonic() < deadline, 0.1)
@@ -377,7 +379,7 @@ def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:
         assert child.stdin is not None and child.stdout is not None
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(signal.SIGHUP)
-        assert child.communicate(b"\n", timeout=30)[0] == b"done\n" and child.returncode == 0
+        assert child.communicate(b"\n", timeout=HANG_S)[0] == b"done\n" and child.returncode == 0
 
 
 # --- at a terminal
@@ -426,7 +428,7 @@ class Terminal:
     def shows(self, what: bytes) -> bytes:
         """Waits for a text, and returns the rest of its line."""
         while b"\n" not in self._shown.partition(what)[2]:
-            ready, _, _ = select.select([self._typed], [], [], 30)
+            ready, _, _ = select.select([self._typed], [], [], HANG_S)
             assert ready, self._shown
             try:
                 self._shown += os.read(self._typed, 4096)
@@ -436,9 +438,14 @@ class Terminal:
         return rest.strip()
 
     def close(self) -> None:
+        """Ends the whole session, because a hang-up would leave the processes that are stopped or ignore it."""
+        for pid in map(int, subprocess.check_output(["ps", "-A", "-o", "pid="], timeout=HANG_S).split()):
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                if os.getsid(pid) == self.process.pid:
+                    os.kill(pid, signal.SIGKILL)
         self.process.kill()
         self.process.wait()
-        os.close(self._typed)  # This hangs up the processes that are left.
+        os.close(self._typed)
 
 
 @pytest.fixture

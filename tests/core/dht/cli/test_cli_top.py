@@ -11,15 +11,12 @@ import signal
 import struct
 import subprocess
 import termios
-import threading
-import time
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from waiting import HANG_S
+from waiting import HANG_S, blocking_until
 
-WAIT_S = 30.0
 ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
@@ -56,11 +53,17 @@ class Terminal:
 
     def until(self, text: bytes) -> bytes:
         """Returns what was written up to this text."""
-        deadline = time.monotonic() + WAIT_S
-        while text not in self.seen:
-            assert time.monotonic() < deadline, self.seen[-2000:]
-            if select.select([self.side], [], [], 0.1)[0]:
+
+        def has_appeared() -> bool:
+            while text not in self.seen and select.select([self.side], [], [], 0)[0]:
                 self.seen += os.read(self.side, 65536)
+            return text in self.seen
+
+        try:
+            blocking_until(has_appeared, f"the terminal shows {text!r}")
+        except TimeoutError as error:
+            error.add_note(f"it shows {self.seen[-2000:]!r}")
+            raise
         found, _, self.seen = self.seen.partition(text)
         return found
 
@@ -84,10 +87,7 @@ def terminal(cluster: Any, helpers: Any) -> Iterator[Terminal]:
 
 def _is_as_before(terminal: Terminal) -> bool:
     terminal.until(LEAVE)
-    deadline = time.monotonic() + WAIT_S
-    while termios.tcgetattr(terminal.other) != terminal.before and time.monotonic() < deadline:
-        threading.Event().wait(0.01)
-    return termios.tcgetattr(terminal.other) == terminal.before
+    return blocking_until(lambda: termios.tcgetattr(terminal.other) == terminal.before, "the settings are restored")
 
 
 def test_key_presses_sort_and_quit(terminal: Terminal) -> None:

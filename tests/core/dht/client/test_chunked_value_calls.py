@@ -12,6 +12,7 @@ from cluster import WAIT_S, Cluster, ThreadedCluster
 from node.served import failure, serving
 from node.test_console import _ask, _console
 from redis_callers import Caller
+from waiting import HANG_S
 from wine import large_grpc_messages
 
 from agi.core.dht import (
@@ -349,7 +350,7 @@ async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None
 @large_grpc_messages
 async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, stub, middle = await cluster.client(timeout=WAIT_S), served.stub, b"ab" * 600_000
+        client, stub, middle = await cluster.client(timeout=HANG_S), served.stub, b"ab" * 600_000
         await client.put(KEY, OLD, ttl_seconds=100)
         await client.put_large("v:m", middle)
         assert same((await stub.Get(pb.GetRequest(key="v:m"))).record.value, middle)

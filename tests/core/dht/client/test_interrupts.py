@@ -24,7 +24,7 @@ from agi.core.dht.integrations.cache_base import harmless
 pytestmark = [pytest.mark.posix, pytest.mark.real_time]
 
 ERRORS = [KeyboardInterrupt, TimeoutError, SystemExit]
-WAIT_S = 20
+WAIT_S = HANG_S
 ARGUMENTS = {
     **dict.fromkeys(["key", "name", "prefix", "node_id", "trace_id", "text"], "k"),
     **dict.fromkeys(["value", "body", "data"], b"1"),

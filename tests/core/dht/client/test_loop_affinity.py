@@ -92,7 +92,7 @@ def test_event_loop_may_move_to_another_thread() -> None:
         thread = threading.Thread(target=loop.run_forever)
         thread.start()
         for call in (client.put("k", b"1"), client.get("k"), client.incr("n"), client.close()):
-            asyncio.run_coroutine_threadsafe(call, loop).result(WAIT_S)
+            asyncio.run_coroutine_threadsafe(call, loop).result(HANG_S)
         loop.call_soon_threadsafe(loop.stop)
         thread.join(HANG_S)
     finally:

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from cluster import WAIT_S, ThreadedCluster, press_ctrl_c
+from cluster import ThreadedCluster, press_ctrl_c
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
@@ -121,7 +121,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
 ) -> None:
     old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
     client.put("wide", old, consistency="ALL")
-    wrong = runner_of(client)(client._core.read_quorum("wide", WAIT_S))
+    wrong = runner_of(client)(client._core.read_quorum("wide", HANG_S))
     client.put("wide", new, consistency="ALL")
     calls = _loop_calls(client, monkeypatch)
 
@@ -153,7 +153,7 @@ def test_many_threads_lose_nothing(client: SyncDHTClient) -> None:
 
     with concurrent.futures.ThreadPoolExecutor(6) as pool:
         for done in [pool.submit(work, f"t{i}") for i in range(6)]:
-            done.result(WAIT_S)
+            done.result(HANG_S)
 
 
 def _deafen(nodes: ThreadedCluster, deaf: dict[int, bool]) -> None:
@@ -247,7 +247,7 @@ def test_a_node_that_restarts_fails_no_call(client: SyncDHTClient, nodes: Thread
             nodes.run(nodes.cluster.up(1))
         finally:
             ended.set()
-        done.result(WAIT_S)
+        done.result(HANG_S)
 
 
 @pytest.mark.posix

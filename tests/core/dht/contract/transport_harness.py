@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import asyncio
 import contextlib
-import os
 import socket
 import ssl
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +14,8 @@ from typing import Any
 import msgspec
 import pytest
 from certificates import Certificates
-from waiting import until as until  # The tests of earlier releases import it from here.
+from waiting import HANG_S  # The tests of earlier releases import it from here.
+from waiting import until as until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Message, Ping, Put, Query
@@ -26,7 +26,7 @@ from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.ucx import UcxUnusable
 from agi.core.dht.transport.ucx_links import UcxLink, UcxTransport
 
-DEADLINE_S = 20.0 * float(os.environ.get("TEST_PATIENCE", "1"))
+DEADLINE_S = HANG_S
 """The timeout for every wait in a test, far above the usual duration. An emulated machine needs a longer one."""
 PATIENT = {"ping_interval_s": 5.0, "idle_timeout_s": 60.0}
 """Timeouts too long to affect a test."""

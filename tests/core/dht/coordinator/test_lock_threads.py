@@ -6,8 +6,9 @@ import threading
 from collections.abc import Iterator
 
 import pytest
-from cluster import WAIT_S, ThreadedCluster
+from cluster import ThreadedCluster
 from test_locks import Clock
+from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import Fence, FenceRejected, InvalidRequest, InvalidTTL, LockHeld, LockLost
 from agi.core.dht.runtime.signal_handlers import Wakeup
@@ -75,11 +76,11 @@ def test_an_interrupt_at_the_end_of_a_block_leaves_no_lock_behind(
     busy = threading.Event()
     with nodes.client() as client, nodes.client() as other:
         try:
-            with pytest.raises(KeyboardInterrupt), monkeypatch.context() as patch, client.lock("x"):
+            with pytest.raises(KeyboardInterrupt), monkeypatch.context() as patch, client.lock("x", ttl=NEVER_S):
                 assert client._loop is not None
-                client._loop._loop.call_soon_threadsafe(busy.wait, WAIT_S)
+                client._loop._loop.call_soon_threadsafe(busy.wait, HANG_S)
                 patch.setattr(Wakeup, "wait", interrupted)
         finally:
             busy.set()
-        with other.lock("x", timeout=WAIT_S / 2) as lock:
+        with other.lock("x", timeout=HANG_S) as lock:
             lock.check()

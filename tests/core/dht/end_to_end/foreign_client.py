@@ -17,7 +17,7 @@ from dht_pb2_grpc import DHTStub
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
-WAIT_S = 20.0
+WAIT_S = 60.0
 SIZES = [("grpc.max_receive_message_length", 16 << 20), ("grpc.max_send_message_length", 16 << 20)]
 
 

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 from cluster import CLOCK, Cluster
+from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -152,7 +153,7 @@ async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
         yield tab
     finally:
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(10):
+            async with asyncio.timeout(HANG_S):
                 await process.communicate(b"")  # The browser exits when its input ends.
         if process.returncode is None:
             process.kill()

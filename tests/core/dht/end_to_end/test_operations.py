@@ -15,7 +15,7 @@ from waiting import HANG_S, result_of
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
 
-WAIT_S = 20.0
+WAIT_S = HANG_S
 
 
 def _get(address: str, page: str) -> tuple[int, str]:

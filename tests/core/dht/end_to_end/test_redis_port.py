@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,6 +18,7 @@ import redis
 from certificates import Certificates
 from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from agi.core.dht.protocol.access import USER, Principal
@@ -26,7 +26,7 @@ from agi.core.dht.redis.resp.parser import HTTP_ANSWER, TLS_ANSWER
 from agi.core.dht.security.authority import authority_for_users
 
 pytestmark = pytest.mark.heavy
-WAIT_S = 20.0
+WAIT_S = HANG_S
 AGI_DHT = Path(sys.executable).with_name("agi-dht")
 PATIENT, ONCE = Retry(ConstantBackoff(0.1), 100), Retry(NoBackoff(), 0)
 
@@ -148,10 +148,8 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
         for turn in range(300):
             if turn == 100:
                 cluster.kill(0)
-                until = time.monotonic() + 10
                 with pytest.raises(redis.ConnectionError):
-                    while alone.ping() and time.monotonic() < until:
-                        pass  # The sidecar exits once it notices that its node is gone.
+                    blocking_until(lambda: not alone.ping(), "the sidecar notices that its node is gone, and exits")
             assert named.set("k", turn) and named.get("k") == b"%d" % turn
             assert sharded.set(f"k{turn}", turn) and sharded.get(f"k{turn}") == b"%d" % turn
             assert watched.incr("n") == turn + 1

@@ -17,7 +17,7 @@ from waiting import HANG_S
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ConnectFailed
 
-START_S = 20.0
+START_S = HANG_S
 
 
 @pytest.fixture

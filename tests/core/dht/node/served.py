@@ -12,6 +12,7 @@ import grpc
 import pytest
 from cluster import LOST, Cluster
 from grpc import aio
+from waiting import HANG_S
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.grpc.messages import ServiceCall
@@ -30,7 +31,7 @@ UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 UNKNOWN = grpc.StatusCode.UNKNOWN
 EXHAUSTED = grpc.StatusCode.RESOURCE_EXHAUSTED
 FAILED = grpc.StatusCode.FAILED_PRECONDITION
-PATIENT_S = 10.0
+PATIENT_S = HANG_S
 """The deadline of calls that must succeed."""
 LONG = "k" * (KEY_BYTES_MAX + 1)
 BIG = b"x" * (VALUE_BYTES_MAX + 1)

@@ -12,6 +12,7 @@ import msgspec
 import pytest
 from certificates import Certificates
 from cluster import CLOCK, WAIT_S, Cluster
+from waiting import HANG_S
 
 from agi.core.dht.node.http import console as module
 from agi.core.dht.node.http.console import Console
@@ -51,7 +52,7 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
         path = f"/console/cancel?queue=q&id={handle.id}"
 
         def send(method: str, target: str, headers: dict[str, str]) -> int:
-            with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=WAIT_S)) as connection:
+            with closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=HANG_S)) as connection:
                 connection.request(method, target, headers=headers)
                 with connection.getresponse() as response:
                     assert response.getheader("access-control-allow-origin") is None

@@ -9,9 +9,9 @@ from typing import Any
 import grpc
 import msgspec
 import pytest
-from cluster import WAIT_S, Cluster
+from cluster import Cluster
 from served import failure, serving
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import JobCancelled
 from agi.core.dht.node.grpc import jobs
@@ -29,7 +29,7 @@ async def test_a_python_worker_runs_a_job_that_grpc_submits_and_follows() -> Non
         (job_id,) = {each.id for each in await asyncio.gather(*(stub.SubmitJob(request) for _ in range(3)))}
         assert (await queue.submit(b"again", key="k")).id == job_id
         assert (await queue.status()).waiting == 2
-        job = await queue.take(timeout=WAIT_S)
+        job = await queue.take(timeout=HANG_S)
         assert job is not None and (job.id, job.body) == (job_id, b"urgent")
         await job.report({"epoch": 3})
         running = await stub.GetJob(pb.GetJobRequest(queue="q", id=job_id, wait_ms=1))
@@ -60,9 +60,9 @@ async def test_grpc_cancels_a_job_of_a_python_handle() -> None:
 async def test_a_large_result_is_returned_whole_or_its_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     result = random.Random(1).randbytes(9 << 20)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        queue, stub = (await cluster.client(timeout=WAIT_S)).queue("q"), served.stub
+        queue, stub = (await cluster.client(timeout=HANG_S)).queue("q"), served.stub
         request = pb.GetJobRequest(queue="q", id=(await queue.submit(b"job")).id)
-        job = await queue.take(timeout=WAIT_S)
+        job = await queue.take(timeout=HANG_S)
         assert job is not None
         await job.done(result)
         found = await stub.GetJob(request, timeout=60)

@@ -101,7 +101,7 @@ async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         client, following = await cluster.client(), served.stub.NextJob
         waiting = following(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
-        steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
+        steps = QueueSteps(NodeQueueStore(cluster.node(0), HANG_S), QueueKeys("q"), 5)
         await until_waiting(steps, 1)
         assert await client.delete(steps.keys.worker("a"))  # As if the lease had expired.
         await served.stub.AddJobs(pb.AddJobsRequest(queue="q", bodies=[b"pay"]))
@@ -129,7 +129,7 @@ async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served, asyncio.timeout(HANG_S):
         request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=int(1000 * NEVER_S))
         waiting = served.stub.NextJob(request, timeout=NEVER_S)
-        steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
+        steps = QueueSteps(NodeQueueStore(cluster.node(0), HANG_S), QueueKeys("q"), 5)
         await until_waiting(steps, 1)
         if ends == "node":
             served.service.withdraw()

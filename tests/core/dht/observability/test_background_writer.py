@@ -9,12 +9,13 @@ from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
+from waiting import HANG_S
 
 from agi.core.dht.observability import background_writer as module
 from agi.core.dht.observability import log_rotation, logs
 from agi.core.dht.observability.background_writer import TEXTS_MAX, TextStream, Writer
 
-WAIT_S = 20.0
+WAIT_S = HANG_S
 
 
 @pytest.fixture

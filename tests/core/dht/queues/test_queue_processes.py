@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from certificates import Certificates
 from cluster import Cluster, ThreadedCluster
+from waiting import HANG_S
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.queues.queue import restore_head
@@ -20,7 +21,7 @@ from agi.core.dht.protocol.registers.queues import QueueHead
 from agi.core.dht.protocol.registers.queues import pack as pack_head
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 
-WAIT_S = 40
+WAIT_S = HANG_S
 PRELUDE = """
 import asyncio, ctypes, os, signal, sys, threading, time
 from agi.core.dht import DHTClient, SyncDHTClient

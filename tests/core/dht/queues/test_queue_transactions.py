@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 from cluster import WAIT_S, Cluster
 from queue_scenarios import run_all
+from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import InvalidRequest, TimedOut, Transaction
 from agi.core.dht.client.api import transactions
@@ -53,8 +54,8 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
 ) -> None:
     """Together they write more outbox entries than one commit can have."""
     for module in (groups, transactions):
-        monkeypatch.setattr(module, "FUNCTION_S", 10 * WAIT_S)
-    monkeypatch.setattr(effects, "RELAY_WAIT_S", WAIT_S)
+        monkeypatch.setattr(module, "FUNCTION_S", NEVER_S)
+    monkeypatch.setattr(effects, "RELAY_WAIT_S", HANG_S)
     async with Cluster(nodes, factor=nodes) as cluster:
         client = await cluster.client()
         queue, count = client.queue("jobs"), 2 * KEYS_MAX
@@ -66,7 +67,7 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
                 raise LookupError
 
         client._steps.groups.use([b"orders"])  # As if a commit were in progress, so that all of them queue.
-        calls = [client.transact(functools.partial(order, number), timeout=3 * WAIT_S) for number in range(count)]
+        calls = [client.transact(functools.partial(order, number), timeout=HANG_S) for number in range(count)]
         ordering = asyncio.gather(*calls, return_exceptions=True)
         await asyncio.sleep(0)
         client._steps.groups.free([b"orders"], None)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from waiting import HANG_S
+
 from agi.core.dht.errors import DHTError, Overloaded
 from agi.core.dht.observability.metrics import Metrics
 from agi.core.dht.replica.committer import Committer
@@ -13,7 +15,7 @@ from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.memory import MemoryStore
 
-WAIT_S = 10.0
+WAIT_S = HANG_S
 
 
 class _Store(MemoryStore):

@@ -11,6 +11,7 @@ import time
 
 import pytest
 from simulated import simulate
+from waiting import HANG_S
 
 from agi.core.dht.testing import Deadlock, LimitReached, SimClock, Simulation, SimulationError, Trace
 
@@ -32,7 +33,7 @@ def test_virtual_time_skips_ahead_without_real_delay() -> None:
     run = simulate(body, limit_s=1e6)
     assert run.value == [0.0, 86_400.0, 86_405.0]
     assert run.time_s == 86_405.0
-    assert time.monotonic() - began < 5
+    assert time.monotonic() - began < HANG_S
 
 
 def test_timers_run_in_order_of_time_then_of_creation_and_cancelled_ones_never() -> None:

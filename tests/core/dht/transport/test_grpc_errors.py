@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import grpc
 import pytest
 from grpc import aio
+from waiting import HANG_S
 from wine import large_grpc_messages
 
 from agi.core.dht import errors
@@ -24,7 +25,7 @@ from agi.core.dht.transport.grpc_status import abort, to_status
 from agi.core.dht.types import FRAME_BYTES_MAX, VALUE_BYTES_MAX
 
 pytestmark = pytest.mark.real_time
-DEADLINE_S = 20.0
+DEADLINE_S = HANG_S
 """The timeout of every call."""
 KINDS = [getattr(errors, name) for name in errors.__all__ if name != "from_wire"]
 STATUS = {
