@@ -335,7 +335,7 @@ async def test_bad_input_is_refused_and_changes_nothing() -> None:
         cluster.rule(
             lambda src, dst, m: sent.append(m) if src == "client" and isinstance(m, Get | Put | Delete) else None
         )
-        for bad in ["", "x" * (KEY_BYTES_MAX + 1), "\ud800", b"k", 7, None]:
+        for bad in ["", "x" * (KEY_BYTES_MAX + 1), "ü" * (KEY_BYTES_MAX // 2 + 1), "\ud800", b"k", 7, None]:
             for call in (client.get, client.exists, client.get_entry, client.delete, client.locate):
                 with pytest.raises(InvalidKey):
                     await call(bad)  # type: ignore[operator]
@@ -346,7 +346,7 @@ async def test_bad_input_is_refused_and_changes_nothing() -> None:
                     await many(["k", bad])  # type: ignore[list-item, operator]
             with pytest.raises(InvalidKey):
                 await client.put_many({"k": b"2", bad: b"2"})  # type: ignore[dict-item]
-        for value in ["text", 1, None, [b"2"]]:
+        for value in ["text", 1, None, [b"2"], memoryview(bytes(2 * VALUE_BYTES_MAX + 2))[::2]]:
             with pytest.raises(InvalidValue):
                 await client.put("k", value)  # type: ignore[arg-type]
             with pytest.raises(InvalidValue):
@@ -359,8 +359,9 @@ async def test_bad_input_is_refused_and_changes_nothing() -> None:
         for level in ["TWO", 9, "", 2.0]:
             with pytest.raises(InvalidConsistency):
                 await client.put("k", b"2", consistency=level)  # type: ignore[arg-type]
-            with pytest.raises(InvalidConsistency):
-                await client.scan("k", consistency=level)  # type: ignore[arg-type]
+            for read in (client.get, client.scan):
+                with pytest.raises(InvalidConsistency):
+                    await read("k", consistency=level)  # type: ignore[operator]
         for timeout in [0, -1, float("nan"), 1e9, "1", True]:
             with pytest.raises(InvalidRequest):
                 await client.put("k", b"2", timeout=timeout)  # type: ignore[arg-type]
@@ -414,7 +415,7 @@ async def test_connect_without_addresses_uses_the_environment(monkeypatch: pytes
 
 async def test_a_client_of_another_cluster_is_refused() -> None:
     async with Cluster(1, factor=1) as cluster:
-        with pytest.raises(HelloRefused, match="'dht'"):
+        with pytest.raises(HelloRefused, match="this is cluster 'dht', not 'other'"):
             await cluster.client(cluster="other")
         assert await (await cluster.client(cluster="dht")).get("k") is None
 

@@ -186,7 +186,7 @@ async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path:
         arguments = ["--port", port, "--storage", "memory", "--set", f"network.data_port={data_port}"]
         arguments += ["--set", "network.http_port=0", "--set", "network.unix_socket="]
         refusal = await refused(tmp_path, *arguments)
-        assert refusal.code == ConnectFailed.exit_code and f"127.0.0.1:{port}" in refusal.error
+        assert refusal.code == ConnectFailed.exit_code and f"127.0.0.1:{port} for the node" in refusal.error
         refusal = await refused(tmp_path, *arguments, "--port", 0)
         assert refusal.code == ConnectFailed.exit_code and f"127.0.0.1:{data_port}" in refusal.error
         async with node(tmp_path, *arguments, "--set", "network.reuse_port=true") as running:

@@ -14,7 +14,7 @@ from contract.storage_harness import redis_server
 from effects import effect_of, failure, get, put, store_of_config
 from end_to_end.process_harness import ANY_PORTS, asking, node, refused
 from redis.asyncio import Redis
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.search import NewItem
@@ -220,15 +220,18 @@ async def test_redis_url_selects_the_server(tmp_path: Path) -> None:
 async def test_node_waits_for_its_data_directory_to_be_unlocked(tmp_path: Path) -> None:
     arguments = ["--node-id", "n", "--path", tmp_path / "data"]
     async with AsyncExitStack() as before:
-        await before.enter_async_context(node(tmp_path, *arguments, storage="rocksdb"))
+        running = await before.enter_async_context(node(tmp_path, *arguments, storage="rocksdb"))
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *arguments)
-        assert ended.code == FolderUnusable.exit_code
+        assert ended.code == FolderUnusable.exit_code and str(tmp_path / "data") in ended.error
         assert "another process on this or another host has this directory open; give each node its own" in ended.error
         waits = ["--set", "storage.lock_wait_ms=60000"]
         after = asyncio.create_task(_served(tmp_path, *arguments, *waits))
         log = tmp_path / "after.log"
         await until(lambda: log.exists() and "waiting_for_data_folder" in log.read_text())
         assert not after.done()
+        async with DHTClient(timeout=HANG_S) as client:
+            await client.connect([running.address])
+            await client.put("k", b"v")
     await after
 
 

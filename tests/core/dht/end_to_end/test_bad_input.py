@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import struct
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
@@ -26,13 +26,6 @@ from agi.core.dht.errors import (
     DHTError,
     FolderMismatch,
     FolderUnusable,
-    HelloRefused,
-    InvalidAddress,
-    InvalidConsistency,
-    InvalidKey,
-    InvalidRequest,
-    InvalidTTL,
-    InvalidValue,
     ProtocolMismatch,
 )
 from agi.core.dht.protocol.wire.messages import Get, Hello, Put
@@ -40,7 +33,7 @@ from agi.core.dht.transport.base import IDLE_TIMEOUT_S
 from agi.core.dht.transport.codec import MAGIC, encode
 from agi.core.dht.transport.handshake import greet
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import FRAME_BYTES_MAX, KEY_BYTES_MAX, PROTOCOL_VERSION, VALUE_BYTES_MAX, Consistency
+from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, Consistency
 
 
 async def serves(running: NodeProcess, keys: int = 0) -> None:
@@ -128,14 +121,6 @@ async def test_directory_of_another_node_or_cluster_is_refused(tmp_path: Path) -
     async with node(tmp_path, *mine, storage="rocksdb") as running:  # None of them harmed the node.
         async with asking(running.data_address) as asker:
             assert (await asker.until_status(lambda status: status["ready"]))["keys"] == 1
-        await serves(running)
-
-
-async def test_second_process_on_one_directory_is_refused(tmp_path: Path) -> None:
-    mine = ["--node-id", "mine", "--path", tmp_path / "data"]
-    async with node(tmp_path, *mine, storage="rocksdb") as running:
-        ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *mine)
-        assert ended.code == FolderUnusable.exit_code and str(tmp_path / "data") in ended.error
         await serves(running)
 
 
@@ -339,60 +324,3 @@ async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: py
 
 
 # --- wrong calls
-
-
-async def test_invalid_calls_raise_typed_errors_and_write_nothing(tmp_path: Path) -> None:
-    async with node(tmp_path) as running, DHTClient() as client:
-        await client.connect([running.address])
-        calls: list[tuple[type[DHTError], Callable[[], Awaitable[object]]]] = []
-        bad: object
-        for bad in ("", "k" * (KEY_BYTES_MAX + 1), "ü" * (KEY_BYTES_MAX // 2 + 1), "\ud800", b"k", 1, None):
-            calls += [
-                (InvalidKey, lambda bad=bad: client.get(bad)),
-                (InvalidKey, lambda bad=bad: client.put(bad, b"v")),
-                (InvalidKey, lambda bad=bad: client.delete(bad)),
-                (InvalidKey, lambda bad=bad: client.get_many(["good", bad])),
-                (InvalidKey, lambda bad=bad: client.put_many({"good": b"v", bad: b"v"})),
-                (InvalidKey, lambda bad=bad: client.locate(bad)),
-            ]
-        for bad in ("text", 1, None, [b"v"], memoryview(bytes(2 * VALUE_BYTES_MAX + 2))[::2]):
-            calls += [
-                (InvalidValue, lambda bad=bad: client.put("good", bad)),
-                (InvalidValue, lambda bad=bad: client.put_many({"fine": b"v", "good": bad})),
-            ]
-        for bad in (-1, float("nan"), float("inf"), 1e12, "60", True):
-            calls += [
-                (InvalidTTL, lambda bad=bad: client.put("good", b"v", ttl_seconds=bad)),
-                (InvalidTTL, lambda bad=bad: client.put_many({"good": b"v"}, ttl_seconds=bad)),
-            ]
-        for bad in ("MOST", "", 2.5, 9):
-            calls += [
-                (InvalidConsistency, lambda bad=bad: client.put("good", b"v", consistency=bad)),
-                (InvalidConsistency, lambda bad=bad: client.get("good", consistency=bad)),
-                (InvalidConsistency, lambda bad=bad: client.scan("good", consistency=bad)),
-            ]
-        for bad in (0, -1, float("nan"), "1", 1e9):
-            calls += [(InvalidRequest, lambda bad=bad: client.put("good", b"v", timeout=bad))]
-        for bad in (0, -1, 1.5):
-            calls += [(InvalidRequest, lambda bad=bad: client.scan("good", bad))]
-        for kind, call in calls:
-            with pytest.raises(DHTError) as caught:
-                await call()
-            assert type(caught.value) is kind and not caught.value.retryable and str(caught.value)
-        assert await client.scan() == []
-        await serves(running)
-
-
-async def test_client_reports_bad_addresses_and_a_wrong_cluster(tmp_path: Path) -> None:
-    async with node(tmp_path) as running:
-        for address in ("localhost", "localhost:", "localhost:0", "localhost:65536", "::1:7000", "a b:1", ""):
-            with pytest.raises(InvalidAddress):
-                await DHTClient().connect([address])
-        for addresses in ([], ""):
-            with pytest.raises(InvalidRequest):
-                await DHTClient().connect(addresses)
-        with pytest.raises(HelloRefused, match="this is cluster 'dht', not 'other'"):
-            await DHTClient(cluster="other").connect([running.address], timeout=20)
-        with pytest.raises(ConnectFailed):
-            await DHTClient().connect(["127.0.0.1:1"], timeout=0.3)
-        await serves(running)

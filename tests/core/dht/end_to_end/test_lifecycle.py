@@ -119,23 +119,6 @@ async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(t
             assert await client.get("k", consistency="ALL") == b"w"
 
 
-async def test_a_stop_and_a_kill_lose_nothing_that_was_acknowledged(tmp_path: Path) -> None:
-    """One node after the other gets SIGTERM or SIGKILL while writes go on."""
-    async with LocalCluster(3, tmp_path) as cluster, DHTClient(retry_unknown=True, timeout=20) as client:
-        await client.connect(cluster.addresses)
-        await whole(client)
-        written = 0
-        for i, how in enumerate((cluster.stop_node, cluster.kill, cluster.stop_node)):
-            await client.put_many({f"k{written + at}": b"v" for at in range(20)})
-            await how(i)
-            await client.put_many({f"k{written + 20 + at}": b"v" for at in range(20)})
-            written += 40
-            await cluster.start_node(i)
-            await whole(client)
-        found = await client.get_many([f"k{at}" for at in range(written)])
-        assert set(found.values()) == {b"v"} and len(found) == written
-
-
 async def test_node_restarted_on_another_port_is_found_there(tmp_path: Path) -> None:
     """It has the same data directory, so it is the same node. Its peers learn the new address from a new epoch."""
     async with LocalCluster(3, tmp_path) as cluster, DHTClient() as client:

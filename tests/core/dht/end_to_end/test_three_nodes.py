@@ -15,7 +15,6 @@ import pytest
 from waiting import HANG_S
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import ConnectFailed
 
 START_S = HANG_S
 
@@ -85,20 +84,3 @@ async def test_acknowledged_writes_survive_the_kill_of_a_node_and_its_return(tmp
                 node.send_signal(signal.SIGTERM)
         codes = [await asyncio.wait_for(node.wait(), HANG_S) for node in nodes]
     assert codes == [0, 0, 0]
-
-
-async def test_port_in_use_gives_a_one_line_error_and_an_exit_code(tmp_path: Path) -> None:
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        taken.listen()
-        port = str(taken.getsockname()[1])
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "agi.core.dht.server", "--port", port, "--path", str(tmp_path / "data"),
-            "--set", "network.data_port=0", "--set", "network.http_port=0", "--set", "network.unix_socket=",
-            stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE,
-        )  # fmt: skip
-        out, err = await asyncio.wait_for(process.communicate(), HANG_S)
-    assert process.returncode == ConnectFailed.exit_code and out == b""
-    assert [line.partition(": another program")[0] for line in err.decode().splitlines() if line[0] != "{"] == [
-        f"error: cannot listen on 127.0.0.1:{port} for the node"
-    ]
