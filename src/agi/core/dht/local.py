@@ -73,7 +73,7 @@ class LocalCluster:
     def __init__(
         self,
         count: int = 3,
-        folder: Path | None = None,
+        folder: str | os.PathLike[str] | None = None,
         *,
         storage: str = "rocksdb",
         settings: Mapping[str, str] | None = None,
@@ -85,8 +85,8 @@ class LocalCluster:
         self._temporary: TemporaryDirectory[str] | None = None
         if folder is None:
             self._temporary = TemporaryDirectory(prefix="agi-dht-")
-            folder = Path(self._temporary.name)
-        self.folder = folder
+            folder = self._temporary.name
+        self.folder = Path(folder)
         self.nodes: list[NodeProcess | None] = [None] * count
         self._storage = storage
         self._settings = dict(settings or {})

@@ -24,6 +24,11 @@ def _children() -> set[str]:
     return {child for file in Path("/proc/self/task").glob("*/children") for child in file.read_text().split()}
 
 
+async def test_the_directory_may_be_a_string(tmp_path: Path) -> None:
+    async with LocalCluster(1, str(tmp_path), settings={"replication.factor": "1"}):
+        assert (tmp_path / "n0").is_dir()
+
+
 async def test_failed_node_start_stops_the_whole_local_cluster(tmp_path: Path) -> None:
     before = _children()
     with pytest.raises(ConfigError, match=r"no\.such"):
