@@ -20,6 +20,7 @@ from waiting import until
 
 from agi.core.dht import (
     Arrays,
+    DHTError,
     InvalidRequest,
     InvalidValue,
     JobCancelled,
@@ -36,6 +37,8 @@ from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.queues.schedules import Schedule
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.tickets import Tickets
+from agi.core.dht.queues.lanes import Lanes
+from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.runtime.tasks import cancel_all
 
 
@@ -519,6 +522,25 @@ async def test_concurrent_calls_on_new_queues_all_succeed(cluster: Cluster) -> N
     await asyncio.gather(*(queues[0].submit(b"job", key=f"key {number}") for number in range(300)))
     await asyncio.gather(*(queue.submit(b"job") for queue in queues))
     assert [each.waiting for each in await asyncio.gather(*(queue.status() for queue in queues))] == [301] + [1] * 149
+
+
+@in_virtual_time()
+async def test_calls_that_wait_for_one_lane_to_open_time_out_together(cluster: Cluster) -> None:
+    handles = await (first := (await cluster.client()).queue("jobs")).submit_many([b"job"] * 20)
+    await first.cancel_many(handles)
+    queue = (await cluster.client(host="other")).queue("jobs")
+
+    async def unavailable(*_):
+        await asyncio.sleep(TIMEOUT_S)
+        raise TimedOut("no quorum")
+
+    for calls in ([queue.submit(b"job") for _ in handles], [queue.handle(each.id).retry() for each in handles]):
+        began = now()
+        with mock.patch.object(Lanes, "open", unavailable):
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+        assert all(isinstance(error, DHTError) for error in errors)
+        assert now() - began < 2 * TIMEOUT_S, calls[0].__name__
+    assert await queue.handle(handles[0].id).retry()
 
 
 @in_virtual_time()
