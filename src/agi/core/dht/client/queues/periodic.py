@@ -148,7 +148,7 @@ class StoredQueueSettings:
 
         try:
             names = await self._first_that_fit(names)
-            await self._submitter.transact(change, TIMEOUT_S)
+            await self._submitter.transact(change, TIMEOUT_S, lock=self._keys.settings)  # Every worker tries this.
         except DHTError as error:
             return dict.fromkeys(names, error)
         return outcomes
