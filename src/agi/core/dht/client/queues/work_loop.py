@@ -206,7 +206,9 @@ class WorkLoop:
                 suspect = isolation.claim(self._work_call, crashes, self._now()) if crashes else None
                 if suspect is not None:
                     await self._isolate(delivery, suspect)
-                if (halted := self._halted() if suspect is None else self.stopping) or (crashes and suspect is None):
+                is_paused = self._consumer.view.state.is_paused  # A suspect may have waited for long.
+                halted = self._halted() if suspect is None else self.stopping or is_paused
+                if halted or (crashes and suspect is None):
                     await outcome_of(delivery.worker.hand_back(delivery.number))
                     await asyncio.sleep(0 if halted else REFUSED_S)
                     return
