@@ -79,8 +79,9 @@ def test_each_job_wakes_a_worker_and_each_worker_wakes_the_next() -> None:
     for worker in ("a", "b", "c", "d"):
         store.do(NextJobs(worker, [1], waits=True))
     assert store.do(AddJobs(b"1", [b"1", b"2"])).wake == ["a", "b"]
-    assert store.do(AddJobs(b"1", [b"1", b"2"])).wake == [], "the addition was repeated"
+    assert store.do(AddJobs(b"1", [b"1", b"2"])).wake == ["a", "b"], "the first reply may have been lost"
     assert store.do(NextJobs("b", [2])).wake == ["c"], "a may have died"
+    assert store.do(AddJobs(b"1", [b"1", b"2"])).wake == ["a", "c"], "b has answered, and d is not needed"
     assert store.do(JobsDue(5)).wake == ["d"]
 
 

@@ -331,7 +331,8 @@ def _remove_workers(head: QueueHead) -> None:
     head.requeue(head.taken)
     head.swept_keys = None
     head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
-    head.taken, head.waiting, head.sweeping_until_ms, head.moves, head.moves_until_ms = [], [], 0, b"", 0
+    head.taken, head.waiting, head.woken = [], [], []
+    head.sweeping_until_ms, head.moves, head.moves_until_ms = 0, b"", 0
 
 
 def _head_of_chunk(key: str) -> str | None:
