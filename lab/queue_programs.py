@@ -36,12 +36,14 @@ FEATURES = (
     *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
     *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
 )
+LARGE_FEATURES = ("burst", "many schedules")
+"""These are chosen less often, because they take longer to simulate."""
 PROGRAM_S, CHECK_S = 30.0, 0.05
 TRIES = 2
 TIME_LIMIT_S, GRACE_S = 3.0, 4.0
 BLOCK_S, LONG_LEASE_S, LEASE_S = 20.0, 90.0, 6.0
 """A blocked worker is a paused one whose lease outlasts the pause, as the lease keeper would ensure."""
-BACKLOG = 400
+BACKLOG, BURST, SCHEDULES = 400, 300, 100
 FAILURE_S = 0.3
 """A failure is recorded after this time, in which a shutdown could excuse it."""
 
@@ -112,13 +114,17 @@ class QueueProgram:
             "cancel": self._cancel,
             "retry": self._retry,
             "backlog": self._cancel_backlog,
+            "burst": self._submit_burst,
             "schedules": self._schedule,
+            "many schedules": self._schedule_many,
             "running": self._set_limits,
             "rate": self._set_limits,
             "pause": self._pause,
         }
         chosen = [step for name, step in steps.items() if name in self._features]
         until, waiting_max = self._sim.now + PROGRAM_S, rng.choice((1, 5, 50))
+        if "burst" in self._features and rng.random() < 0.5:  # Each of its calls then finds that the queue is new.
+            await self._submit_burst(queue)
         while self._sim.now < until:
             if chosen and rng.random() < 0.5:
                 await rng.choice(chosen)(queue)
@@ -193,6 +199,13 @@ class QueueProgram:
             names = await self._send(queue, [PlannedJob(lane, 0) for lane in [self._lane()] * BACKLOG], 3)
             await all_of(map(self._cancel_job, names))
 
+    async def _submit_burst(self, queue: Queue) -> None:
+        """Submits many jobs with one call each, all at once."""
+        if not self.counts["bursts"]:
+            self.counts["bursts"] += 1
+            for names in await all_of(self._send(queue, [PlannedJob(self._lane(), 0)], 0) for _ in range(BURST)):
+                self._follow(*names)
+
     async def _retry(self, _: Queue) -> None:
         busy = {run.job.name for run in self._reference.running}
         ended = (name for name, job in self._jobs.items() if job.is_over and job.ended < self._sim.now - START_S)
@@ -222,13 +235,25 @@ class QueueProgram:
         self._reference.changed(self._sim.now)
 
     async def _schedule(self, queue: Queue) -> None:
-        if (count := len(self._reference.schedules)) < 2:
-            name, lane, overlap = f"tick{count}", self._lane(), self._rng.random() < 0.5
-            self._jobs[name], every_s = PlannedJob(lane, self._rng.choice((0, 2.5))), self._rng.choice((1.5, 4))
-            self._note(f"schedule {name} in {lane}, every {every_s} s, overlap={overlap}")
-            began = self._sim.now
-            await queue.schedule(name, every=every_s, priority=lane, overlap=overlap)
-            self._reference.scheduled(name, Periodic(lane, every_s, overlap, began, self._sim.now))
+        if self.counts["schedules"] < 2:
+            name, lane, overlap = f"tick{self.counts['schedules']}", self._lane(), self._rng.random() < 0.5
+            self.counts["schedules"] += 1
+            job = PlannedJob(lane, self._rng.choice((0, 2.5)))
+            await self._add_schedule(queue, name, job, self._rng.choice((1.5, 4)), overlap)
+
+    async def _schedule_many(self, queue: Queue) -> None:
+        """Adds schedules whose first ticks are all due at the same time."""
+        if not self.counts["many schedules"]:
+            self.counts["many schedules"] += 1
+            due = self._sim.now + PROGRAM_S / 2
+            for number in range(SCHEDULES):
+                await self._add_schedule(queue, f"many{number}", PlannedJob("low", 0), due - self._sim.now, False)
+
+    async def _add_schedule(self, queue: Queue, name: str, job: PlannedJob, every_s: float, overlap: bool) -> None:
+        self._note(f"schedule {name} in {job.lane}, every {every_s} s, overlap={overlap}")
+        self._jobs[name], began = job, self._sim.now
+        await queue.schedule(name, every=every_s, priority=job.lane, overlap=overlap)
+        self._reference.scheduled(name, Periodic(job.lane, every_s, overlap, began, self._sim.now))
 
     # --- the workers
 
@@ -302,7 +327,7 @@ class QueueProgram:
         done.set_running_or_notify_cancel()
         loop.call_later(seconds, end)
         if seconds > TIME_LIMIT_S:
-            loop.call_later(TIME_LIMIT_S - CHECK_S, exceed)
+            loop.call_later(TIME_LIMIT_S - 0.001, exceed)  # No new limit can reach the worker in the time left.
 
     async def _poll(self, host: Host, queue: Queue) -> None:
         while True:
@@ -364,6 +389,9 @@ def run_program(seed: int, features: Collection[str] | None = None, *, trace_pat
     async def main(sim: Simulation) -> None:
         rng = sim.stream("features")
         chosen = [name for name in FEATURES if rng.random() < 0.45] if features is None else features
+        if features is None:
+            sizes = sim.stream("large features")
+            chosen = [*chosen, *(name for name in LARGE_FEATURES if sizes.random() < 0.15)]
         report.title = f"queue program, seed {seed}: {', '.join(chosen)}"
         program = QueueProgram(sim, await healthy_cluster(sim, rng.choice((1, 1, 3))), chosen, report)
         await program.run()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import functools
 import itertools
 import random
 import threading
@@ -27,17 +28,19 @@ from agi.core.dht import (
     JobFailed,
     Json,
     NotFound,
+    OutcomeUnknown,
     Overloaded,
     TimedOut,
 )
+from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queues import follower, handles
 from agi.core.dht.client.queues.periodic import new_schedule
 from agi.core.dht.protocol.registers import queues as head
+from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.queues.schedules import Schedule
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.tickets import Tickets
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.runtime.tasks import cancel_all
 
@@ -512,6 +515,68 @@ def test_jobs_start_promptly_beside_many_schedules(count: int, every: float, siz
             await until(lambda: len(ran) == count + 1, timeout_s=5, every_s=0.1)
 
     scenario()
+
+
+@in_virtual_time()
+async def test_ticks_are_punctual_when_several_workers_share_many_schedules(cluster: Cluster) -> None:
+    queue, delays = (await cluster.client()).queue("jobs"), []
+    cluster.rule(lambda *_: [0.001])
+
+    async def note(worker, _):
+        delays.append(worker._manager.now_ms() / 1000 - int(worker.current_job().key.partition("@")[2]) / 1000)
+
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(4):
+            worker = (await cluster.client()).queue("jobs")
+            await stack.enter_async_context(working(worker, functools.partial(note, worker), concurrency=2))
+        for number in range(60):  # They are due in quick succession, so each worker sees another set.
+            await queue.schedule(f"s{number}", every=10)
+        await until(lambda: len(delays) >= 120, timeout_s=30, every_s=0.1)
+    assert max(delays) < 0.5
+
+
+@pytest.mark.parametrize("call", ["add", "submit"])
+def test_an_idle_worker_is_woken_although_the_reply_to_an_addition_is_lost(call: str) -> None:
+    @in_virtual_time()
+    async def scenario(cluster: Cluster) -> None:
+        queue, change, added = (await cluster.client()).queue("jobs"), ClientQueueStore._change, []
+        await queue.cancel_many([await queue.submit(b"")])  # This creates the lane.
+
+        async def lose_first_reply(store, key, command, timeout):
+            answer = await change(store, key, command, timeout)
+            if isinstance(command, head.AddJobs) and not added:
+                added.append(now())
+                raise OutcomeUnknown("no reply")
+            return answer
+
+        taking = asyncio.create_task((await cluster.client()).queue("jobs").take())
+        await asyncio.sleep(2)
+        with mock.patch.object(ClientQueueStore, "_change", lose_first_reply):
+            await getattr(queue, call)(b"job")
+        assert (await taking).body == b"job" and now() - added[0] < 0.5
+
+    scenario()
+
+
+@in_virtual_time()
+async def test_a_recovered_job_that_waits_to_run_alone_obeys_a_pause(cluster: Cluster) -> None:
+    queue, started, release = (await cluster.client()).queue("jobs", lease=3), [], asyncio.Event()
+    await queue.add_many([b"recovered", b"slow"])
+    await (await cluster.client(host="dead")).queue("jobs", lease=1).take()
+    cut_off(cluster, "dead")
+
+    async def run(body):
+        started.append(body)
+        await release.wait()
+
+    async with working(queue, run, concurrency=2):
+        await until(lambda: queue._manager.isolation.blocks_new_jobs(queue._manager.core.clock.monotonic()))
+        await queue.pause()
+        release.set()
+        await asyncio.sleep(5)
+        assert started == [b"slow"]
+        await queue.resume()
+        await until(lambda: started == [b"slow", b"recovered"], timeout_s=1)
 
 
 @in_virtual_time()

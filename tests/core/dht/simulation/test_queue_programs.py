@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht.client.queues import consumer
+from agi.core.dht.client.queues import consumer, periodic
 from agi.core.dht.client.queues.admission import Admission
 from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
@@ -24,6 +24,13 @@ def test_the_queue_follows_its_specification(seed: int) -> None:
     report = run_program(seed)
     assert not report.findings, f"{report}\n{report.plan}"
     assert report.counts["acknowledged"]
+
+
+@pytest.mark.parametrize(("seed", "features"), [(203, "add,cancel,pause,poll,time limit,many schedules"), (4, "burst")])
+def test_it_does_so_at_size(seed: int, features: str) -> None:
+    report = run_program(seed, features.split(","))
+    assert not report.findings, f"{report}\n{report.plan}"
+    assert report.counts["starts"] > 100
 
 
 async def first_lane(ready):
@@ -45,6 +52,7 @@ MUTANTS = {
     "rate-is-ignored": ("rate", "rate", Tickets, "next_start_ms", lambda _, limits, now_ms: now_ms),
     "changes-are-not-published": ("rate,pause", "stalled", Lanes, "publish", mock.AsyncMock()),
     "one-worker-is-woken": ("block", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
+    "ticks-go-singly": ("many schedules", "stalled", periodic, "BATCH_JOBS", 1),
     "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
 }
 
