@@ -106,6 +106,7 @@ def test_the_mix_makes_every_public_call(monkeypatch):
     assert not missing, "add these calls to a kind in lab/swarm/"
 
 
+@pytest.mark.smoke
 def test_every_size_constant_is_varied_or_exempt():
     found = set()
     for path in (path for package in SIMULATED for path in (PACKAGE / package).rglob("*.py")):
