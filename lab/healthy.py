@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 
 from agi.core.dht.client import DHTClient
@@ -9,26 +10,36 @@ from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, address_of
 from agi.core.dht.testing.simulation import Simulation
+from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
 
 FORM_S = 20.0
+SMALL: Mapping[str, object] = {"ring.virtual_nodes": 8, "network.connection_pool_size": 1}
+"""Settings that make a cluster cheaper to simulate."""
 
 
-async def healthy_cluster(sim: Simulation, count: int) -> SimCluster:
-    """Starts `count` nodes with exact clocks and the default settings, and waits until they have formed a cluster."""
+def healthy_scenario(seed: int, count: int, settings: Mapping[str, object] = SMALL) -> Scenario:
+    """Returns `count` nodes with exact clocks that start together, and no operator who changes the topology."""
     nodes = tuple(f"n{number}" for number in range(1, count + 1))
-    scenario = replace(
-        Scenario.draw(sim.seed, Profile.CALM),
+    return replace(
+        Scenario.draw(seed, Profile.CALM),
         nodes=nodes,
         factor=min(count, 3),
         peers=dict.fromkeys(nodes, tuple(map(address_of, nodes))),
-        settings={"ring.virtual_nodes": 8, "replication.factor": min(count, 3), "network.connection_pool_size": 1},
+        settings={"replication.factor": min(count, 3), **settings},
         skews_ms=dict.fromkeys(nodes, 0),
         rates=dict.fromkeys(nodes, 1.0),
+        start_s=dict.fromkeys(nodes, 0.0),
         joiners=(),
+        epochs_every_s=0.0,
+        changes_every_s=0.0,
     )
-    cluster = SimCluster(sim, scenario)
-    for name in nodes:
-        cluster.boot(name)
+
+
+async def healthy_cluster(sim: Simulation, count: int, settings: Mapping[str, object] = SMALL) -> SimCluster:
+    """Starts the nodes of `healthy_scenario` with the keepalive of real links, and waits until they have formed a
+    cluster."""
+    cluster = SimCluster(sim, healthy_scenario(sim.seed, count, settings))
+    cluster.ping_interval_s, cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
     stuck = await cluster.wait_converged(FORM_S)
     assert stuck is None, stuck
     return cluster
