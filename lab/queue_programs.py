@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from agi.core.dht.client import JobHandle, Queue, SyncJob, SyncQueue
-from agi.core.dht.client.sync.wrappers import _JobThreads
+from agi.core.dht.client import JobHandle, Queue, SyncJob
+from agi.core.dht.client.sync.job_threads import JobThreads
 from agi.core.dht.errors import JobCancelled, JobFailed
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.checks import Finding
@@ -301,7 +301,7 @@ class QueueProgram:
         self._workers.append(host)
         self._reference.capacity[host.name] = concurrency = self._rng.choice((1, 2, 4))
         if "time limit" in self._features:
-            threads: Any = _JobThreads(len, SyncQueue(queue, asyncio.run))
+            threads: Any = JobThreads(len, queue, asyncio.run)
             threads._spawn = partial(self._run_as_thread, host)
             await queue.work(threads.do, concurrency=concurrency, time_limit=TIME_LIMIT_S, grace=GRACE_S)
         else:

@@ -38,10 +38,8 @@ FORWARDERS = {
     ],
 }
 """The generated modules, and the blocking classes that inherit from each."""
-MODULES = [
-    f"agi.core.dht.{name}"
-    for name in ("client.sync.client", "client.sync.data_calls", "client.sync.wrappers", "cognitive.sync")
-]
+_CLIENT_MODULES = "client", "data_calls", "jobs", "large_values", "locks", "queues", "search", "transactions", "watches"
+MODULES = [*(f"agi.core.dht.client.sync.{name}" for name in _CLIENT_MODULES), "agi.core.dht.cognitive.sync"]
 """The modules with blocking methods that are written by hand."""
 ASYNCIO_ONLY = {"PlanCache.plan_or_turn"}
 """Coroutine methods that have no blocking version."""

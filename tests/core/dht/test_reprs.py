@@ -7,7 +7,7 @@ from cluster import Cluster
 from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.client.batching.batch import Batch, Futures
 from agi.core.dht.client.batching.state_machine import BatchKind
-from agi.core.dht.client.sync.wrappers import SyncLock
+from agi.core.dht.client.sync.locks import SyncLock
 from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.ring import HashRing, Ring
 from agi.core.dht.ring.transition import JointRing, SurvivorRing

@@ -26,7 +26,8 @@ from agi.core.dht.cli.commands.launch import _use_cluster
 from agi.core.dht.cli.connection import EARLY
 from agi.core.dht.cli.loadgen import Sample
 from agi.core.dht.client.queues.handles import JobStatus
-from agi.core.dht.client.sync.wrappers import SyncCollection, SyncQueue
+from agi.core.dht.client.sync.queues import SyncQueue
+from agi.core.dht.client.sync.search import SyncCollection
 from agi.core.dht.launch.discovery import Notice
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.node.http.server import HttpServer

@@ -31,7 +31,7 @@ blocking_modules = pytest.mark.parametrize(
 def test_blocking_methods_have_current_docstrings_in_their_source(module: Any) -> None:
     assert SCRIPT["updated"](module) == inspect.getsource(module), "run `make generate`"
     texts = {f"{kind.__name__}.{each.name}": ast.get_docstring(each) for kind, each in SCRIPT["methods"](module)}
-    assert len(texts) >= 5
+    assert texts
     assert [name for name, text in texts.items() if not text or re.search(r"Works as|\bawait\b|async with", text)] == []
 
 

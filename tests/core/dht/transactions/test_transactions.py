@@ -13,7 +13,7 @@ from cluster import Cluster, ThreadedCluster
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.client.batching.dispatcher import SILENT_S
-from agi.core.dht.client.sync.wrappers import SyncTransaction
+from agi.core.dht.client.sync.transactions import SyncTransaction
 from agi.core.dht.errors import (
     FenceRejected,
     InvalidRequest,

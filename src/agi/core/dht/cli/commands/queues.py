@@ -19,7 +19,8 @@ from agi.core.dht.queues.records import STATES
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
     from agi.core.dht.client.queues.handles import JobStatus
-    from agi.core.dht.client.sync.wrappers import SyncJobHandle, SyncQueue
+    from agi.core.dht.client.sync.jobs import SyncJobHandle
+    from agi.core.dht.client.sync.queues import SyncQueue
     from agi.core.dht.queues.admin import QueueStatus
     from agi.core.dht.queues.schedules import Schedule
 

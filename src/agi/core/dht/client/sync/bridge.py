@@ -11,11 +11,11 @@ import contextlib
 import functools
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, Generic, NoReturn, ParamSpec, Protocol, TypeVar
 
 from agi.core.dht.client.sync import greenlets
-from agi.core.dht.errors import ClientClosed
+from agi.core.dht.errors import ClientClosed, DHTError
 from agi.core.dht.runtime.loop_affinity import Unsendable
 
 P = ParamSpec("P")
@@ -102,6 +102,30 @@ def unwrap(wrapper: SyncWrapper[T]) -> T:
 def runner_of(wrapper: SyncWrapper[Any]) -> CoroutineRunner:
     """Returns the function that runs a coroutine in the client's thread and blocks for its result."""
     return wrapper._call
+
+
+def acquire_or_undo(
+    call: CoroutineRunner, acquire: Callable[[], Awaitable[T | None]], release: Callable[[T], Awaitable[object]]
+) -> T | None:
+    """Blocks for the result of `acquire`, and releases it if a signal handler keeps it from reaching the caller."""
+    taken: list[T] = []
+
+    async def take() -> None:
+        if (result := await acquire()) is not None:
+            taken.append(result)
+
+    async def undo() -> None:
+        for result in taken:
+            await release(result)
+
+    try:
+        call(take())
+    except DHTError:
+        raise
+    except BaseException:
+        call(undo())
+        raise
+    return taken[0] if taken else None
 
 
 def iterate_blocking(items: AsyncIterator[T], call: CoroutineRunner, at_once: int = CHUNK) -> Iterator[T]:

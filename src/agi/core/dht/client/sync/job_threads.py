@@ -1,0 +1,109 @@
+"""The threads in which a blocking worker runs its jobs."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextvars import ContextVar
+from queue import SimpleQueue
+from typing import Any
+
+from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
+from agi.core.dht.client.queues.job import delivery_of
+from agi.core.dht.client.queues.queue import (
+    Queue,
+    attribute_calls_to,
+)
+from agi.core.dht.client.queues.work_loop import WrongFunctionKind
+from agi.core.dht.client.sync import greenlets
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    unwrap,
+)
+from agi.core.dht.client.sync.jobs import SyncJob
+
+thread_job: ContextVar[tuple[str, SyncJob]] = ContextVar("the queue and the job that this thread is running")
+
+
+class JobThreads:
+    """The daemon threads that run the jobs of one `work` call, one per concurrent job.
+
+    They stop with the process, even in the middle of a job. An executor's threads would keep the process alive after
+    Ctrl-C until their functions returned. Under gevent, each job gets a greenlet in the thread that called `work`.
+    A thread that is still running a cancelled job is replaced, or the next job would wait for it.
+    """
+
+    def __init__(self, function: Callable[[Any], object], queue: Queue, call: CoroutineRunner) -> None:
+        self._function = function
+        self._queue, self._call = queue, call
+        self._jobs: SimpleQueue[tuple[SyncJob, Future[object]] | None] = SimpleQueue()
+        self._threads = self._running = 0
+        self._stuck: list[Future[object]] = []
+        self._spawn = greenlets.spawner() if greenlets.are_threads() else None
+
+    async def do(self, body: object) -> object:
+        job = SyncJob(self._queue.current_job(), self._call)
+        job.body = body  # It is decoded already.
+        done: Future[object] = Future()
+        if self._spawn is not None:
+            self._spawn(self._run_job, job, done)
+            return await _outcome(job, done)
+        self._running += 1
+        self._stuck = [done for done in self._stuck if not done.done()]
+        if self._running + len(self._stuck) > self._threads:
+            self._threads += 1
+            threading.Thread(target=self._run, name=f"queue {self._queue.name} {self._threads}", daemon=True).start()
+        self._jobs.put((job, done))
+        try:
+            return await _outcome(job, done)
+        finally:
+            self._running -= 1
+            if not done.done():
+                PROCESS_ISOLATION.add_stray_thread(done)
+                self._stuck.append(done)
+
+    def end(self) -> None:
+        for _ in range(self._threads):
+            self._jobs.put(None)
+
+    def _run(self) -> None:
+        while (job := self._jobs.get()) is not None:
+            self._run_job(*job)
+
+    def _run_job(self, job: SyncJob, done: Future[object]) -> None:
+        thread_job.set((self._queue.name, job))
+        attribute_calls_to(delivery_of(unwrap(job)))
+        if done.set_running_or_notify_cancel():
+            try:
+                result = self._do(job.body)
+            except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
+                done.set_exception(error)
+            else:
+                done.set_result(result)
+
+    def _do(self, body: object) -> object:
+        try:
+            result = self._function(body)
+        except (StopIteration, SystemExit) as error:  # A future rejects the first; the second stops event loops.
+            raise RuntimeError(repr(error)) from error
+        if inspect.isawaitable(result):
+            if inspect.iscoroutine(result):
+                result.close()
+            raise WrongFunctionKind
+        return result
+
+
+async def _outcome(job: SyncJob, done: Future[object]) -> object:
+    """Waits for the result of a job's thread. If the job is cancelled through its handle or is overdue, this keeps
+    waiting, so that it counts towards `concurrency` and the queue's limits until its function returns or `work` gives
+    up on it."""
+    delivery = delivery_of(unwrap(job))
+    while True:
+        try:
+            return await asyncio.wrap_future(done)
+        except asyncio.CancelledError:
+            if done.done() or delivery.abandoned or not (job.cancelled or delivery.overdue):
+                raise

@@ -1,0 +1,77 @@
+"""Blocking jobs and their handles."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any
+
+from agi.core.dht.client.queues.handles import JobHandle
+from agi.core.dht.client.queues.job import Job
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    ReopenedAfterFork,
+    unwrap,
+)
+from agi.core.dht.client.sync.forwarders import (
+    JobForwarders,
+    JobHandleForwarders,
+)
+from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
+
+
+class SyncJob(JobForwarders):
+    """A job delivered to this worker. Finish one from `SyncQueue.take` with `done` or `fail`.
+
+    Attributes:
+        id: the job's id, which stays the same across retries.
+        key: its idempotency key, or an empty string.
+        tries: the number of earlier failed attempts.
+        attempt: the number of this attempt, starting at 1.
+    """
+
+    def __init__(self, job: Job, call: CoroutineRunner) -> None:
+        super().__init__(job, call)
+        self.id, self.key, self.tries, self.attempt = job.id, job.key, job.tries, job.attempt
+
+    @cached_property
+    def body(self) -> Any:
+        """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
+        return self._inner.body
+
+    @property
+    def cancelled(self) -> bool:
+        """Whether the job has been cancelled through its handle. A function in a thread should check this regularly,
+        and return if it is true. It costs no request.
+        """
+        return self._inner.cancelled
+
+    def done(self, result: object = None, *, tx: SyncTransaction | None = None) -> None:
+        """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
+
+        Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
+        Only one such transaction commits, however often the job is delivered. In the transaction of another client, the
+        job is completed after the commit, so a crash between the two makes it run again.
+
+        Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
+        transaction has completed the job. In a transaction, raises JobCancelled if the job was cancelled.
+        """
+        self._call(self._inner.done(transaction_of(result), tx=transaction_of(tx)))
+
+
+class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
+    """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`. Two handles of one job are equal.
+
+    Attributes:
+        id: the job's id, from which `SyncQueue.handle` makes a handle in any client.
+    """
+
+    def __init__(self, handle: JobHandle, call: CoroutineRunner, reopen: Callable[[], JobHandle] | None = None) -> None:
+        super().__init__(handle, call, reopen)
+        self.id = handle.id
+
+    def __eq__(self, other: object) -> bool:
+        return unwrap(self) == unwrap(other) if isinstance(other, SyncJobHandle) else NotImplemented
+
+    def __hash__(self) -> int:
+        return hash(self._inner)

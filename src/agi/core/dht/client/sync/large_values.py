@@ -1,0 +1,133 @@
+"""Blocking readers and writers of large values."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Self
+
+from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, split_at_chunks, write_all
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    ReopenedAfterFork,
+    SyncWrapper,
+)
+from agi.core.dht.client.sync.forwarders import (
+    ValueReaderForwarders,
+)
+from agi.core.dht.errors import ClientClosed, DHTError
+
+if TYPE_CHECKING:
+    from _typeshed import SupportsRead, SupportsWrite
+    from typing_extensions import Buffer
+
+
+class SyncValueReader(ReopenedAfterFork[ValueReader], ValueReaderForwarders):
+    """One version of a key's value, returned by `client.open_reader`. It has no position and needs no closing, and
+    several threads may use it at once.
+
+    Attributes:
+        key, version, expires_at, created_at, updated_at: as in an `Entry`.
+        size: the value's size in bytes.
+    """
+
+    def __init__(
+        self, inner: ValueReader, call: CoroutineRunner, reopen: Callable[[], ValueReader] | None = None
+    ) -> None:
+        super().__init__(inner, call, reopen)
+        self.key, self.size, self.version = inner.key, inner.size, inner.version
+        self.expires_at, self.created_at, self.updated_at = inner.expires_at, inner.created_at, inner.updated_at
+
+    def write_to(self, file: SupportsWrite[bytes], offset: int = 0, size: int | None = None) -> int:
+        """Copies the value, or a range of it, to a binary file object in bounded memory. Returns the number of bytes.
+
+        Raises the errors of `read` and of the file, which may then be partly written.
+        """
+        count = 0
+        for start, step in split_at_chunks(self.size, offset, size):
+            write_all(file, self.read(start, step))
+            count += step
+        return count
+
+
+class SyncValueWriter(SyncWrapper[ValueWriter]):
+    """Streams a value into a key, returned by `client.open_writer`. Readers see nothing of it before `commit`.
+
+    A call that fails or is interrupted aborts the writer, so a partial value is never committed.
+
+    Attributes:
+        key: the key that is written.
+    """
+
+    def __init__(self, inner: ValueWriter, call: CoroutineRunner) -> None:
+        super().__init__(inner, call)
+        self.key = inner.key
+
+    @property
+    def size(self) -> int:
+        """The number of bytes written so far."""
+        return self._inner.size
+
+    @property
+    def version(self) -> int:
+        """The value's version once it is committed, and 0 until then."""
+        return self._inner.version
+
+    @property
+    def closed(self) -> bool:
+        """Whether the writer has been committed or aborted."""
+        return self._inner.closed
+
+    def write(self, data: Buffer) -> int:
+        """Appends bytes or another contiguous buffer, and returns its size in bytes.
+
+        Raises InvalidValue, InvalidRequest if the writer is closed, Unavailable, StorageFull, and VersionConflict if
+        the condition is already known to fail.
+        """
+        try:
+            return self._call(self._inner.write(data))
+        except DHTError:
+            raise
+        except BaseException:  # Interrupted, perhaps before the call started.
+            self._fail()
+            raise
+
+    def write_from(self, file: SupportsRead[bytes]) -> int:
+        """Appends the rest of a binary file object, in bounded memory, and returns the number of bytes.
+
+        Raises the errors of `write` and of the file.
+        """
+        before = self.size
+        try:
+            while self.write(file.read(STEP_BYTES)):
+                pass
+        except BaseException:
+            self._fail()
+            raise
+        return self.size - before
+
+    def commit(self) -> int:
+        """Replaces the key's value with what was written, closes the writer, and returns the new version.
+
+        Raises InvalidRequest if the writer is closed. Raises VersionConflict, WrongFence, FenceRejected, StorageFull or
+        Unavailable if the old value is unchanged, and otherwise OutcomeUnknown.
+        """
+        return self._call(self._inner.commit())
+
+    def abort(self) -> None:
+        """Closes the writer and deletes what it has uploaded. The key is unchanged. Does nothing if it is closed."""
+        with contextlib.suppress(ClientClosed):  # Nothing can be committed any more.
+            self._call(self._inner.abort())
+
+    def _fail(self) -> None:
+        with contextlib.suppress(ClientClosed):
+            self._call(fail(self._inner))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        if kind is None:
+            self._call(self._inner.__aexit__(None))
+        else:
+            self.abort()

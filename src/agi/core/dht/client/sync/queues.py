@@ -1,0 +1,322 @@
+"""The blocking job queue."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterable, Iterator
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from agi.core.dht.client.queues.handles import JobHandle, JobStatus
+from agi.core.dht.client.queues.job import hand_back
+from agi.core.dht.client.queues.mapping import MapWindow
+from agi.core.dht.client.queues.queue import (
+    GRACE_S,
+    MAP_BUFFER_SIZE,
+    RESULT_TTL_S,
+    Queue,
+    map_window,
+)
+from agi.core.dht.client.queues.signals import sigterm_handler
+from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, check_job_function
+from agi.core.dht.client.sync.bridge import (
+    CoroutineRunner,
+    ReopenedAfterFork,
+    acquire_or_undo,
+    in_this_process,
+    iterate_blocking,
+    unwrap,
+)
+from agi.core.dht.client.sync.forwarders import (
+    QueueForwarders,
+)
+from agi.core.dht.client.sync.job_threads import JobThreads, thread_job
+from agi.core.dht.client.sync.jobs import SyncJob, SyncJobHandle
+from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
+from agi.core.dht.errors import ClientClosed, InvalidRequest, TimedOut, Unavailable
+from agi.core.dht.queues.admin import DeadJob, QueueStatus
+from agi.core.dht.types import real_number
+
+
+class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
+    """A job queue with at-least-once delivery, returned by `SyncDHTClient.queue`.
+
+    The lease is renewed in the background, so even a function that computes for hours keeps its job.
+    """
+
+    def __init__(self, queue: Queue, call: CoroutineRunner, reopen: Callable[[], Queue] | None = None) -> None:
+        super().__init__(queue, call, reopen)
+        self.name = queue.name
+
+    def _wrap(self, handle: JobHandle) -> SyncJobHandle:
+        return SyncJobHandle(handle, self._call, lambda: self._inner.handle(handle.id))
+
+    def add(
+        self,
+        body: Any,
+        *,
+        delay: float | timedelta = 0.0,
+        key: str = "",
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> None:
+        """Appends a job to the queue, immediately or after `delay` seconds.
+
+        `key` is an idempotency key: within one day, a job with the same key is added only once. Inside a transaction's
+        function, or with its `tx`, the job is added if and only if the transaction commits.
+
+        Pass `tx` if the queue belongs to another client of the same cluster, or if the call is made in a thread that
+        the function started. Without it, another client's queue accepts only a job with a `key`, and adds it
+        immediately. In a task that outlives the function, the call waits for the outcome, and raises InvalidRequest
+        unless that run has committed. If a job without `tx` is discarded with its transaction, a warning is logged.
+
+        Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
+        retrying is safe.
+        """
+        self._call(self._inner.add(body, delay=delay, key=key, timeout=timeout, tx=transaction_of(tx)))
+
+    def submit(
+        self,
+        body: Any,
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        key: str = "",
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> SyncJobHandle:
+        """Adds a job as `add` does, and returns a handle through which to get its result or cancel it.
+
+        Args:
+            priority: "high", "normal" or "low". A job starts only if none of a higher priority is waiting.
+            key: an idempotency key. Until the job that has this key expires, the call returns that job's handle.
+            result_ttl: how many seconds the job is kept after it is done or cancelled.
+            tx: the transaction whose commit submits the job. The handle works after that.
+
+        Raises InvalidValue, InvalidKey, InvalidTTL, Unavailable, and OutcomeUnknown if the job may have been submitted.
+        With a `key`, retrying is safe.
+        """
+        submitting = self._inner.submit(
+            body,
+            priority=priority,
+            delay=delay,
+            key=key,
+            result_ttl=result_ttl,
+            timeout=timeout,
+            tx=transaction_of(tx),
+        )
+        return self._wrap(self._call(submitting))
+
+    def submit_many(
+        self,
+        bodies: Iterable[Any],
+        *,
+        priority: str = "normal",
+        delay: float | timedelta = 0.0,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> list[SyncJobHandle]:
+        """Submits any number of jobs in order, as `submit` does, and returns their handles.
+
+        If the call fails, its first jobs may have been submitted. `timeout` applies to each request. In a transaction,
+        each job counts as one of its keys.
+        """
+        if not isinstance(bodies, bytes | str):
+            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+        submitting = self._inner.submit_many(
+            bodies, priority=priority, delay=delay, result_ttl=result_ttl, timeout=timeout, tx=transaction_of(tx)
+        )
+        return [self._wrap(handle) for handle in self._call(submitting)]
+
+    def map(
+        self,
+        bodies: Iterable[Any],
+        *,
+        buffersize: int = MAP_BUFFER_SIZE,
+        priority: str = "normal",
+        result_ttl: float | timedelta = RESULT_TTL_S,
+        timeout: float | timedelta | None = None,
+    ) -> Iterator[Any]:
+        """Submits a job for each body, and yields their results in the same order.
+
+        Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
+        example with JobFailed or because the client closes, the outstanding jobs are cancelled.
+
+        Args:
+            buffersize: the most jobs that are submitted and whose results are not yet yielded.
+            result_ttl: as in `submit`. A result must last until all earlier ones have been yielded.
+            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. None sets no limit.
+        """
+        return self._results(map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), iter(bodies))
+
+    def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
+        """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client."""
+        call = in_this_process(self._call)
+        try:
+            while True:
+                while batch := window.next_bodies(bodies):
+                    call(window.submit(batch))
+                if not window:
+                    return
+                yield call(window.next_result())
+        finally:  # If this is garbage-collected in the client's thread, closing the client cancels the jobs.
+            with contextlib.suppress(ClientClosed, InvalidRequest):
+                call(window.close())
+
+    def cancel_many(self, jobs: Iterable[SyncJobHandle | str]) -> int:
+        """Cancels any number of jobs, given by their handles or ids. Returns how many of them are cancelled, by this
+        call or another. The others are done, have failed or have expired.
+
+        The call is not atomic. If it fails, repeat it.
+        """
+        given = (
+            jobs if isinstance(jobs, str) else [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in jobs]
+        )
+        return self._call(self._inner.cancel_many(given))
+
+    def handle(self, job_id: str) -> SyncJobHandle:
+        """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
+        id raises NotFound only when the handle is used.
+        """
+        return self._wrap(self._inner.handle(job_id))
+
+    def as_completed(
+        self, jobs: Iterable[SyncJobHandle], *, timeout: float | timedelta | None = None
+    ) -> Iterator[SyncJobHandle]:
+        """Yields each of any number of handles as soon as its job is done, has failed or is cancelled.
+
+        Raises TimedOut if some jobs have not finished after `timeout` seconds. With None, waits forever.
+        """
+        given = list(jobs)
+        inner = [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in given]
+        wrappers = dict(zip(map(id, inner), given, strict=True))
+        completed = iterate_blocking(self._inner.as_completed(inner, timeout=timeout), self._call, at_once=1)
+        return (wrappers[id(handle)] for handle in completed)
+
+    def join(
+        self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
+    ) -> QueueStatus:
+        """Waits until the queue is drained: no job is waiting, running or awaiting a retry. Returns its status then.
+
+        Dead-lettered jobs, and delayed jobs that are not due, do not count. `progress` is called with the status about
+        once a second. Raises TimedOut after `timeout` seconds. With None, waits forever, also through outages. Raises
+        FolderUnusable if the directory of a local store was deleted.
+
+        A retry that is more than an hour away does not count either. The call needs only read permission.
+        """
+        if not callable(progress) or (timeout is not None and not (real_number(timeout) or 0) > 0):
+            return self._call(self._inner.join(timeout=timeout, progress=progress))
+        until = math.inf if timeout is None else time.monotonic() + timeout
+        while True:  # In steps, so that `progress` runs in the calling thread.
+            seen: list[QueueStatus] = []
+            try:
+                step_s = max(0.0, min(CHECK_MAX_S, until - time.monotonic()))
+                return self._call(self._inner.join(timeout=step_s, progress=seen.append))
+            except (TimedOut, Unavailable):
+                if time.monotonic() >= until:
+                    raise TimedOut(f"queue {self.name!r} was not drained within {timeout:g} s") from None
+            if seen:
+                progress(seen[-1])
+
+    def jobs(self, state: str | None = None) -> Iterator[JobStatus]:
+        """Yields the status of each submitted job that has not expired, or of those in one state, ordered by id."""
+        yield from iterate_blocking(self._inner.jobs(state), self._call)
+
+    def dead(self) -> Iterator[DeadJob]:
+        """Yields the jobs in the dead-letter queue, which have failed their last attempt."""
+        yield from iterate_blocking(self._inner.dead(), self._call)
+
+    def add_many(
+        self,
+        bodies: Iterable[Any],
+        *,
+        delay: float | timedelta = 0.0,
+        timeout: float | None = None,
+        tx: SyncTransaction | None = None,
+    ) -> None:
+        """Appends any number of jobs, in order.
+
+        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added.
+        `timeout` applies to each request. In a transaction, as in `add`, the jobs count towards its size limit.
+        """
+        if not isinstance(bodies, bytes | str):
+            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+        self._call(self._inner.add_many(bodies, delay=delay, timeout=timeout, tx=transaction_of(tx)))
+
+    def work(
+        self,
+        function: Callable[[Any], object],
+        *,
+        concurrency: int = 1,
+        idle: float | None = None,
+        time_limit: float | None = None,
+        grace: float = GRACE_S,
+    ) -> int:
+        """Runs a worker: calls `function` with the body of each job. Returns the number of jobs that succeeded.
+
+        A job is acknowledged when the function returns, and the return value is the result of a submitted job. If the
+        function raises, the job is retried with exponential backoff: after 1 s, then 2 s, and so on. If the call is
+        interrupted, its running jobs are requeued. Cluster failures do not stop the worker. Unless the application
+        handles SIGTERM, a worker in the main thread shuts down as with `stop` before that signal ends the process.
+        `current_job` gives the function the job's id and attempt.
+
+        A thread cannot be cancelled, so a blocking function runs on after its job has timed out or been handed back,
+        while a new thread takes its place. Under a `running` limit or in a schedule, the thread of a job that has timed
+        out first keeps its place for up to `grace` seconds. Under gevent, each job runs in a greenlet.
+
+        Args:
+            concurrency: the maximum number of jobs to run at a time.
+            idle: return after this many seconds without a job, once the queue is drained (see `join`). None runs
+                forever.
+            time_limit: an attempt that takes longer than this many seconds is cancelled, and counts as failed.
+            grace: how many seconds running jobs get to finish after `stop` or SIGTERM, and to clean up after their time
+                limit.
+
+        `function` is a plain function, and runs in up to `concurrency` threads. A thread cannot be stopped, so the
+        function runs to its end even if its job is cancelled or handed back.
+        """
+        check_job_function(function)
+        threads = JobThreads(function, self._inner, self._call)
+        try:
+            with sigterm_handler():
+                return self._call(
+                    self._inner.work(threads.do, concurrency=concurrency, idle=idle, time_limit=time_limit, grace=grace)
+                )
+        finally:
+            threads.end()
+
+    def current_job(self) -> SyncJob:
+        """Returns the job that the caller is running, with its `id` and `attempt`. Call it from the function passed to
+        this queue's `work`.
+
+        The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
+        """
+        name, job = thread_job.get(("", None))
+        return job if job is not None and name == self.name else SyncJob(self._inner.current_job(), self._call)
+
+    def stop(self) -> None:
+        """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
+
+        They take no more jobs, and give running jobs their `grace` period. Jobs that are unfinished then are handed
+        back without using up an attempt. This call does not wait, and is safe in a job, a signal handler or any thread.
+
+        A job that fails during the shutdown keeps its attempt too, up to ten times, unless it has called `stop` itself.
+        If the call comes from a thread other than the main one, which may be working for that job, it does so once.
+        """
+        self._inner.stop()
+
+    def take(self, *, timeout: float | None = None) -> SyncJob | None:
+        """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
+
+        The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During an
+        outage no job arrives. Raises FolderUnusable if the directory of a local store was deleted.
+
+        Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
+        """
+        job = acquire_or_undo(self._call, partial(self._inner.take, timeout=timeout), hand_back)
+        return None if job is None else SyncJob(job, self._call)
