@@ -409,7 +409,7 @@ def _store(
         if not report.stopped:
             yield from missing.held(client.get_many)
 
-    for item in with_queue_entries_last(in_order(), flush):
+    for item in with_queue_entries_last(in_order(), flush, client.get_many):
         if report.stopped:
             return report
         if item.skipped:

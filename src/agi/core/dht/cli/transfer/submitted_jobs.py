@@ -7,10 +7,12 @@ import pickle
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
+from itertools import groupby, islice
 
 from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.queues.keys import KEYS, QueueKeys
+from agi.core.dht.queues.records import JobRecord, job_id_of, record_of
 from agi.core.dht.queues.settings import QueueSettings, settings_of
 
 GetMany = Callable[[Iterable[str]], Mapping[str, bytes | None]]
@@ -59,14 +61,16 @@ def _merged_settings(item: LoadItem, stored: bytes | None) -> LoadItem:
     return item
 
 
-def with_queue_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]) -> Iterator[LoadItem]:
-    """Yields the items to import, but holds back the delayed jobs and outbox entries of submitted jobs until `flush`
-    has stored all other items. Otherwise a worker could take such a job before its record is stored, and would discard
-    it (J2)."""
+def with_queue_entries_last(
+    items: Iterable[LoadItem], flush: Callable[[], None], get_many: GetMany
+) -> Iterator[LoadItem]:
+    """Yields the items to import, but holds back the delayed jobs, outbox entries and dead letters of submitted jobs
+    until `flush` has stored all other items. Otherwise a worker could take such a job before its record is stored, and
+    would discard it (J2). Omits the dead letters of jobs that were retried after the dump, or ended during it."""
     with contextlib.ExitStack() as stack:
         spool, count = None, 0
-        for item in items:
-            if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox)):
+        for item in _without_dead_letters(items, get_many, lambda record: record.state != "failed"):
+            if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox, keys.dead)):
                 spool = spool or stack.enter_context(tempfile.TemporaryFile())
                 pickle.dump(item, spool)
                 count += 1
@@ -75,4 +79,32 @@ def with_queue_entries_last(items: Iterable[LoadItem], flush: Callable[[], None]
         if spool is not None:
             flush()
             spool.seek(0)
-            yield from (pickle.load(spool) for _ in range(count))
+            held = (pickle.load(spool) for _ in range(count))
+            yield from _without_dead_letters(held, get_many, lambda record: record.is_final)
+
+
+def _without_dead_letters(
+    items: Iterable[LoadItem], get_many: GetMany, is_outdated: Callable[[JobRecord], bool]
+) -> Iterator[LoadItem]:
+    """Omits each dead letter whose job's stored record names another entry, or satisfies `is_outdated`."""
+    for are_dead_letters, group in groupby(items, lambda item: _dead_job_of(item) is not None):
+        rest = iter(group)
+        if not are_dead_letters:
+            yield from rest
+            continue
+        while batch := [(item, *job) for item in islice(rest, RECORDS_PER_READ) if (job := _dead_job_of(item))]:
+            found = get_many([key for _, key, _ in batch])
+            for item, key, entry in batch:
+                with contextlib.suppress(InvalidRequest):  # The record is absent, or foreign data.
+                    if (record := record_of(found[key] or b"")).entry != entry or is_outdated(record):
+                        continue
+                yield item
+
+
+def _dead_job_of(item: LoadItem) -> tuple[str, bytes] | None:
+    """Returns the key of a submitted job's record and the id of its entry, if an item is its dead letter."""
+    if (keys := _queue_of(item)) is not None and keys.priority and item.key.startswith(keys.dead):
+        with contextlib.suppress(ValueError):  # Foreign data.
+            entry = bytes.fromhex(item.key.removeprefix(keys.dead).partition(":")[0])
+            return keys.record(job_id_of(entry)), entry
+    return None
