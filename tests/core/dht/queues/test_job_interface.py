@@ -470,9 +470,11 @@ def sometimes_overloaded(call, rng):
 
 @pytest.mark.parametrize(
     ("thread", "ending", "runs"),
-    [("other", "raises", 2), ("other", "hangs", EXCUSED_FAILURES_MAX + 2), ("own", "hangs", EXCUSED_FAILURES_MAX + 2)],
+    [("other", "raises", 2), ("other", "hangs", EXCUSED_FAILURES_MAX + 4), ("own", "hangs", EXCUSED_FAILURES_MAX + 4)],
 )
-def test_a_job_that_always_stops_its_worker_is_dead_lettered(thread: str, ending: str, runs: int) -> None:
+def test_a_job_that_always_stops_its_worker_is_dead_lettered_only_if_it_raises(
+    thread: str, ending: str, runs: int
+) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client, started = await cluster.client(), []
@@ -487,9 +489,9 @@ def test_a_job_that_always_stops_its_worker_is_dead_lettered(thread: str, ending
             await asyncio.sleep(100 if ending == "hangs" else 0)
             raise ValueError
 
-        for _ in range(runs + 1):
+        for _ in range(EXCUSED_FAILURES_MAX + 4):
             await (queue := client.queue("jobs", tries=2)).work(function, idle=0, grace=1)
-        assert len(started) == runs and (await queue.status()).dead == 1
+        assert len(started) == runs and (await queue.status()).dead == (ending == "raises")
 
     run()
 

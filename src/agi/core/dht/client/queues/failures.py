@@ -13,14 +13,14 @@ import asyncio
 import contextlib
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import replace
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.errors import DHTError, JobLost
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.runtime.backoff import Backoff
-from agi.core.dht.runtime.tasks import all_of, resolve
+from agi.core.dht.runtime.tasks import resolve
 
 RETRY_S, RETRY_S_MAX = 1.0, 3600.0
 """The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
@@ -115,13 +115,6 @@ class FailureRecorder:
         if (count := await _count_shutdown(delivery, "thread")) == 2:
             delivery.job = replace(delivery.job, tries=delivery.job.tries + 1)
         return count <= 1
-
-    async def blame_unfinished(self, running: Iterable[Delivery]) -> list[Delivery]:
-        """Returns those of the jobs that have outlasted the grace period which must use up an attempt: they may have
-        begun this shutdown, and too many others before."""
-        suspects = [each for each in running if each.stopped_worker or self.is_stopped_by_thread]
-        counts = await all_of(_count_shutdown(each, "unfinished") for each in suspects)
-        return [each for each, count in zip(suspects, counts, strict=True) if count > EXCUSED_FAILURES_MAX]
 
     def _on_recorded(self, task: asyncio.Task[None]) -> None:
         self._recording.discard(task)

@@ -78,7 +78,6 @@ class WorkLoop:
         self._failures = FailureRecorder(consumer, concurrency, self._on_excused_failure, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
-        self._blamed: list[Delivery] = []
         self._interrupted = asyncio.Event()
         self._changed = asyncio.Event()
 
@@ -126,7 +125,6 @@ class WorkLoop:
                 done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
-            self._blamed = await self._failures.blame_unfinished(self._work_call.started)
         finally:
             self.stopping = True
             self._failures.shut_down()
@@ -255,8 +253,6 @@ class WorkLoop:
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
                 self._failures.count_failed_attempt(delivery, describe(error))
-            elif delivery in self._blamed:
-                self._failures.count_failed_attempt(delivery, "its workers kept stopping while it ran")
             else:
                 self._unfinished.append(delivery)
             raise
