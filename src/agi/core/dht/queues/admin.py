@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import TypeAlias
 
 import msgspec
 import xxhash
@@ -95,7 +96,15 @@ class DeadJob:
     died_at: int
 
 
-async def status(steps: QueueSteps, head: QueueHead) -> QueueStatus:
+CountStored: TypeAlias = Callable[[QueueSteps, QueueHead, str], Awaitable[int]]
+"""Counts the delayed or the dead-lettered jobs of a lane, given its head record and the prefix of their keys."""
+
+
+async def count_stored(steps: QueueSteps, head: QueueHead, prefix: str) -> int:
+    return await steps.store.count(prefix, f"{prefix}~", COUNT_MAX)
+
+
+async def status(steps: QueueSteps, head: QueueHead, count: CountStored = count_stored) -> QueueStatus:
     """Returns the status of a queue or lane that has this head record."""
     keys, store = steps.keys, steps.store
     leases = {keys.worker(taken.worker) for taken in head.taken}
@@ -109,11 +118,11 @@ async def status(steps: QueueSteps, head: QueueHead) -> QueueStatus:
     def tries(taken: InFlightJob) -> int:
         return taken.tries + sum(job_of(job).tries for job in taken.run.members)
 
-    delayed = await store.count(keys.later, f"{keys.later}~", COUNT_MAX)
+    delayed = await count(steps, head, keys.later)
     return QueueStatus(
         waiting=head.ready,
         delayed=delayed,
-        dead=await store.count(keys.dead, f"{keys.dead}~", COUNT_MAX),
+        dead=await count(steps, head, keys.dead),
         done=head.done,
         oldest_s=await (_overdue_s(steps) if delayed and not head.ready else oldest_s(steps, head)),
         idle=len(head.waiting),

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 from agi.core.dht.protocol.formats.chunked_list import mark_as_moved, packed
 from agi.core.dht.protocol.registers.queues import (
@@ -23,8 +23,8 @@ from agi.core.dht.queues.store import QueueStore
 WAKE_UP_S = 60.0
 REFRESH_WAKE_PREFIX = b"notice:"
 """A wake-up that starts with this also tells the worker to read the queue's settings and its jobs' records again."""
-SPILL_WAIT_S = 0.5
-"""How long a producer waits for the spill that its addition has caused."""
+FOLLOW_UP_WAIT_S = 0.5
+"""How long a producer waits for the wake-up or the spill that its addition has caused."""
 
 
 class CommandSteps:
@@ -41,6 +41,7 @@ class CommandSteps:
         self.store = store
         self.keys = keys
         self._has_commanded = False
+        self._follow_ups: dict[asyncio.Event, None] = {}
 
     async def pages(self, start: str, end: str, limit: int) -> AsyncIterator[list[tuple[str, bytes]]]:
         """Yields the keys and values of a range, up to `limit` at a time."""
@@ -63,33 +64,42 @@ class CommandSteps:
         if isinstance(command, NextJobs) and (answer.taken or not command.waits):
             self.not_idle(command.worker)
         if answer.wake:
-            self.store.later(self.wake(answer.wake))
+            self.follow_up(partial(self.wake, answer.wake))
             if answer.ready:
                 self.woke()
         if answer.gone and not isinstance(command, IndexRead | ChunkStored):
             self.store.later(self.store.delete([self.keys.chunk_key(chunk) for chunk in answer.gone]))
         if answer.move:
-            await self._spill_to_chunk(answer)
+            await self.follow_up(partial(self._move, answer)).wait()
         return answer
 
-    async def _spill_to_chunk(self, answer: QueueAnswer) -> None:
-        """Moves jobs from the head record into a chunk (a spill) in the background. Waits briefly for that, because the
-        process may exit as soon as its call returns. The command has succeeded even if the spill fails."""
-        ended = asyncio.Event()
+    def follow_up(self, work: Callable[[], Awaitable[None]]) -> asyncio.Event:
+        """Runs work in the background, where its failure does not fail the caller. Returns an event that is set when it
+        ends, or after FOLLOW_UP_WAIT_S."""
+        self._follow_ups[ended := asyncio.Event()] = None
 
-        async def move() -> None:
+        def end() -> None:
+            timer.cancel()
+            ended.set()
+            self._follow_ups.pop(ended, None)
+
+        async def run() -> None:
             try:
-                await self._move(answer)
+                await work()
             finally:
-                ended.set()
+                end()
 
-        self.store.later(move())
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(SPILL_WAIT_S):
-                await ended.wait()
+        timer = asyncio.get_running_loop().call_later(FOLLOW_UP_WAIT_S, end)
+        self.store.later(run())
+        return ended
 
-    async def wake(self, workers: list[str]) -> None:
-        await self.store.put({self.keys.wake_key(worker): self.store.new_id() for worker in workers}, WAKE_UP_S)
+    async def finish_follow_ups(self) -> None:
+        """Waits briefly for the wake-ups so far. A producer does this last, because its process may then exit."""
+        for ended in list(self._follow_ups):
+            await ended.wait()
+
+    async def wake(self, workers: list[str], prefix: bytes = b"") -> None:
+        await self.store.put({self.keys.wake_key(each): prefix + self.store.new_id() for each in workers}, WAKE_UP_S)
 
     async def _move(self, answer: QueueAnswer) -> None:
         """Spills inline jobs or segments from the head record to a chunk."""

@@ -98,6 +98,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
     async def try_take(self, command: NextJobs) -> tuple[LoadedJob | None, QueueAnswer]:
         """Applies a command that takes one job. If that yields none although another attempt may, the reply is marked
         as `refused`. The caller can then choose its lane again."""
+        command.request = self.store.new_id()
         answer = await self.change(command)
         if answer.sweep:
             self.store.later(self.sweep(answer.now_ms, answer.sweep))

@@ -1,0 +1,147 @@
+"""What a queue needs of a large cluster, and what many workers cost each other."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import random
+from unittest import mock
+
+import msgspec
+import pytest
+from cluster import Cluster
+from queue_crashes import cut_off, in_virtual_time
+from queue_scenarios import fail_next
+from test_job_interface import echo, now, working
+from test_queue_lifecycle import poll
+
+from agi.core.dht import OutcomeUnknown, Unavailable
+from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.node import queue_counts
+from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.registers import queues as head
+from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.leases import NEIGHBOURS, LeaseObserver, new_lease
+
+
+def failing_scans():
+    scan = mock.AsyncMock(side_effect=Unavailable("some range has no quorum"))
+    return mock.patch.object(ClientQueueStore, "_retry_scan", lambda store, _: store._retry(scan))
+
+
+@in_virtual_time()
+async def test_a_first_submission_reaches_a_worker_at_any_moment_without_a_scan(cluster: Cluster) -> None:
+    producer, worker = await cluster.client(), await cluster.client(host="slow")
+    cluster.rule(lambda source, *_: [latency_s] if source == "slow" else None)
+    with failing_scans():
+        for latency_s, step in itertools.product((0.01, 0.15), range(12)):
+            async with working(worker.queue(name := f"{latency_s} {step}")):
+                await asyncio.sleep(step * latency_s)
+                assert await (await producer.queue(name).submit(b"job")).result(4) == b"job"
+
+
+@in_virtual_time()
+async def test_a_sweep_that_cannot_scan_holds_up_no_ready_jobs(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    delayed = await queue.submit(b"delayed", priority="high", delay=0.1)
+    ready = await queue.submit_many([b"ready"] * 20)
+    await asyncio.sleep(0.2)
+    async with working(queue):
+        with failing_scans():
+            await ready[-1].result(1)
+            assert (await delayed.status()).state == "waiting"
+
+
+@in_virtual_time()
+async def test_nodes_scan_only_the_queues_that_have_changed(cluster: Cluster) -> None:
+    client = await cluster.client()
+    backlog, dead, idle = (client.queue(name, tries=1) for name in ("backlog", "dead", "idle"))
+    await backlog.submit(b"job")
+    await dead.add(b"job")
+    await fail_next(dead)
+    async with working(idle):
+        for _ in range(3):
+            await poll(cluster)
+        with mock.patch.object(NodeQueueStore, "_page") as scan:
+            await asyncio.sleep(60)
+            assert await poll(cluster) == {"backlog": (1, 0, 0), "dead": (0, 0, 1), "idle": (0, 0, 0)}
+        assert not scan.called
+        for count in (1, 2):
+            await idle.add(b"job", delay=1000)
+            assert (await poll(cluster))["idle"] == (0, count, 0)
+        await dead.drop_dead()
+        assert "dead" not in await poll(cluster)
+        await client.put(f"{QueueKeys('backlog').later}{2:013d}:of a crashed producer", b"")
+        with mock.patch.object(queue_counts, "RECOUNT_S", 0):
+            assert (await poll(cluster))["backlog"] == (1, 1, 0)
+
+
+@pytest.mark.parametrize("older", ["", "client", "node"])
+def test_a_sweep_runs_although_the_reply_that_assigned_it_is_lost(older: str) -> None:
+    change, lost = ClientQueueStore._change, []
+
+    async def lose_reply(store, key, command, timeout):
+        if older == "client" and isinstance(command, head.NextJobs):
+            command.request = b""
+        if (answer := await change(store, key, command, timeout)).sweep and not lost:
+            lost.append(now())
+            raise OutcomeUnknown("no reply")
+        return answer
+
+    def apply(state, *rest):
+        head._next(state, *rest)
+        if older == "node":
+            state.sweep_request = b""
+
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs")
+        await queue.add(b"job", delay=1)
+        await (await queue.take()).done()
+        assert now() - lost[0] == pytest.approx(head.SWEEP_MS / 1000 if older else 0, abs=0.5)
+        assert await queue.work(echo, idle=6) == 0
+
+    with (
+        mock.patch.object(ClientQueueStore, "_change", lose_reply),
+        mock.patch.dict(head._CHANGES, {head.NextJobs: apply}),
+    ):
+        run()
+
+
+def test_only_the_request_that_started_a_sweep_is_told_of_it() -> None:
+    command = head.NextJobs("worker", [1], request=b"first")
+    value, answer = head.changed(head.pack(head.QueueHead(due_ms=1)), command, 10)
+    repeats = [msgspec.structs.replace(command, request=request) for request in (b"first", b"second", b"")]
+    assert [head.changed(value, each, 11)[1].sweep for each in repeats] == [answer.sweep, 0, 0]
+    assert not head.changed(head.changed(value, head.JobsDue(0, answer.sweep), 12)[0], command, 13)[1].sweep
+
+
+@pytest.mark.parametrize("deaths", [0, 1, 5, 999])
+async def test_a_thousand_workers_find_all_dead_ones_with_few_reads(deaths: int) -> None:
+    names, keys, reads = [f"{number:03}" for number in range(1000)], QueueKeys("jobs"), []
+    dead, found = set(random.Random(1).sample(names, deaths)), set()
+    leases = {keys.worker(name): new_lease("", 30, b"") for name in names if name not in dead}
+
+    async def get(wanted):
+        reads.extend(wanted)
+        return {key: leases.get(key) for key in wanted}
+
+    store = mock.Mock(get=get, boottime=float)
+    for name in sorted({*names} - dead):
+        found.update(await LeaseObserver(store, keys).find_dead_peers(name, {*names} - found))
+    assert found == dead and len(reads) <= (NEIGHBOURS + 1) * len(names)
+
+
+@pytest.mark.parametrize("deaths", [1, NEIGHBOURS + 2])
+def test_many_workers_recover_the_jobs_of_crashed_ones(deaths: int) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        living, dying = await cluster.client(), await cluster.client(host="dying")
+        await living.queue("jobs").add_many([b"job"] * 24)
+        for number in range(24):
+            await (dying if number < deaths else living).queue("jobs", lease=2).take()
+        cut_off(cluster, "dying")
+        await asyncio.sleep(3)  # The node's own poll comes later.
+        assert (await living.queue("jobs").status()).waiting == deaths
+
+    run()
