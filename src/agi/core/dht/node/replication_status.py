@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from functools import lru_cache
 
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.swim.view import GONE
-from agi.core.dht.ring import TOKENS, Ring
-from agi.core.dht.ring.transition import JointRing, has_quorum
+from agi.core.dht.ring.transition import share_without_quorum
 
 
 def under_replication_reasons(node: NodeComponents) -> list[str]:
@@ -24,7 +22,7 @@ def without_quorum(node: NodeComponents) -> float:
     """Returns the fraction of keys that have no quorum among the nodes that this node can reach."""
     if node.ring is None or node.peers.all.keys() == node.peers.usable.keys():
         return 0.0
-    return _without_quorum(node.ring, frozenset((node.node_id, *node.peers.usable)))
+    return share_without_quorum(node.ring, frozenset((node.node_id, *node.peers.usable)))
 
 
 def lag_s(node: NodeComponents) -> float:
@@ -72,9 +70,3 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
         yield f"{node.node_id} has damaged tables: {', '.join(sorted(node.store.tables.damaged))}"
     if repair.schedule.is_enabled and repair.coverage.not_compared:
         yield f"not all ranges were compared yet with {', '.join(repair.coverage.not_compared)}"
-
-
-@lru_cache(maxsize=1)  # This visits every arc, and health probes call it often.
-def _without_quorum(ring: Ring | JointRing, up: frozenset[str]) -> float:
-    """Returns the fraction of the ring that has no quorum among the nodes in `up`."""
-    return sum(part.width for part in ring.partitions() if not has_quorum(part.replicas, up)) / TOKENS

@@ -24,8 +24,9 @@ from itertools import accumulate
 
 import msgspec
 
+from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import HOST_LABEL, Member, Topology
-from agi.core.dht.ring.transition import JointRing, JointSet, majority
+from agi.core.dht.ring.transition import JointRing, JointSet, least_spare, majority
 
 _LOCALHOST = frozenset(("localhost", "127.0.0.1", "127.0.1.1", "::1"))
 
@@ -122,13 +123,18 @@ def shares_hosts(topology: Topology) -> bool:
     return len(hosts) < len(topology.members) and hosts.keys() != {"localhost"}
 
 
-@lru_cache(maxsize=1)  # This visits every token range, and its arguments rarely change.
+@lru_cache(maxsize=1)  # This may visit every token range, and its arguments rarely change.
 def spare_hosts(topology: Topology, up: frozenset[str]) -> int:
     """Returns how many more hosts may fail before some key loses its quorum, given the members that are `up`."""
     hosts = {member.node_id: host_of(member.address) for member in topology.members if member.node_id in up}
     ring = topology.ring()
+    ring = ring.after if topology.lost and isinstance(ring, JointRing) else ring
+    halves = (ring.before, ring.after) if isinstance(ring, JointRing) else (ring,)
+    is_in_racks = all(len({(m.zone, m.rack) for m in mates}) == 1 for mates in by_host(topology.members).values())
+    if is_in_racks and all(isinstance(half, Ring) and half.has_distinct_racks for half in halves):
+        return max(0, least_spare(ring, up))  # No host has two replicas of a key.
     sets: set[tuple[str, ...]] = set()
-    for part in (ring.after if topology.lost and isinstance(ring, JointRing) else ring).partitions():
+    for part in ring.partitions():
         replicas = part.replicas
         sets.update((replicas.old, replicas.new) if isinstance(replicas, JointSet) else (replicas,))
 

@@ -46,7 +46,7 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
     ring = node.ring.after if isinstance(node.ring, JointRing) else node.ring
     mine = [
         part
-        for part in ring.partitions()
+        for part in ring.partitions_of(node.node_id)
         if next((name for name in part.replicas if name not in down), "") == node.node_id
     ]
     width = seen = keys = 0
