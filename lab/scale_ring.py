@@ -60,7 +60,7 @@ class RingResults:
         primary_moved: fraction of keys whose first replica changes.
         moved_else: fraction of all stored data that moves to nodes other than the new one.
         topology_bytes: size of the serialized topology.
-        adopt_s: median time to adopt a join's topology: decoding, digests, the joint ring and one pass over all arcs.
+        adopt_s: median time to adopt a join's topology: decoding, digests, the joint ring and the arcs that move.
             This blocks the node's event loop.
         final_s: the same for the topology that completes the join.
         joint_bytes: total memory of the joint ring, which contains both rings.
@@ -168,9 +168,10 @@ def _adopt(data: bytes, me: str) -> tuple[Ring | JointRing, list[tuple[int, int]
     topology = unpack(data)
     assert topology.digest and topology.placement
     ring = topology.ring()
+    assert isinstance(ring, Ring) or ring.moving
     gained = [
         span
-        for part in ring.partitions()
+        for part in ring.partitions_of(me)
         if isinstance(part.replicas, JointSet) and me in part.replicas.new and me not in part.replicas.old
         for span in part.ranges()
     ]
