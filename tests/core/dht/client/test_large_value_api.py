@@ -160,7 +160,9 @@ async def test_a_call_that_fails_keeps_the_old_value_and_cleans_up() -> None:
 
 
 @pytest.mark.parametrize("broken", ["first put", "replacement", "deletion"])
-async def test_a_later_call_deletes_the_chunks_of_a_killed_caller(broken: str, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
+    broken: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with Cluster(3) as cluster:
         client, other = await cluster.client(), await cluster.client(host="other")
         if broken != "first put":
@@ -180,14 +182,17 @@ async def test_a_later_call_deletes_the_chunks_of_a_killed_caller(broken: str, m
             call.cancel()
         left = await keys(other)
         assert any(key.startswith(WORK_PREFIX) for key in left)
-        await other.put_large("other", some(2000))
-        assert set(left) < set(await keys(other)), "a recent work record may belong to a running call"
+        await ChunkStore(other).delete_orphans("k")
+        upload = next(key for key in left if key.startswith(WORK_PREFIX)).rpartition(":")[2]
+        assert {key for key in left if upload in key} <= set(await keys(other)), (
+            "a recent work record may belong to a running call"
+        )
         await asyncio.sleep(0.02)
         monkeypatch.setattr(chunk_store, "ABANDONED_MS", 10)
-        await other.put_large("other", some(2000))
+        await ChunkStore(other).delete_orphans("k")
         value = await other.get_large("k")
         assert value == {"first put": None, "replacement": some(4000, 2), "deletion": None}[broken]
-        assert len(await keys(other)) == 3 + (5 if value else 0)
+        assert len(await keys(other)) == (5 if value else 0)
 
 
 async def test_missing_chunks_are_an_error_and_not_a_shorter_value() -> None:
@@ -232,7 +237,7 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
         assert await client.get_large("k") == b"old"
 
 
-@pytest.mark.parametrize("cleaner", ["delete_large", "put_large", "put_large during the commit"])
+@pytest.mark.parametrize("cleaner", ["delete_large", "during the commit"])
 async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         client, other = await cluster.client(), await cluster.client(host="other", coordinated=True)
@@ -244,17 +249,17 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
         await until(
             lambda: core_of(client).time.version_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4
         )
-        if cleaner == "put_large during the commit":
+        if cleaner == "during the commit":
             commit = writers[0]._store.commit
 
             async def late(*given: Any) -> int:
-                await other.put_large("other", some(2000))
+                await ChunkStore(other).delete_orphans("k")
                 return await commit(*given)
 
             monkeypatch.setattr(writers[0]._store, "commit", late)
             await writers.pop(0).commit()
         else:
-            await (other.delete_large("k") if cleaner == "delete_large" else other.put_large("other", some(2000)))
+            await other.delete_large("k")
         for writer in writers:
             with pytest.raises(Unavailable, match="garbage-collected"):
                 await writer.commit()
@@ -276,14 +281,14 @@ async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
             monkeypatch.setattr(core_of(client), "execute", execute)
             cluster.clocks[0].ahead_ms += 2 * chunk_store.ABANDONED_MS
             if collected:
-                await other.put_large("other", some(2000))
+                await ChunkStore(other).delete_orphans("k")
             return await execute(op, *rest)
 
         monkeypatch.setattr(core_of(client), "execute", paused)
         with pytest.raises(Unavailable, match="garbage-collected") if collected else contextlib.nullcontext():
             await client.put_large("k", some(5000))
         assert await client.get("k") == (old if collected else some(5000))
-        assert len(await keys(client)) == (3 + bool(old) if collected else 6)
+        assert len(await keys(client)) == (bool(old) if collected else 6)
 
 
 async def test_a_pause_does_not_let_a_manifest_outlive_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,9 +3,9 @@
 The manifest is replaced atomically under consensus, so readers see either the old or the new value. The call that
 replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
 
-Each call writes a work record first, which remains if the call is interrupted. A later call that finds an old work
-record deletes that key's orphaned chunks. It lists the chunks first, then deletes the old work records, and reads the
-manifest last. The nodes collect whatever remains (node/orphan_gc.py).
+Each call writes a work record first, which remains if the call is interrupted. The nodes then collect its chunks
+(node/orphan_gc.py), so a write needs no scan. A delete that finds no manifest removes the key's orphaned chunks at
+once: it lists the chunks first, then deletes the old work records, and reads the manifest last.
 
 A work record is a lease on the chunks. Old records are renewed and deleted conditionally, so only one of the two
 succeeds. The write of the manifest carries a deadline before the end of the lease, which the key's coordinator checks,
@@ -22,13 +22,11 @@ import secrets
 from dataclasses import dataclass
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.api.scan import next_entries, start_scan
 from agi.core.dht.client.core.base import conflicting_record, fence_of, new_op
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
     DHTError,
-    InvalidKey,
     OutcomeUnknown,
     Overloaded,
     StorageFull,
@@ -36,7 +34,7 @@ from agi.core.dht.errors import (
     Unavailable,
     VersionConflict,
 )
-from agi.core.dht.parts.large import WORK_PREFIX, ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
+from agi.core.dht.parts.large import ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
@@ -265,7 +263,7 @@ class ChunkStore:
                     raise
                 assert isinstance(error, VersionConflict)
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)
-        with contextlib.suppress(DHTError):  # The value is stored; a later call cleans up the rest.
+        with contextlib.suppress(DHTError):  # The value is stored; the nodes collect the rest.
             await self._remove(chunks, work)
         if terms.level is Consistency.ALL:
             await self._replicate(key)
@@ -309,17 +307,6 @@ class ChunkStore:
                     left = list(error.failed)
 
     # --- cleanup after interrupted calls
-
-    async def clean_up(self, now_ms: int) -> None:
-        """Finds one abandoned work record, if there is any, and deletes the chunks that its interrupted write or delete
-        left behind."""
-        cursor = start_scan(self._core, WORK_PREFIX, consistency=Consistency.QUORUM, timeout=self._timeout)
-        for record in await next_entries(self._core, cursor):
-            if now_ms - record.updated_at > ABANDONED_MS:
-                with contextlib.suppress(UnicodeDecodeError, InvalidKey):  # A user has stored something else there.
-                    if record.key.startswith(work_under(key := record.value.decode())):
-                        await self.delete_orphans(key)
-                        return
 
     async def delete_orphans(self, key: str) -> None:
         """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
