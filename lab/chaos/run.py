@@ -44,7 +44,7 @@ from lab.chaos.nodes import ChaosNodes, violated_invariants
 from lab.chaos.report import RunJournal
 
 SECONDS, NODES, WRITERS, KEYS = 120.0, "3,5", 8, 40
-NODES_MIN, NODES_MAX = 3, 12
+NODES_MIN, NODES_MAX = 3, 32
 CLIENTS = 2
 THINK_S = 0.02
 STOPPED = 130

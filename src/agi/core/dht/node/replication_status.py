@@ -46,6 +46,8 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
         yield f"{node.node_id} cannot store writes: {node.write_trouble}"
     if topology.in_transition:
         yield f"a membership change is in progress: {topology.note}"
+        if obstacle := node.changes.obstacle:
+            yield f"the membership change is {obstacle}"
     for name, peer in sorted(node.peers.all.items()):
         status = node.detector.status(name)
         if status in GONE:

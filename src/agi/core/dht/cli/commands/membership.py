@@ -86,14 +86,17 @@ def leave(node: str, force: bool, dry_run: bool, wait: float, host: bool = False
 
 @click.command()
 @node_argument
+@argument("more", nargs=-1, help="Further dead nodes.")
 @host_option
 @force_option
 @click.option("--lose-data", is_flag=True, help="Accept losing data that only dead nodes held. Cannot be cancelled.")
 @dry_run_option
 @wait_option(600.0)
 @cluster_options(timeout=False)
-def remove(node: str, force: bool, lose_data: bool, dry_run: bool, wait: float, host: bool = False) -> None:
-    """Remove a dead node from the cluster.
+def remove(
+    node: str, force: bool, lose_data: bool, dry_run: bool, wait: float, host: bool = False, more: tuple[str, ...] = ()
+) -> None:
+    """Remove dead nodes from the cluster.
 
     The remaining replicas stream its data to other nodes. The command is refused while the node is alive. If the node
     is restarted later, it retires its old data and joins as a new member. If it was only partitioned, and the removal
@@ -101,24 +104,25 @@ def remove(node: str, force: bool, lose_data: bool, dry_run: bool, wait: float, 
 
     The command is also refused if some keys have lost a majority of their replicas. In that case, restart one of the
     dead nodes. If that is impossible, --lose-data proceeds with the remaining replicas, and acknowledged writes that
-    only dead nodes held are lost. To remove several dead nodes, run the command for each with --wait 1. The removals
-    then complete together.
+    only dead nodes held are lost.
+
+    A change needs every member that stays, so name all dead nodes in one command.
 
     --json prints the new topology, as `leave` does.
 
     Examples:
 
-        agi-dht remove node4
+        agi-dht remove node4 node5
 
         agi-dht remove node4 --lose-data
     """
     with connected() as client:
-        node = _resolve(client, node, host)
+        nodes = [_resolve(client, each, host) for each in (node, *more)]
         if dry_run:
-            show_plan(client.plan("remove", node, force=force, lose_data=lose_data, host=host))
+            show_plan(client.plan("remove", nodes, force=force, lose_data=lose_data, host=host))
         else:
             after = client.remove(
-                node, force=force, lose_data=lose_data, host=host, timeout=wait, on_progress=ChangeProgress().show
+                nodes, force=force, lose_data=lose_data, host=host, timeout=wait, on_progress=ChangeProgress().show
             )
             show_topology(after)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
@@ -14,7 +14,16 @@ import msgspec
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.status import fetch_status, fetch_topology
 from agi.core.dht.client.core.session import ClientSession
-from agi.core.dht.errors import ChangeRefused, DHTError, InvalidRequest, MakingRoom, StorageFull, TimedOut, Unavailable
+from agi.core.dht.errors import (
+    ChangeRefused,
+    DHTError,
+    InvalidRequest,
+    MakingRoom,
+    OlderNode,
+    StorageFull,
+    TimedOut,
+    Unavailable,
+)
 from agi.core.dht.observability.cluster_state import damage, missing, unchecked
 from agi.core.dht.ring.hosts import host_of
 
@@ -54,6 +63,10 @@ async def request_change(session: ClientSession, names: list[str], order: dict[s
             raise  # Every node would give the same answer.
         except (Unavailable, StorageFull) as error:
             last = error
+        except InvalidRequest as error:
+            if not order.keys() & {"nodes", "hosts"} or "no node ''" not in error.message:
+                raise
+            last = OlderNode(f"{name} needs version 0.12 or later to remove several nodes at once")
         else:
             return answer
     raise last
@@ -249,12 +262,12 @@ class MembershipCalls(CallGroup):
         Raises InvalidRequest if the node does not exist. Raises Unavailable, including on timeout, in which case the
         change continues in the background.
         """
-        order = {"what": "leave", **await self._subject(node_id, host), "force": force}
+        order = {"what": "leave", **await self._subject("leave", node_id, host), "force": force}
         return await self._change(order, timeout, on_progress)
 
     async def remove(
         self,
-        node_id: str,
+        node_id: str | Sequence[str],
         *,
         force: bool = False,
         lose_data: bool = False,
@@ -262,16 +275,22 @@ class MembershipCalls(CallGroup):
         timeout: float = 600.0,
         on_progress: Progress | None = None,
     ) -> ClusterTopology:
-        """Removes a dead node from the cluster, and returns the resulting topology.
+        """Removes a dead node, or a list of them, from the cluster, and returns the resulting topology.
 
-        The surviving replicas stream its data to other nodes. Raises the same errors as `leave`.
+        The surviving replicas stream the data to other nodes. A change needs every member that stays, so name all dead
+        nodes in one call. Raises the same errors as `leave`, and OlderNode if a list finds no node of 0.12 or later.
 
         Args:
             lose_data: proceed even if some keys have too few replicas left. Acknowledged writes that only the dead node
                 had are lost. The change starts immediately and cannot be cancelled.
             host: remove all nodes on this node's host, as in `leave`.
         """
-        order = {"what": "remove", **await self._subject(node_id, host), "force": force, "lose_data": lose_data}
+        order = {
+            "what": "remove",
+            **await self._subject("remove", node_id, host),
+            "force": force,
+            "lose_data": lose_data,
+        }
         return await self._change(order, timeout, on_progress)
 
     async def set_weight(
@@ -370,7 +389,7 @@ class MembershipCalls(CallGroup):
     async def plan(
         self,
         what: str,
-        node_id: str = "",
+        node_id: str | Sequence[str] = "",
         *,
         force: bool = False,
         lose_data: bool = False,
@@ -392,14 +411,27 @@ class MembershipCalls(CallGroup):
 
         A recovery plan has additional fields. Raises the errors that the change itself would raise.
         """
-        order = {"what": what, **await self._subject(node_id, host), "force": force, "lose_data": lose_data}
+        order = {"what": what, **await self._subject(what, node_id, host), "force": force, "lose_data": lose_data}
         order |= {"weight": float(weight), "rack": rack, "zone": zone, "lost": list(lost), "dry_run": True}
-        return cast("ChangePlan", await request_change(self._core.live(), self._others_than(node_id), order))
+        return cast(
+            "ChangePlan", await request_change(self._core.live(), self._others_than(order.get("node", "")), order)
+        )
 
-    async def _subject(self, name: str, host: bool) -> dict[str, Any]:
-        """Returns the field of a command that names a node or its host. A host goes without a node, so that an older
-        member refuses the command instead of applying it to one node."""
-        return {"host": host_named(name, await fetch_topology(self._core))} if host else {"node": name}
+    async def _subject(self, what: str, given: str | Sequence[str], host: bool) -> dict[str, Any]:
+        """Returns the field of a command that names nodes or their hosts. A host or a list goes without a node, so that
+        an older member refuses the command instead of applying it to one node."""
+        names = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
+        if not names or not all(isinstance(name, str) for name in names):
+            raise InvalidRequest(f"node_id must be a str or a non-empty list of them; got {given!r:.80}")
+        if host:
+            topology = await fetch_topology(self._core)
+            names = [host_named(name, topology) for name in names]
+        unit = "host" if host else "node"
+        if len({*names}) == 1:
+            return {unit: names[0]}
+        if what != "remove" or not all(names):
+            raise InvalidRequest(f"only remove takes several nodes, and each needs a name; got {what} of {given!r:.80}")
+        return {f"{unit}s": names}
 
     def _others_than(self, node_id: str) -> list[str]:
         return [remote.node_id for remote in self._core.live().cluster.up if remote.node_id != node_id] or [node_id]
@@ -437,7 +469,7 @@ class MembershipCalls(CallGroup):
         # The next node polled may not know the new epoch yet.
         over_before = begun["epoch"] - (not begun["in_transition"])
         after = await watch.until_done(over_before, max(0.0, round(end - now(), 1)))
-        if "host" in order or order["what"] == "spread":
+        if order.keys() & {"host", "hosts", "nodes"} or order["what"] == "spread":
             for name, disk_id in begun["leaving"].items():
                 _check_gone(name, disk_id, after)
             if order["what"] == "spread":
