@@ -599,10 +599,10 @@ async def test_status_asks_through_the_one_node_that_it_reaches(nodes_on_disk, c
 async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
     find, answer = Connections._find, Queries._try_answer
 
-    async def only_n0(self, connection, handler):
+    async def only_n0(self, connection):
         if connection.node.node_id != "n0":
             raise errors.ConnectFailed("no route")
-        return await find(self, connection, handler)
+        return await find(self, connection)
 
     async def as_released(self, session, request):
         unknown = errors.InvalidRequest(f"unknown query {request.what!r}").to_wire()

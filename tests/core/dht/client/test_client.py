@@ -721,8 +721,8 @@ async def test_a_large_value_does_not_delay_small_ones() -> None:
         client = await cluster.client(timeout=30)
         bulk = {f"big{i}": b"v" * (6 << 20) for i in range(4)}
         load = [asyncio.create_task(client.put(key, value)) for key, value in bulk.items()]
-        links = {link for remote in client._core.live().cluster.up for link in remote.links}
-        assert len(links) == 6
+        nodes = client._core.live().cluster.up
+        assert [len(node.links) for node in nodes] == [1, 1, 1]
         small: list[float] = []
         while not all(task.done() for task in load):
             started = CLOCK.monotonic()
@@ -730,27 +730,29 @@ async def test_a_large_value_does_not_delay_small_ones() -> None:
             small.append(CLOCK.monotonic() - started)
         await asyncio.gather(*load)
         assert small
+        await until(lambda: [len(node.links) for node in nodes] == [2, 2, 2])
         for key, value in bulk.items():
             assert await client.get(key) == value
 
 
 async def test_retry_count_defaults_to_the_clusters_setting() -> None:
-    """A replica that replies Overloaded is retried `network.retry_count` times."""
-    for own, tries in [(None, 2), (0, 1)]:
+    """A failure is retried `network.retry_count` times, and a busy node's refusal until the deadline."""
+    cases = [(Unavailable, None, [2]), (Unavailable, 0, [1]), (Overloaded, 0, [1]), (Overloaded, 2, [3])]
+    for error, own, tries in [*cases, (Overloaded, None, range(5, 10))]:
         async with Cluster(1, factor=1, settings={"dht.network.retry_count": 1}) as cluster:
             client = await cluster.client(coordinated=True, **({} if own is None else {"retry_count": own}))
             asked = []
             coordinator = cluster.node(0).coordinator
             assert coordinator is not None
 
-            def refuse(request: Put, reply: ReplyTo, *_: str, asked: list[Put] = asked) -> None:
+            def refuse(request: Put, reply: ReplyTo, *_: str, asked: list[Put] = asked, error=error) -> None:
                 asked.append(request)
-                reply(PutReply(request.id, [], None, Overloaded("full").to_wire()))
+                reply(PutReply(request.id, [], None, error("full").to_wire()))
 
             coordinator.write = refuse  # type: ignore[method-assign]
-            with pytest.raises(Overloaded):
+            with pytest.raises(error):
                 await client.put("k", b"v")
-            assert len(asked) == tries
+            assert len(asked) in tries
 
 
 async def test_in_flight_queries_at_a_node_are_bounded() -> None:

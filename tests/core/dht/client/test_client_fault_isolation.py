@@ -237,6 +237,7 @@ async def test_a_failing_callback_does_not_stop_topology_refresh() -> None:
         client._members.learn([{"node_id": name, "status": "SUSPECT"} for name in "ab"])
         assert heard == ["a", "a SUSPECT", "b", "b SUSPECT"]
         live = client._core.live()
+        live.topology._etag = b""
         with mock.patch.object(live.topology, "adopt", side_effect=[KeyError("state"), None]) as adopt:
             live.cluster.outdated.set()
             await until(lambda: adopt.call_count == 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 import pytest
@@ -10,7 +11,7 @@ from waiting import until
 
 from agi.core.dht import DHTClient
 from agi.core.dht.client.cluster import connections
-from agi.core.dht.client.cluster.view import KEPT, by_key
+from agi.core.dht.client.cluster.view import KEPT, LINK_AFTER_CALLS, by_key
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.sockets import own_hosts
 from agi.core.dht.types import Node
@@ -38,7 +39,10 @@ async def test_a_client_links_to_the_replicas_of_its_keys_and_to_a_few_more() ->
         assert len(first) == KEPT
         key = far_key(client)
         await client.put(key, b"1")
-        assert linked(client) == first, "the first call does not wait for links"
+        await asyncio.sleep(3)
+        assert linked(client) == first, "one call does not pay for a handshake"
+        for _ in range(LINK_AFTER_CALLS - 1):
+            await client.get(key)
         await until(lambda: linked(client) == first | replicas(client, key))
         for _ in range(20):
             await client.put(key, b"2")
@@ -89,7 +93,8 @@ async def test_idle_links_are_closed_and_reopened_on_demand(monkeypatch: pytest.
         monkeypatch.setattr(connections, "UNUSED_S", 0.3)
         await until(lambda: len(linked(client)) == KEPT)
         key = far_key(client)
-        await client.put(key, b"1")
+        for _ in range(LINK_AFTER_CALLS):
+            await client.put(key, b"1")
         await until(lambda: replicas(client, key) <= linked(client))
         assert set(await client.status()) == set(cluster.names)
         assert not [state for state in (await client.status()).values() if "error" in state]

@@ -330,7 +330,7 @@ async def test_nodes_with_outstanding_replies_are_listed_in_send_order() -> None
             puts.append(asyncio.create_task(client.put(f"k{i}", b"v")))
             await until(lambda: len(seen) == 3 * len(puts))
         owing = client._core.live().dispatcher.puts.owing(CLOCK.monotonic())
-        assert [node.node_id for node in owing] == [name for name, _ in seen]
+        assert [node.node_id for node in owing] == list(dict.fromkeys(name for name, _ in seen))
         for put in puts:
             put.cancel()
 

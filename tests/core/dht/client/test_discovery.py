@@ -86,8 +86,8 @@ async def test_a_hung_first_address_hardly_delays_connecting() -> None:
 async def test_monitoring_does_not_wait_for_an_address_that_drops_packets() -> None:
     find = Connections._find
 
-    async def only_n0(self, connection, handler):
-        return await (find(self, connection, handler) if connection.node.node_id == "n0" else asyncio.Future())
+    async def only_n0(self, connection):
+        return await (find(self, connection) if connection.node.node_id == "n0" else asyncio.Future())
 
     async with Cluster(2) as cluster:
         with mock.patch.object(Connections, "_find", only_n0):
@@ -212,7 +212,7 @@ async def test_batch_calls_refuse_a_single_key_in_place_of_a_list() -> None:
 async def test_connect_reports_nodes_at_their_connection_limit() -> None:
     async with Cluster(3) as cluster:
         for node in cluster.living():
-            node._links_max = node._links + 1  # Enough to fetch the member list.
+            node.descriptors.most = node.links
         with pytest.raises(Overloaded, match=r"reached its limit of \d+ links"):
             await cluster.client(timeout=1)
 

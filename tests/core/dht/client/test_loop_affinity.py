@@ -198,7 +198,7 @@ async def test_an_unclosed_client_warns_and_leaks_nothing() -> None:
                 del client
                 await asyncio.sleep(0)  # The loop now releases the errors, whose frames refer to the client.
                 gc.collect()
-            open_links = [each.connections._links for each in sessions]
+            open_links = [each.dialer._links for each in sessions]
             await until(lambda: len(asyncio.all_tasks()) == tasks and not any(open_links))
         assert len(warned) == 3 and all(each.closed for each in sessions)
         assert await kept.get("k") == b"1"

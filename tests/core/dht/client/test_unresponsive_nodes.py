@@ -13,7 +13,7 @@ from still_time import StillLoop
 from waiting import until
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.batching.dispatcher import SILENT_S
+from agi.core.dht.client.cluster.liveness import SILENT_S
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut, Unavailable, VersionConflict, from_wire
 from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of

@@ -213,11 +213,11 @@ async def test_a_node_refuses_links_above_its_limit_and_keeps_serving() -> None:
     async with Cluster(1) as cluster:
         node = cluster.node(0)
         first = await cluster.wire(0, "first")
-        node._links_max = node.links
+        node.descriptors.most = node.links
         with pytest.raises(Overloaded, match=r"has reached its limit of \d+ links"):
             await cluster.wire(0, "second")
         first.link.close()
-        await until(lambda: node.links < node._links_max)
+        await until(lambda: node.links < node.descriptors.most)
         await cluster.wire(0, "second")
 
 

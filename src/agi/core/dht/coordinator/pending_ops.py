@@ -11,12 +11,14 @@ from typing import Protocol, TypeAlias
 from agi.core.dht.protocol.registers.consensus import Done, Round, State
 from agi.core.dht.protocol.registers.fair_queue import WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
+from agi.core.dht.protocol.registers.sole_writer import SoleWriter
 from agi.core.dht.protocol.registers.transactions import Blocked
 from agi.core.dht.protocol.timers import TimerWheel
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 
 Answer: TypeAlias = Callable[[OpResult], None]
 _ABSENT = State()
+LAST_START_S = 0.5
 
 
 class PendingOp:
@@ -30,21 +32,26 @@ class PendingOp:
         newest_seen: the newest entry in the key's history when this operation was last found not to be in it, or None
             before the first check (`outcome` in protocol/registers/consensus.py).
         stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
+        queued_at: when it was queued behind other operations of its key, or infinity if there were none.
         answered: whether `answer` has been called. The operation stays in its queues, which skip it.
     """
 
     __slots__ = (
         "answer",
         "answered",
+        "deadline",
         "first_sent_version",
         "newest_seen",
         "number",
         "op",
         "planned_version",
+        "queued_at",
         "stale_after",
     )
 
-    def __init__(self, number: int, op: Op, answer: Answer, stale_after: float) -> None:
+    def __init__(self, number: int, op: Op, answer: Answer, stale_after: float, deadline: float = math.inf) -> None:
+        self.deadline = deadline
+        self.queued_at = math.inf
         self.number = number
         self.op = op
         self.answer = answer
@@ -53,6 +60,10 @@ class PendingOp:
         self.first_sent_version = 0
         self.planned_version = 0
         self.answered = False
+
+    def has_queued_too_long(self, now: float) -> bool:
+        """Whether so little of its time is left that a round might end after the deadline, and so hide its outcome."""
+        return self.deadline - now < min(LAST_START_S, (now - self.queued_at) / 3)
 
 
 class PendingOps:
@@ -68,7 +79,7 @@ class PendingOps:
 
     def add(self, op: Op, deadline: float, answer: Answer, stale_after: float = math.inf) -> PendingOp:
         self._last_number = number = self._last_number + 1
-        pending = self._by_number[number] = PendingOp(number, op, answer, stale_after)
+        pending = self._by_number[number] = PendingOp(number, op, answer, stale_after, deadline)
         self.deadlines.add(deadline, number)
         return pending
 
@@ -104,6 +115,7 @@ class KeyRounds:
         round_ops: the operations of the current round. They stay here while it is restarted.
         results: for each of `round_ops`, the result to report once the proposal is chosen.
         state: the proposal in decoded form.
+        sole_writer: since when no other coordinator has applied an operation.
         unlinked_transaction: the transaction whose link the proposal drops, or empty.
         borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
@@ -121,6 +133,7 @@ class KeyRounds:
         "results",
         "round",
         "round_ops",
+        "sole_writer",
         "state",
         "unlinked_transaction",
         "wait_queue",
@@ -133,6 +146,7 @@ class KeyRounds:
         self.round_ops: list[PendingOp] = []
         self.results: list[OpResult | Blocked | InDoubt] = []
         self.state = _ABSENT
+        self.sole_writer = SoleWriter()
         self.unlinked_transaction = b""
         self.borrower: KeyBorrower | None = None
         self.round: Round | None = None

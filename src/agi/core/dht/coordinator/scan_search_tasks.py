@@ -14,6 +14,9 @@ from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.transport.sessions import deliver
 
+CROWD = 8
+"""With this many requests in flight, a slow one has been waiting for the others."""
+
 
 class PendingReply(NamedTuple):
     """The coroutine that computes a reply. `late` builds the error to report if it times out."""
@@ -80,5 +83,8 @@ class LongRequests:
         except Exception as error:  # noqa: BLE001  # fail the request now, not at its deadline
             self._log(trace)
             answer = refuse(request, DHTError(f"the {self._kind} failed: {error!r}").to_wire())
+        else:
+            if len(self._tasks) >= CROWD:
+                self._node.busy.note_progress(started)
         self._node.metrics.latencies[self._kind].observe(self._node.clock.monotonic() - started)
         deliver(reply, answer, trace=trace)

@@ -8,6 +8,7 @@ from contextvars import copy_context
 from typing import Any, TypeVar
 
 from agi.core.dht.testing.clock import SimClock
+from agi.core.dht.testing.cpu import Cpu, CpuCosts
 from agi.core.dht.testing.loop import SimLoop, SimulationError
 from agi.core.dht.testing.process import Process, ProcessState, context_of, current_process
 
@@ -25,18 +26,21 @@ class Host:
     Attributes:
         name: its stable name, as shown in traces.
         clock: the host's clock, which keeps its skew across restarts.
+        cpu: the process's core, or None if its work takes no time.
         incarnation: number of processes started on this host.
         on_end: callbacks that tell the simulated network and disk that the process has exited. They are called in
             order, with whether it was a power loss. They run outside any host's context, and no code of the process
             runs after them.
     """
 
-    __slots__ = ("_ended", "_loop", "_process", "_root", "clock", "incarnation", "name", "on_end")
+    __slots__ = ("_costs", "_ended", "_loop", "_process", "_root", "clock", "cpu", "incarnation", "name", "on_end")
 
     def __init__(self, loop: SimLoop, name: str, clock: SimClock) -> None:
         self._loop = loop
         self.name = name
         self.clock = clock
+        self.cpu: Cpu | None = None
+        self._costs: CpuCosts | None = None
         self.incarnation = 0
         self.on_end: list[EndHook] = []
         self._process: Process | None = None
@@ -52,6 +56,14 @@ class Host:
     def paused(self) -> bool:
         return self._process is not None and self._process.state is ProcessState.PAUSED
 
+    def limit_cpu(self, costs: CpuCosts) -> None:
+        """Makes the messages and handshakes of this and later processes take time."""
+        if self._costs is not None:
+            raise SimulationError(f"the CPU of {self.name} is already limited")
+        self._costs = costs
+        if self._process is not None:
+            self.cpu = Cpu(self._loop, self._process, costs)
+
     def boot(self, main: Main) -> None:
         """Starts a process. Raises SimulationError if one is already running."""
         if self._process is not None:
@@ -59,6 +71,7 @@ class Host:
         self.incarnation += 1
         process = self._loop.start(self.name, self.clock)
         self._process = process
+        self.cpu = None if self._costs is None else Cpu(self._loop, process, self._costs)
         self._ended = self._loop.create_future()
         self._loop.trace.record("boot", f"{self.name} {self.incarnation}")
         name = f"{self.name}.{self.incarnation}"
@@ -99,7 +112,7 @@ class Host:
     def pause(self) -> None:
         """Pauses the process like SIGSTOP until `resume`, while other hosts keep running. Does nothing without a
         process."""
-        if self._process is not None and self._process.state is ProcessState.RUNNING:
+        if self._process is not None and not self.paused:
             self._loop.trace.record("pause", self.name)
             self._loop.pause(self._process)
 
@@ -127,7 +140,7 @@ class Host:
             return
         self._loop.trace.record(how, f"{self.name} {self.incarnation} power_loss={power_loss}")
         self._loop.end(process)
-        self._process = None
+        self._process = self.cpu = None
         self._root = None
         for hook in self.on_end:
             context = copy_context()

@@ -147,7 +147,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """
         if process.state:
             handle = SimHandle(callback, args, context, process)
-            (process.parked if process.state is ProcessState.PAUSED else process.grave).append(handle)
+            (process.grave if process.state is ProcessState.DEAD else process.parked).append(handle)
             return
         try:
             context.run(callback, *args)
@@ -224,7 +224,7 @@ class SimLoop(asyncio.BaseEventLoop):
                 continue
             owner = handle._owner
             if owner is not None and owner.state:
-                (owner.parked if owner.state is ProcessState.PAUSED else owner.grave).append(handle)
+                (owner.grave if owner.state is ProcessState.DEAD else owner.parked).append(handle)
                 continue
             try:
                 handle._context.run(handle._callback, *handle._args)  # type: ignore[arg-type]  # set unless cancelled

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import Context
 from dataclasses import dataclass
@@ -22,6 +23,7 @@ from agi.core.dht.errors import ConnectFailed, DHTError, LinkClosed, Overloaded,
 from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.security.identity import Identity
+from agi.core.dht.testing.cpu import Cpu
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.loop import SimLoop
 from agi.core.dht.testing.process import Process, context_of, current_process
@@ -69,6 +71,7 @@ class SimNetwork(MemoryNetwork):
         lost, reordered, blocked: number of messages dropped at random, held back, and dropped by a partition.
             MemoryNetwork counts `duplicated`, `dropped` and `delivered`.
         partitions: number of calls to `block` and `partition`.
+        dialed: the number of connection attempts that each host has made.
         far: extra latency from one host to another, in seconds.
         names: simulated DNS: maps a name to a function that returns its addresses.
         principals: the user or node that each host authenticates as, in place of a TLS handshake.
@@ -81,6 +84,7 @@ class SimNetwork(MemoryNetwork):
         self.reordered = 0
         self.blocked = 0
         self.partitions = 0
+        self.dialed: Counter[str] = Counter()
         self.far: dict[tuple[str, str], float] = {}
         self.names: dict[str, Callable[[], list[str]]] = {}
         self.principals: dict[str, Principal] = {}
@@ -136,6 +140,17 @@ class SimNetwork(MemoryNetwork):
 
     def at(self, when: float, action: Callable[[], None]) -> None:
         self._loop.at(when, action)
+
+    def cpu_of(self, name: str) -> Cpu | None:
+        host = self._hosts.get(name)
+        return None if host is None else host.cpu
+
+    def carry(self, link: Link, size: int, arrival: float, deliver: Callable[[], None]) -> None:
+        assert isinstance(link, _MemoryLink)
+        if (sender := self.cpu_of(link._transport.host)) is not None:
+            sender.send(size)
+        receiver = self.cpu_of(link.other._transport.host)
+        self._loop.at(arrival, deliver if receiver is None else partial(receiver.receive, size, deliver))
 
     def unheard(self, link: Link) -> None:
         """Handles a message for a connection that the receiving machine does not know: if the machine is up, it resets
@@ -209,12 +224,28 @@ class SimTransport(MemoryTransport):
         return found
 
     async def connect(self, address: str, handler: LinkHandler, timeout_s: float = CONNECT_TIMEOUT_S) -> Link:
+        await self._wait_in_backlog(address, timeout_s)
         link = await super().connect(address, _owned(handler), timeout_s)
         assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
         principals = self.network.principals
         link.principal, link.other.principal = principals.get(link.other._transport.host), principals.get(self.host)
         await self._yield()
         return link
+
+    async def _wait_in_backlog(self, address: str, timeout_s: float) -> None:
+        """Waits until a host with a limited CPU has accepted the connection. Raises ConnectFailed."""
+        network, host = self.network, address.rpartition(":")[0]
+        assert isinstance(network, SimNetwork)
+        network.dialed[self.host] += 1
+        if (cpu := network.cpu_of(host)) is None or not network.can_connect(self.host, host):
+            return
+        accepted = asyncio.Event()
+        network.at(network.now(), partial(cpu.accept, accepted.set))
+        try:
+            async with asyncio.timeout(timeout_s):
+                await accepted.wait()
+        except TimeoutError:
+            raise ConnectFailed(f"cannot connect to {address}: no answer in time") from None
 
 
 class SimIdentity(Identity):

@@ -16,6 +16,8 @@ class ProcessState(enum.IntEnum):
     RUNNING = 0
     PAUSED = 1
     DEAD = 2
+    BUSY = 3
+    """Its callbacks wait until its core has handled some messages (testing/cpu.py)."""
 
 
 class Process:

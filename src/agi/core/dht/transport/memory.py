@@ -39,7 +39,7 @@ from agi.core.dht.transport.base import (
 )
 from agi.core.dht.transport.codec import FrameReader, encode
 from agi.core.dht.transport.keepalive import Keepalive, KeepaliveAction
-from agi.core.dht.types import format_address, parse_address
+from agi.core.dht.types import BULK_VALUE_BYTES, format_address, parse_address
 
 _log = logging.getLogger("agi.core.dht.transport")
 _PING = encode(Ping())
@@ -123,6 +123,11 @@ class MemoryNetwork:
     def unheard(self, link: Link) -> None:
         """Called when a message sent on `link` arrives after the other end has closed. Does nothing here; a simulation
         overrides it to reset the connection."""
+
+    def carry(self, link: Link, size: int, arrival: float, deliver: Callable[[], None]) -> None:
+        """Delivers a message of this size that was sent on `link`, or the link's end. A simulation overrides it to
+        charge both hosts for the work."""
+        self.at(arrival, deliver)
 
     def now(self) -> float:
         return asyncio.get_running_loop().time()
@@ -298,7 +303,7 @@ class _MemoryLink(Link):
         self._forget()
         network.at(network.now(), partial(self._report_closed, error))
         if network.can_connect(self._transport.host, self.other._transport.host):
-            network.at(max(network.now(), self._last_arrival), partial(self.other.ended, None))
+            network.carry(self, 0, max(network.now(), self._last_arrival), partial(self.other.ended, None))
 
     # --- the network's side
 
@@ -339,7 +344,7 @@ class _MemoryLink(Link):
             arrival = now + delay_s
             self._last_arrival = max(self._last_arrival, arrival)
             self._in_flight_bytes += len(frame)
-            network.at(arrival, partial(self._arrive, frame, copy))
+            network.carry(self, len(frame), arrival, partial(self._arrive, frame, copy))
 
     def _arrive(self, frame: bytes, message: Message) -> None:
         self._in_flight_bytes -= len(frame)
@@ -348,6 +353,7 @@ class _MemoryLink(Link):
             self._network.unheard(self)
             return
         self._network.delivered += 1
+        self.other.has_carried_bulk |= len(frame) >= BULK_VALUE_BYTES
         if self._network.trace is not None:
             self._network.trace(f"deliver {self.name} {_describe(frame, message)}")
         self.other._receive(message)

@@ -674,6 +674,12 @@ class WatchManager:
         self._overdue: dict[int, _Read] = {}
         self._verifying: dict[int, _Read] = {}
         self._next_at = inf
+        self.on_wake: Callable[[], object] = bool
+        """Called when `tick` has work before `next_at`."""
+
+    @property
+    def next_at(self) -> float:
+        return self._next_at
 
     def __len__(self) -> int:
         return len(self._ranges)
@@ -803,6 +809,7 @@ class WatchManager:
 
     def wake(self, subscription: Subscription) -> None:
         subscription.next_at = self._next_at = -inf
+        self.on_wake()
 
     def wake_all(self) -> None:
         """Rechecks all subscriptions because the members or their links have changed."""

@@ -11,7 +11,7 @@ import contextlib
 
 from agi.core.dht.errors import LinkClosed, Overloaded
 from agi.core.dht.protocol.hlc import from_ms
-from agi.core.dht.protocol.wire.messages import Ping
+from agi.core.dht.protocol.wire.messages import Hello, Ping
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import BULK_VALUE_BYTES
@@ -25,6 +25,7 @@ HLC_PER_S = from_ms(1000) * (1 - 1 / 2000)
 and push all clocks further ahead."""
 
 _PING = encode(Ping())
+_NO_HELLO = Hello(0, "node", "")
 _NEAR = ("unix:", "127.", "[::1]:", "localhost:")
 """Prefixes of addresses on this host."""
 
@@ -50,10 +51,7 @@ class Remote:
         draining: connections that receive outstanding replies but carry no new requests, because the node is shutting
             down (client/core/session.py) or they were replaced.
         disk_id: identifies the node's data, according to the topology.
-        run_id: identifies the node's process, and changes when it restarts.
-        host_table: the path of the shared-memory file in which the node publishes write-once values, if any.
-        feeds: whether the node supports watches.
-        deletes: whether the node accepts deletes that clients send straight to the replicas.
+        hello: its last handshake message.
         searches: whether the node supports vector search.
         filters: whether it supports the whole filter language, listing and paging.
         filters_match_lists: whether its equality and membership filters look at the elements of a list.
@@ -61,6 +59,7 @@ class Remote:
         heard: the approximate time at which the node last sent or received part of a message.
         transfers: how long its links have been busy with slow messages.
         silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
+        busy_until: until when its silence means that it is busy (client/cluster/liveness.py).
         hlc: the node's hybrid logical clock in its last consensus reply; 0 if unknown.
     """
 
@@ -69,24 +68,40 @@ class Remote:
         self.address = address
         self.links: list[Link] = []
         self.draining: list[Link] = []
-        self.disk_id = self.run_id = self.host_table = ""
+        self.disk_id = ""
+        self.hello = _NO_HELLO
         self.heard = self._asked = 0.0
         self.transfers = TransferTime()
         self.silent = self.searches = self.filters = self.filters_match_lists = self.keywords = False
+        self.busy_until = 0.0
         self.hlc = 0
         self._boottime = self._version = self._wall = (0, 0.0)
+
+    @property
+    def run_id(self) -> str:
+        """Identifies the node's process, and changes when it restarts."""
+        return self.hello.run_id
 
     @property
     def is_near(self) -> bool:
         """Whether the node runs on this machine."""
         return bool(self.links) and self.links[0].peer.startswith(_NEAR)
 
+    @property
+    def carries_bulk(self) -> bool:
+        """Whether a large value has crossed the first link."""
+        return bool(self.links) and self.links[0].has_carried_bulk
+
     def send(self, frame: bytes) -> None:
         """Sends an encoded frame. Raises LinkClosed, Overloaded."""
         links = self.links
         if not links:
             raise LinkClosed(f"{self.node_id} is not connected")
-        links[-1 if len(frame) >= BULK_VALUE_BYTES else 0].send_frame(frame)
+        if len(frame) < BULK_VALUE_BYTES:
+            links[0].send_frame(frame)
+        else:
+            links[-1].has_carried_bulk = True
+            links[-1].send_frame(frame)
 
     def answers_ping(self, now: float) -> bool:
         """Whether the node has answered the last ping. If not, pings it, at most once per tick."""

@@ -95,10 +95,10 @@ class WriteOnceCache:
 
     def node_up(self, node: Remote) -> None:
         """Opens the shared-memory table of a newly connected node, unless another node's table is in use."""
-        if not node.host_table or self.node not in (None, node):
+        if not node.hello.host_table or self.node not in (None, node):
             return
         try:
-            reader = TableReader(Path(node.host_table), run_number(node.run_id))
+            reader = TableReader(Path(node.hello.host_table), run_number(node.run_id))
         except (OSError, ValueError) as error:  # The node is on another host, or access is denied.
             _log.debug("the shared memory of %s cannot be used: %s", node.node_id, error)
             return

@@ -8,7 +8,7 @@ from typing import Any
 
 import msgspec
 
-from agi.core.dht.errors import DHTError, TimedOut, from_wire
+from agi.core.dht.errors import DHTError, TimedOut, Unavailable, from_wire
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply, Query, QueryReply, Scan, ScanReply
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.transport.base import Link
@@ -25,7 +25,7 @@ class NodeRequests:
 
     def __init__(self, number: Callable[[], int]) -> None:
         self._number = number
-        self._pending: dict[int, tuple[str, asyncio.Future[Answer], asyncio.Timeout]] = {}
+        self._pending: dict[int, tuple[str, asyncio.Future[Answer], asyncio.Timeout, Link]] = {}
 
     async def call(self, link: Link, name: str, message: Query | Scan | Nearest | LockWait, timeout_s: float) -> Answer:
         """Sends a request and returns the reply. `name` is the node id, or empty if not known yet. Raises
@@ -34,7 +34,7 @@ class NodeRequests:
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(timeout_s) as timeout:
-                self._pending[number] = (name, future, timeout)
+                self._pending[number] = (name, future, timeout, link)
                 link.send(message)
                 return await future
         except TimeoutError:
@@ -42,19 +42,21 @@ class NodeRequests:
         finally:
             del self._pending[number]
 
-    async def query(self, link: Link, name: str, what: str, key: bytes, timeout_s: float) -> Any:
+    async def query(
+        self, link: Link, name: str, what: str, key: bytes, timeout_s: float, etag: bytes | None = None
+    ) -> Any:
         """Sends a query (node/handlers/queries.py) and returns the decoded response. Raises Unavailable, or the node's
         error."""
-        return decode_reply(await self.call(link, name, Query(0, what, int(timeout_s * 1000), key), timeout_s))
+        return decode_reply(await self.call(link, name, Query(0, what, int(timeout_s * 1000), key, etag), timeout_s))
 
     def take_reply(self, answer: Answer) -> None:
-        _, future, _ = self._pending.get(answer.id, ("", None, None))
+        _, future, *_ = self._pending.get(answer.id, ("", None))
         if future is not None and not future.done():
             future.set_result(answer)
 
     def extend_deadlines(self, name: str, seconds: float) -> None:
         """Postpones by `seconds` the deadlines of the pending requests to a node."""
-        for node, _, timeout in self._pending.values():
+        for node, _, timeout, _ in self._pending.values():
             if node == name and not timeout.expired() and (when := timeout.when()) is not None:
                 timeout.reschedule(when + seconds)
 
@@ -62,9 +64,15 @@ class NodeRequests:
         """Returns whether a request to this node is pending."""
         return any(node == name for node, *_ in self._pending.values())
 
+    def fail_link(self, closed: Link) -> None:
+        """Fails the pending requests on a link that has closed."""
+        for _, future, _, link in self._pending.values():
+            if link is closed and not future.done():
+                future.set_exception(Unavailable(f"{link.peer} closed the link before it answered"))
+
     def fail(self, error: DHTError, name: str | None = None) -> None:
         """Fails the pending requests to one node, or to all nodes, because no reply can arrive."""
-        for node, future, _ in list(self._pending.values()):
+        for node, future, *_ in list(self._pending.values()):
             if name in (None, node) and not future.done():
                 future.set_exception(error)
 

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any, Protocol
 
 from agi.core.dht.client.cluster.connections import GUESS_S, Connections, log_failure
+from agi.core.dht.client.cluster.dialer import Dialer
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.client.core.node_requests import NodeRequests
@@ -42,6 +43,7 @@ class PolledSession(Protocol):
     calls: ClientCalls
     cluster: ClusterView
     connections: Connections
+    dialer: Dialer
     requests: NodeRequests
     watch_manager: WatchManager
 
@@ -65,6 +67,7 @@ class TopologyTracker:
         self._clock = session.clock
         self._rng = rng
         self._on_members = on_members
+        self._etag = b""
         self._reports = Reports(session.calls)
         self._refresher: asyncio.Task[None] | None = None
 
@@ -91,11 +94,8 @@ class TopologyTracker:
         self.adopt(topology)
 
     async def _topology_at(self, address: str, greet_s: float) -> dict[str, Any]:
-        link = await self._session.connections.ask_at(address, greet_s)
-        try:
-            return dict(await self._session.requests.query(link, "", "topology", b"", QUERY_TIMEOUT_S))
-        finally:
-            link.close()
+        link = await self._session.dialer.link_to_seed(address, greet_s)
+        return dict(await self._session.requests.query(link, "", "topology", b"", max(greet_s, QUERY_TIMEOUT_S), b""))
 
     async def _find_former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
         """Asks the other seeds whether a single-node cluster, whose topology is `alone`, is a member that lost its data
@@ -118,10 +118,12 @@ class TopologyTracker:
 
     def adopt(self, topology: dict[str, Any]) -> None:
         """Applies a topology received from a node."""
+        etag, self._etag = topology.pop("etag", b""), b""
         self._on_members(topology["members"])
         before = self._cluster.epoch
         self._cluster.adopt(topology)
         self._session.connections.follow_members()
+        self._etag = etag
         if self._cluster.epoch != before:
             self._session.watch_manager.wake_all()
 
@@ -130,23 +132,17 @@ class TopologyTracker:
         node, or any known address if none is connected."""
         cluster = self._cluster
         while True:
-            await asyncio.sleep(REFRESH_MIN_S * (0.5 + self._rng.random()))
+            not_before = self._clock.monotonic() + REFRESH_MIN_S * (0.5 + self._rng.random())
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(REFRESH_S * (0.75 + self._rng.random() / 2)):
+                async with asyncio.timeout(REFRESH_MIN_S + REFRESH_S * (0.75 + self._rng.random() / 2)):
                     await cluster.outdated.wait()
+                    await asyncio.sleep(not_before - self._clock.monotonic())
             cluster.outdated.clear()
             try:
                 if cluster.up:
                     self._session.connections.rest(self._session.has_pending)
-                    node = cluster.topology_source()
-                    report = self._reports.packed_for(node.node_id, self._is_up)
-                    topology = await self._session.query(node.node_id, "topology", report)
-                    self._reports.answered(node.node_id, topology.pop("calls_counted", 0))
-                    node.set_version(topology["hlc"], self._clock.monotonic())
-                    wall_ms = topology.get("kept_ms") or physical_ms(topology["hlc"])  # Older nodes omit it.
-                    node.set_wall_ms(wall_ms, self._clock.boottime())
-                    cluster.polled_hlc = topology["hlc"]
-                    self.adopt(topology)
+                    self._session.connections.link_needed()  # Other threads ask for links without waking the ticker.
+                    await self._poll(cluster.topology_source())
                 else:
                     known = [*cluster.given, *(node.address for node in cluster.nodes.values())]
                     async with asyncio.timeout(QUERY_TIMEOUT_S):
@@ -155,6 +151,23 @@ class TopologyTracker:
                 _log.debug("the topology could not be refreshed: %s", error)
             except Exception:  # noqa: BLE001  # The next response may be valid.
                 _log.exception("the topology could not be applied")
+            self._session.dialer.drop_seeds()
+
+    async def _poll(self, node: Remote) -> None:
+        report = self._reports.packed_for(node.node_id, self._is_up)
+        answer = await self._session.requests.query(
+            node.links[0], node.node_id, "topology", report, QUERY_TIMEOUT_S, self._etag
+        )
+        self._reports.answered(node.node_id, answer.pop("calls_counted", 0))
+        node.set_version(answer["hlc"], self._clock.monotonic())
+        wall_ms = answer.get("kept_ms") or physical_ms(answer["hlc"])  # Older nodes omit it.
+        node.set_wall_ms(wall_ms, self._clock.boottime())
+        self._cluster.polled_hlc = answer["hlc"]
+        if "members" in answer:
+            self.adopt(answer)
+        else:
+            self._cluster.topology = {**self._cluster.topology, **answer, "counts_calls": node.node_id}
+            self._cluster.confirm()
 
     # --- call statistics
 
@@ -173,7 +186,7 @@ class TopologyTracker:
         node = self._stats_node()
         if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):
             with contextlib.suppress(TransportError, Overloaded):
-                node.links[0].send(Query(0, "topology", 1000, report))
+                node.links[0].send(Query(0, "topology", 1000, report, self._etag))
 
     async def report(self) -> None:
         """Sends the call statistics that no node has acknowledged yet, and waits for the reply. Raises Unavailable."""

@@ -10,6 +10,7 @@ from inspect import isawaitable
 
 import msgspec
 import structlog
+import xxhash
 
 from agi.core.dht.coordinator.requests import TIMEOUT_MS_MAX
 from agi.core.dht.errors import (
@@ -32,7 +33,7 @@ from agi.core.dht.node.restore_target import RestoreTarget
 from agi.core.dht.node.snapshots import NodeSnapshots
 from agi.core.dht.node.stats import NodeStats, rss_bytes
 from agi.core.dht.observability.client_stats import CallReport
-from agi.core.dht.protocol.access import CHANGES, PUBLISH, PUBLISH_BARRIER_QUERY
+from agi.core.dht.protocol.access import BUSY, CHANGES, PUBLISH, PUBLISH_BARRIER_QUERY
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
@@ -67,6 +68,8 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
 SURVIVING_KEYS_PER_PAGE = 256
+ETAG_S = 0.1
+"""How long the tag of an epoch's topology is reused, because computing it visits every member."""
 
 
 class Queries:
@@ -89,6 +92,7 @@ class Queries:
         self._queues = queues
         self._pubsub = PubSubRelay(node)
         self.in_flight = 0
+        self._etag, self._etag_of, self._etag_until = b"", node.topology, 0.0
 
     def request(self, session: PeerSession, link: Link, request: Query) -> None:
         """Handles a query from a client or a peer."""
@@ -97,6 +101,15 @@ class Queries:
             return
         if request.what == PUBLISH:
             self._pubsub.publish(session, link, request)
+            return
+        if request.what == BUSY and session.kind == "node":
+            self._node.busy.take_notice(session.name)
+            return
+        # Every client sends these two, so they take no task and do not count towards the limit.
+        if request.what == BUSY or (request.what == "topology" and self._node.topology is not None):
+            answer = self._node.busy.names() if request.what == BUSY else self._poll(session, request)
+            if request.id:
+                session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(answer)))
             return
         if self.in_flight >= QUERIES_MAX:
             error = Overloaded(f"{self.in_flight} queries are already in flight at {self._node.node_id}")
@@ -115,10 +128,6 @@ class Queries:
 
     async def _try_answer(self, session: PeerSession, request: Query) -> tuple[bytes, WireError | None]:
         try:
-            if request.what == "topology" and request.key and self._node.topology is not None:
-                return msgspec.msgpack.encode(
-                    {**self.topology(), "calls_counted": self._count(session, request.key)}
-                ), None
             if request.what == "queues" and (permissions := session.permissions) is not None:
                 return msgspec.msgpack.encode(self._queues.answer(permissions.reads, detailed=bool(request.key))), None
             if request.what == NUMBER and self._node.roles is not None:
@@ -151,6 +160,21 @@ class Queries:
         node = self._node
         was_full = any(marks.closed < marks.reclaimed for _, _, marks in node.replica.watermarks.spans)  # (G6)
         return {"links": await node.reclaimer.scan.count_links(), "was_full": was_full or node.store.short is not None}
+
+    def _poll(self, session: PeerSession, request: Query) -> dict[str, object]:
+        """Answers a client's topology query, with only the clocks if the client has the rest."""
+        node, now = self._node, self._node.clock.monotonic()
+        counted = {"calls_counted": self._count(session, request.key)} if request.key else {}
+        if request.etag is None:
+            return {**self.topology(), **counted}
+        if request.etag != self._etag or self._etag_of is not node.topology or now >= self._etag_until:
+            whole = self.topology()
+            alike_everywhere = {**whole, "hlc": 0, "kept_ms": 0, "counts_calls": ""}
+            self._etag = xxhash.xxh3_64_digest(msgspec.msgpack.encode(alike_everywhere))
+            self._etag_of, self._etag_until = node.topology, now + ETAG_S
+            if request.etag != self._etag:
+                return {**whole, **counted, "etag": self._etag}
+        return {"hlc": node.replica.hlc(), "kept_ms": node.clock.wall_ms(), **counted}
 
     def _count(self, session: PeerSession, packed: bytes) -> int:
         """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients

@@ -1,0 +1,62 @@
+"""Holds back consensus operations until the client is linked to the coordinator of their keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import NamedTuple
+
+from agi.core.dht.client.batching.batch import Batch
+from agi.core.dht.client.cluster.liveness import SILENT_S
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.errors import TimedOut
+
+REPLY_S = 0.5
+"""A batch stops waiting this long before its deadline, or with a quarter of its time left if that is less. Sent any
+later, it might end with an unknown outcome."""
+
+
+class _LinkWait(NamedTuple):
+    node_id: str
+    avoid: Collection[str]
+    until: float
+
+
+class LinkWaits:
+    """The batches of one client that wait for a link. `connect` starts the handshakes that `cluster` needs."""
+
+    def __init__(self, cluster: ClusterView, connect: Callable[[], object]) -> None:
+        self._cluster = cluster
+        self._connect = connect
+        self.batches: dict[Batch, _LinkWait] = {}
+
+    def hold_back(self, batch: Batch, nodes: Sequence[Remote], avoid: Collection[str], now: float) -> Batch | None:
+        """Keeps the parts of a batch that must wait. Returns the rest, which one of `nodes` can coordinate."""
+        cluster, left_s = self._cluster, batch.deadline - now
+        if not (cluster.resting or cluster.linking) or not (
+            missing := cluster.missing_deciders(batch.keys, nodes, avoid)
+        ):
+            return batch
+        cluster.need(missing.values())
+        self._connect()
+        if left_s < 2 * SILENT_S:  # The call would time out before the client could find that a node is gone.
+            missing = {index: name for index, name in missing.items() if cluster.nodes[name].busy_until > now}
+        places: dict[str | None, list[int]] = {}
+        for index in range(len(batch.keys)):
+            places.setdefault(missing.get(index), []).append(index)
+        parts = {name: batch if len(places) == 1 else batch.part(found) for name, found in places.items()}
+        for name, part in parts.items():
+            if name is not None:
+                self.batches[part] = _LinkWait(name, avoid, batch.deadline - min(REPLY_S, left_s / 4))
+        return parts.get(None)
+
+    def release(self, now: float) -> list[tuple[Batch, Collection[str]]]:
+        """Returns the batches whose node is linked or gone, with the nodes to avoid. Fails those without time left."""
+        released = []
+        for batch, wait in list(self.batches.items()):
+            if wait.node_id not in self._cluster.linking:
+                released.append((batch, self.batches.pop(batch).avoid))
+            elif now >= (batch.deadline if batch.prolonged else wait.until):
+                del self.batches[batch]
+                batch.fail(TimedOut(f"timed out waiting for the key's coordinator, {wait.node_id}, to accept a link"))
+        return released

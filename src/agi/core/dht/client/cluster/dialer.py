@@ -1,0 +1,180 @@
+"""Opens a client's links, and owns them until they are closed. client/cluster/connections.py decides which to open."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import NamedTuple, TypeAlias
+
+import msgspec
+
+from agi.core.dht.client.cluster.local_mode import LocalModeConnector
+from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.errors import ConnectFailed, DHTError
+from agi.core.dht.local_mode.address import SCHEME
+from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.transport.base import Link, Transport
+from agi.core.dht.transport.handshake import greet
+from agi.core.dht.types import NOWHERE, PROTOCOL_VERSION
+
+_log = logging.getLogger("agi.core.dht.client")
+
+HANDSHAKE_S_MAX = 60.0
+"""How long a handshake may wait for a busy node. Starting another would only put it at the end of the backlog."""
+CLOSE_TIMEOUT_S = 2.0
+"""How long `close` waits for the nodes to close their ends. The links abort on their own before that."""
+
+
+class Greeted(NamedTuple):
+    """A new link, the node's handshake message, and the monotonic time of its arrival."""
+
+    link: Link
+    hello: Hello
+    heard: float
+
+
+Dial: TypeAlias = "asyncio.Task[Greeted]"
+
+
+class Dialer:
+    """The handshakes and open links of one client.
+
+    Args:
+        name: the client's name.
+        run_id: a unique id shared by all of this client's links.
+        receive, on_closed: called with each message, and when a link has closed.
+
+    Attributes:
+        seeds: the handshakes with seed addresses, finished or not. Each may become the link to its member.
+        names: the id of the node that last answered at each seed address.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterView,
+        wire: Transport,
+        clock: Clock,
+        *,
+        name: str,
+        run_id: str,
+        receive: Callable[[Link, msgspec.Struct], None],
+        on_closed: Callable[[Link, DHTError | None], None],
+    ) -> None:
+        self._cluster = cluster
+        self.wire = wire
+        self._clock = clock
+        self._name = name
+        self._run_id = run_id
+        self._handler = _Handler(receive, self._link_closed)
+        self._on_closed = on_closed
+        self.local_mode = LocalModeConnector()
+        self.seeds: dict[str, Dial] = {}
+        self.names: dict[str, str] = {}
+        self._dials: dict[Dial, None] = {}
+        self._links: dict[Link, None] = {}
+        self._no_links = asyncio.Event()
+
+    def hello(self) -> Hello:
+        identity = self.wire.identity
+        principal = identity.principal.uri_with_expiry if identity is not None else ""
+        hello = Hello(PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id)
+        hello.principal, hello.reads_linked_records = principal, True
+        return hello
+
+    async def greet(self, address: str, timeout_s: float) -> Greeted:
+        """Performs the Hello handshake with the node at this address, which may be a local-mode directory."""
+
+        async def greet_at(place: str) -> tuple[Link, Hello]:
+            if place == NOWHERE:
+                raise ConnectFailed("this node listens only on its local-mode socket")
+            reader = self.local_mode.reader
+            if reader is None and self.wire.identity is not None:
+                self.wire.identity.check()  # Reload it first, because on a Unix socket the Hello states the roles.
+            wire = self.wire if reader is None else reader.wire
+            return await greet(wire, place, self.hello(), self._handler, timeout_s)
+
+        if address.startswith(SCHEME):
+            link, hello = await self.local_mode.greet(address, greet_at)
+        else:
+            if len(self._cluster.nodes) == 1:
+                [only] = self._cluster.nodes.values()
+                self.local_mode.check_store_not_lost(only.disk_id)
+            link, hello = await greet_at(address)
+        if not link.closed:
+            self._links[link] = None
+        return Greeted(link, hello, self._clock.monotonic())
+
+    def dial(self, address: str, timeout_s: float = HANDSHAKE_S_MAX) -> Dial:
+        """Starts a handshake. The caller takes its link, or passes it to `discard`."""
+        dial = asyncio.create_task(self.greet(address, timeout_s), name=f"connect to {address}")
+        self._dials[dial] = None
+        dial.add_done_callback(self._dial_ended)
+        return dial
+
+    def _dial_ended(self, dial: Dial) -> None:
+        del self._dials[dial]
+        if not dial.cancelled():
+            dial.exception()  # The link may no longer be wanted.
+
+    async def link_to_seed(self, address: str, timeout_s: float) -> Link:
+        """Returns a new link to an address whose node is not known yet. If the caller is cancelled, the handshake goes
+        on until a member takes it from `seeds`, or until `drop_seeds`."""
+        discard(self.seeds.pop(address, None))
+        is_directory = address.startswith(SCHEME)  # Starting its node has a deadline of its own.
+        dial = self.seeds[address] = self.dial(address, timeout_s if is_directory else HANDSHAKE_S_MAX)
+        await asyncio.wait([dial], timeout=None if is_directory else timeout_s)
+        if not dial.done() or dial.cancelled() or dial.exception() is not None:
+            if self.seeds.get(address) is dial:
+                discard(self.seeds.pop(address))
+            if not dial.done() or dial.cancelled():
+                raise ConnectFailed(f"{address} did not complete the handshake within {timeout_s:.3g} s")
+        self.names[address] = dial.result().hello.name
+        return dial.result().link
+
+    def drop_seeds(self) -> None:
+        while self.seeds:
+            discard(self.seeds.popitem()[1])
+
+    def _link_closed(self, link: Link, error: DHTError | None) -> None:
+        self._links.pop(link, None)
+        if not self._links:
+            self._no_links.set()
+        self._on_closed(link, error)
+
+    def close_links(self) -> None:
+        for dial in self._dials:
+            dial.cancel()
+        for link in list(self._links):
+            link.close()
+
+    async def close(self) -> None:
+        """Closes all links, waits up to CLOSE_TIMEOUT_S for their nodes, and then closes a local-mode directory."""
+        await cancel_all(list(self._dials))
+        self.close_links()
+        try:
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                while self._links:
+                    self._no_links.clear()
+                    await self._no_links.wait()
+        except TimeoutError:
+            _log.warning("%d links did not close in time", len(self._links))
+        await self.local_mode.close(self.wire, self.hello())
+
+
+class _Handler:
+    """The callbacks for a link's messages and for its closing."""
+
+    def __init__(
+        self, message: Callable[[Link, msgspec.Struct], None], link_closed: Callable[[Link, DHTError | None], None]
+    ) -> None:
+        self.message = message
+        self.link_closed = link_closed
+
+
+def discard(dial: Dial | None) -> None:
+    """Stops a handshake, or closes its link."""
+    if dial is not None and not dial.cancel() and not dial.cancelled() and dial.exception() is None:
+        dial.result().link.close()

@@ -1,0 +1,112 @@
+"""Decides whether a node that does not respond is busy or gone, for connecting and for failing over.
+
+Silence alone cannot tell. Leaving a busy node repeats its work elsewhere, and two coordinators of one key hide each
+other's outcomes (R4). So halfway through its patience the client asks another node, the witness, which nodes have
+announced that they are busy (transport/busy.py), much like an indirect probe in SWIM:
+
+| the witness | the silent node |
+|---|---|
+| lists it | is busy. The client waits as long again as it has waited, and then asks again. |
+| does not list it | is gone: dead, hung or cut off. The question has cost no time. |
+| is silent too | is no worse than the others. The client waits, and asks more nodes. |
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from operator import attrgetter
+
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.cluster.view import KEPT, ClusterView
+from agi.core.dht.client.ticker import Ticker
+from agi.core.dht.errors import Overloaded, TransportError
+from agi.core.dht.protocol.access import BUSY
+from agi.core.dht.protocol.wire.messages import Query, QueryReply
+from agi.core.dht.runtime.decoders import msgpack_decoder
+from agi.core.dht.transport.codec import encode
+
+SILENT_S, SILENT_WRITES = 0.25, 4
+"""A node is gone after SILENT_S at the earliest, or SILENT_WRITES times the latency of a write or of the witness."""
+BUSY_S_MAX = 4.0
+"""The longest that one answer of a witness is trusted."""
+ANSWER_S_MAX = 10.0
+_heard = attrgetter("heard")
+
+
+class Liveness:
+    """One client's verdicts on silent nodes. `number` generates message ids."""
+
+    def __init__(self, cluster: ClusterView, ticks: Ticker, number: Callable[[], int]) -> None:
+        self._cluster = cluster
+        self._ticks = ticks
+        self._number = number
+        self._questions: dict[int, float] = {}
+        """When each unanswered question was sent, by id."""
+        self._witnesses: dict[Remote, float] = {}
+        """Since when each witness has owed an answer."""
+        self._quiet_since: dict[str, float] = {}
+        self._asked_at = self._known_at = self._doubted_at = -math.inf
+        """When the last question was sent, when the last answered one was, and when an answer was last needed."""
+        self._answer_s = 0.0
+
+    @property
+    def silent_s(self) -> float:
+        """How long a node that owes a response may send nothing."""
+        return max(SILENT_S, SILENT_WRITES * self._cluster.write_s.value)
+
+    def is_gone(self, node: Remote, since: float, now: float) -> bool:
+        """Returns whether to give up on a node that has owed a reply or a handshake since `since`. Call it on every
+        tick, because it also sends the questions."""
+        half_s = self.silent_s / 2
+        quiet_since = max(since, node.heard, self._ticks.stalled_at)
+        doubt_since = max(quiet_since + half_s, node.busy_until)
+        if now < doubt_since:
+            return False
+        others = [other for other in self._cluster.up if other is not node and not other.silent]
+        witnesses = [other for other in others if other.hello.knows_busy_nodes]
+        if not witnesses:
+            expects_witness = not others and not self._cluster.linking <= {node.node_id}
+            return now >= doubt_since + half_s and not expects_witness
+        self._doubted_at = now
+        self._quiet_since.setdefault(node.node_id, quiet_since)
+        # Questions become rarer, unless there is a new witness to ask in place of silent ones.
+        has_new_witness = bool(self._questions) and max(witnesses, key=_heard) not in self._witnesses
+        pause_s = half_s if has_new_witness else max(half_s, self._asked_at - doubt_since)
+        if self._asked_at < doubt_since or now - self._asked_at >= pause_s:
+            self._ask(witnesses, now)
+        return self._known_at >= doubt_since and now >= doubt_since + max(half_s, SILENT_WRITES * self._answer_s)
+
+    def without_witness_s(self, now: float) -> float:
+        """Returns how long a verdict has been pending because no witness answers."""
+        return now - min(self._questions.values(), default=now) if now < self._doubted_at + SILENT_S else 0.0
+
+    def _ask(self, witnesses: list[Remote], now: float) -> None:
+        self._questions = {number: at for number, at in self._questions.items() if at > now - ANSWER_S_MAX}
+        witnesses.sort(key=_heard, reverse=True)
+        number = self._number()
+        for witness in witnesses[: KEPT if self._questions else 1]:
+            self._witnesses.setdefault(witness, now)
+            with contextlib.suppress(TransportError, Overloaded):
+                witness.send(encode(Query(number, BUSY, 0)))
+        self._questions[number] = self._asked_at = now
+
+    def take_reply(self, witness: Remote, reply: QueryReply, now: float) -> bool:
+        """Applies a witness's answer. Returns False if the reply is to something else."""
+        self._witnesses.pop(witness, None)
+        if (asked_at := self._questions.get(reply.id)) is None:
+            return False
+        self._questions = {number: at for number, at in self._questions.items() if at > asked_at}
+        self._known_at, self._answer_s = asked_at, now - asked_at
+        for name in msgpack_decoder(list[str])(reply.body) if reply.error is None else ():
+            if (node := self._cluster.nodes.get(name)) is not None:
+                waited_s = now - max(node.heard, self._quiet_since.get(name, now))
+                node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s)))
+                self._cluster.mark_heard(node)
+        self._quiet_since.clear()
+        for node, since in self._witnesses.items():  # Calls must not fail over to a node that is gone too.
+            if node.links and max(node.heard, node.busy_until) < since <= asked_at - self.silent_s:
+                self._cluster.mark_silent(node)
+        self._witnesses.clear()
+        return True

@@ -1,0 +1,123 @@
+"""Many new clients start together on a healthy cluster whose nodes have limited CPUs (lab/ranks)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from agi.core.dht.client.cluster.liveness import SILENT_S
+from agi.core.dht.coordinator import consensus
+from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
+from agi.core.dht.protocol.registers.sole_writer import SoleWriter
+from agi.core.dht.protocol.timers import TICK_S
+from agi.core.dht.testing import quiet_logs, run_simulation
+from agi.core.dht.transport.busy import BusyNodes
+from lab.healthy import healthy_cluster
+from lab.ranks.simulated import Burst, default_client, new_process, run_burst, simulate
+
+CROWDED = Burst(96, steps=["count"], slowdown=32, timeout_s=60)
+
+
+def on_cluster(nodes, program):
+    async def main(sim):
+        return await program(await healthy_cluster(sim, nodes))
+
+    with quiet_logs():
+        return run_simulation(main, seed=1).value
+
+
+@pytest.mark.smoke
+def test_every_step_succeeds_with_the_default_settings():
+    report = simulate(Burst(24, slowdown=2))
+    assert not report.errors and not report.wrong
+
+
+@pytest.mark.smoke
+def test_a_backlog_of_handshakes_repeats_no_work():
+    report = simulate(CROWDED)
+    assert not report.errors and not report.wrong
+    assert report.handshakes <= 4 * CROWDED.ranks, "three nodes and the key's coordinator"
+    assert report.messages["Update"] == CROWDED.ranks
+
+
+def test_without_notices_a_busy_node_is_taken_for_dead(monkeypatch):
+    monkeypatch.setattr(BusyNodes, "names", lambda self: [])
+    assert simulate(CROWDED).errors["count", "OutcomeUnknown"]
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("nodes", [1, 3, 8])
+@pytest.mark.parametrize("in_lockstep", [False, True])
+def test_overloaded_nodes_only_delay_the_ranks(nodes, in_lockstep):
+    steps = ["count", "update", "lock", "list", "wait"]
+    report = simulate(Burst(128, nodes, steps, slowdown=16, timeout_s=60, in_lockstep=in_lockstep))
+    assert not report.errors and not report.wrong
+    assert report.handshakes <= 128 * nodes
+
+
+@pytest.mark.heavy
+def test_the_cost_of_a_barrier_per_rank_hardly_grows():
+    few, many = (simulate(Burst(ranks, 16, ["barrier"])) for ranks in (128, 1024))
+    assert not (few.errors or many.errors or many.wrong)
+    assert many.handshakes <= 1.25 * 8 * few.handshakes
+    assert many.messages.total() <= 1.5 * 8 * few.messages.total()
+
+
+def on_slow_disks(step, timeout_s):
+    """The key's queue then takes seconds, although the nodes answer everything else at once."""
+
+    def program(cluster):
+        for disk in cluster.disks.values():
+            disk.sync_delay_s = lambda: 0.25 if step == "count" else 0.02
+        return run_burst(cluster, Burst(192, 3, [step], timeout_s=timeout_s, in_lockstep=True))
+
+    return on_cluster(3, program)
+
+
+@pytest.mark.parametrize(("step", "requests"), [("count", 1), ("update", 3)])
+def test_clients_wait_in_the_long_queue_of_a_key(step, requests):
+    report = on_slow_disks(step, 60)
+    assert not report.errors and not report.wrong and report.seconds > 4 * MOVE_AFTER_S
+    assert report.messages["Update"] <= 192 * requests
+
+
+def test_without_the_sole_writer_rule_a_long_queue_repeats_work(monkeypatch):
+    monkeypatch.setattr(SoleWriter, "since", lambda self, base, now: now)
+    assert on_slow_disks("count", 60).messages["Update"] > 1.5 * 192
+
+
+@pytest.mark.parametrize("step", ["count", "update"])
+def test_calls_without_enough_time_are_refused_cleanly(step):
+    report = on_slow_disks(step, None)
+    assert 0 < report.errors.total() < 192 and not report.wrong
+    assert not report.errors[step, "OutcomeUnknown"]
+
+
+def test_clients_stay_with_a_coordinator_that_has_refused_them(monkeypatch):
+    monkeypatch.setattr(consensus, "WAITING_MAX", 20)
+    report = on_slow_disks("count", 60)
+    assert not report.errors and not report.wrong and report.messages["Update"] > 192
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+@pytest.mark.parametrize("fault", ["pause", "power loss", "partition"])
+def test_failover_takes_no_longer_than_documented(fault, is_linked):
+    async def rank(cluster, host):
+        client = default_client(cluster, host)
+        await client.connect(list(cluster.scenario.addresses))
+        view = client._core.live().cluster
+        keys = {view.ring.replicas(key.encode())[0]: key for key in map(str, range(100))}
+        name = min(name for name in keys if bool(view.nodes[name].links) == is_linked)
+        await asyncio.sleep(0.8)  # The client's ticker falls asleep.
+        node = cluster.sim.hosts[name]
+        {"pause": node.pause, "power loss": node.kill, "partition": lambda: cluster.network.partition([name])}[fault]()
+        began = cluster.sim.now
+        counting = asyncio.ensure_future(client.incr(keys[name]))
+        await client.get(keys[name], consistency="LINEARIZABLE")
+        assert cluster.sim.now - began < SILENT_S + 2 * TICK_S
+        assert await counting == 1
+        assert cluster.sim.now - began < (MOVE_AFTER_S if is_linked else SILENT_S) + 2 * TICK_S
+        await client.close()
+
+    on_cluster(8, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
