@@ -1,0 +1,112 @@
+"""Handshakes between nodes, in which digests stand for the fields that list all members.
+
+Every node greets every other, so whole lists would cost each node a quadratic number of bytes. Nearly all nodes have
+the same lists, so each side restores the other's from its own, or from an earlier handshake. If one side cannot, or is
+older than 0.12, the connecting side closes the link unused and repeats the handshake in full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Callable
+
+import msgspec
+import xxhash
+
+from agi.core.dht.errors import ClusterError
+from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.transport.base import Link, LinkHandler, Transport
+from agi.core.dht.transport.handshake import greet
+
+INLINE_BYTES = 512
+"""A field up to this size is always sent whole, which costs less than an occasional second handshake."""
+REMEMBERED_FIELDS = 16
+_FIELDS = {"topology": bytes, "vote": bytes, "peers": list, "members_seen": list}
+
+
+class Greeter:
+    """Abbreviates a node's Hellos and restores those of its peers. `hello` returns the node's own, in full."""
+
+    def __init__(self, transport: Transport, hello: Callable[[], Hello]) -> None:
+        self._transport = transport
+        self.hello = hello
+        self._values: dict[bytes, object] = {}
+        """The values of fields by digest, least recently used first."""
+        self._fetches: dict[bytes, asyncio.Event] = {}
+
+    async def greet(self, address: str, handler: LinkHandler, *, may_join: bool = True) -> tuple[Link, Hello]:
+        """Like `handshake.greet`. The peer's Hello is complete, and the peer has seen this node's topology. Unless
+        `may_join` is set, the peer is not asked to admit this node."""
+        own = self._own(may_join)
+        brief = self._abbreviated(own)
+        omits_topology = brief.topology != own.topology  # The accepting side reads none of the other fields.
+        try:
+            link, theirs = await greet(self._transport, address, brief, handler)
+        except ClusterError:
+            if not omits_topology:  # Otherwise the topology may be what introduces this node's disk.
+                raise
+            return await self._greet_in_full(address, handler, may_join)
+        unknown = self._restore(theirs)
+        if not unknown and not (omits_topology and theirs.digests is None):
+            return link, theirs
+        link.close()
+        if not unknown:
+            return await self._greet_in_full(address, handler, may_join)
+        if (fetch := self._fetches.get(unknown)) is not None:  # All peers tend to announce a new value together.
+            await fetch.wait()
+            if unknown in self._values:
+                return await self.greet(address, handler, may_join=may_join)
+            return await self._greet_in_full(address, handler, may_join)
+        self._fetches[unknown] = asyncio.Event()
+        try:
+            return await self._greet_in_full(address, handler, may_join)
+        finally:
+            self._fetches.pop(unknown).set()
+
+    def receive(self, theirs: Hello) -> None:
+        """Restores the topology in the Hello of a connecting node. If it is unknown, that node gets a reply in full,
+        which tells it to repeat the handshake."""
+        if theirs.digests and "topology" in theirs.digests:
+            self._abbreviated(self.hello())
+            self._restore(theirs)
+            if not theirs.topology:
+                theirs.digests = None
+
+    def reply(self, theirs: Hello, own: Hello) -> Hello:
+        """Returns this node's Hello in the form that the connecting side expects."""
+        return own if theirs.digests is None else self._abbreviated(own)
+
+    def _own(self, may_join: bool) -> Hello:
+        own = self.hello()
+        own.join &= may_join
+        return own
+
+    async def _greet_in_full(self, address: str, handler: LinkHandler, may_join: bool) -> tuple[Link, Hello]:
+        link, theirs = await greet(self._transport, address, self._own(may_join), handler)
+        self._abbreviated(theirs)
+        return link, theirs
+
+    def _abbreviated(self, hello: Hello) -> Hello:
+        """Returns a copy with digests in place of the large fields, and remembers their values."""
+        brief = copy.copy(hello)
+        brief.digests = {}
+        for name, empty in _FIELDS.items():
+            if (value := getattr(hello, name)) and len(packed := msgspec.msgpack.encode(value)) > INLINE_BYTES:
+                digest = brief.digests[name] = xxhash.xxh3_128_digest(packed)
+                self._values[digest] = self._values.pop(digest, value)
+                setattr(brief, name, empty())
+        while len(self._values) > REMEMBERED_FIELDS:
+            del self._values[next(iter(self._values))]
+        return brief
+
+    def _restore(self, hello: Hello) -> bytes:
+        """Fills in the fields whose digests are known. Returns one of the other digests, if there is any."""
+        unknown = b""
+        for name, kind in _FIELDS.items():
+            if hello.digests and (digest := hello.digests.get(name)):
+                if isinstance(value := self._values.get(digest), kind):
+                    setattr(hello, name, value)
+                else:
+                    unknown = digest
+        return unknown
