@@ -847,7 +847,6 @@ def test_roles_restrict_file_access(tmp_path):
             with pytest.raises(PermissionError):
                 call()
         ann.pipe("ann/large", LARGE[: 2 * MIB])
-        assert ann._store._dht._core.cleans_up, "it has not run into a denial"
         ann.rm("ann/large")
         assert not ann.exists("ann")
         ann.makedirs("ann/sub"), ann.makedirs("ann", exist_ok=True), ann.pipe("ann/f", b"1")

@@ -125,7 +125,8 @@ class NodeComponents(NodeBase):
             return trouble
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
-            return f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"
+            received = f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"
+            return f"{received}; {obstacle}" if (obstacle := self.changes.obstacle) else received
         return ""
 
     @property

@@ -223,6 +223,7 @@ class Scenario:
         changes_every_s: mean time between leave, remove or cancel commands, each at a random node; 0 for none.
         churn: the parameters for continuous membership changes instead of occasional commands, or None.
         watched: whether clients watch the keys (lab/watches.py).
+        racks: the rack label of each node that has one.
         read_last: whether the final reads wait until the replicas have converged on their own. Otherwise they come
             first, to see what repair would hide. With churn they always come first, and this limits them to half of the
             keys.
@@ -246,6 +247,7 @@ class Scenario:
     changes_every_s: float = 0.0
     churn: Churn | None = None
     watched: bool = False
+    racks: Mapping[str, str] = field(default_factory=dict)
 
     @classmethod
     def draw(cls, seed: int, profile: Profile | None = None, turn: Turn | None = None) -> Scenario:
