@@ -13,15 +13,8 @@ from datetime import timedelta
 from typing import Any
 
 from agi.core.dht.client import Collection, DHTClient
-from agi.core.dht.client.api.search import (
-    check_dims,
-    check_no_overlap,
-    checked_k,
-    definition_key,
-    open_collection,
-    open_without_definition,
-    verify,
-)
+from agi.core.dht.client.api.collection_definitions import check_no_overlap, definition_key
+from agi.core.dht.client.api.search import check_dims, checked_k, lease_of, open_collection, open_without_definition
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
@@ -223,7 +216,7 @@ class MemoryIndex:
         known = self._collections.get(prefix)
         if known is not None:
             with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
-                await verify(known)
+                await lease_of(known).verify()
                 return known
         known = self._collections[prefix] = await open_collection(self._client, prefix)
         return known

@@ -12,17 +12,15 @@ from typing import Any, TypeVar
 from msgspec import structs
 
 from agi.core.dht.client import Collection, CollectionItem, DHTClient, Hit
+from agi.core.dht.client.api.collection_definitions import check_no_overlap
+from agi.core.dht.client.api.collection_drop import drop
 from agi.core.dht.client.api.search import (
     check_dims,
-    check_no_overlap,
-    drop,
-    expected_definition,
     hidden_by_older_nodes,
+    lease_of,
     open_collection,
     open_without_definition,
     slices_of,
-    verify,
-    write_items,
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
@@ -80,7 +78,7 @@ class OwnCollection:
                     "keyword searches of %r miss items written without language=%r", collection.prefix, language
                 )
             by_key = {collection.prefix + name: value for name, value in some.items()}
-            await write_items(collection, by_key, partial(put, collection.prefix, some))
+            await lease_of(collection).write_items(by_key, partial(put, collection.prefix, some))
             for name in hidden_by_older_nodes(collection, some):
                 log.warning("%r exceeds 8 MiB, so searches may miss it until no node runs version 0.7", name)
 
@@ -236,14 +234,14 @@ class OwnCollection:
     ) -> Collection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
-            known = expected_definition(collection)
+            known = lease_of(collection).expected
             if wanted is None or (
                 known.fits(structs.replace(wanted, dims=wanted.dims or known.dims))
                 and (known.model or not wanted.model)
                 and wanted.language in ("", known.language)
             ):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
-                    await verify(collection, timeout)
+                    await lease_of(collection).verify(timeout)
                     return collection
         opening = partial(open_collection, client, await self._keys.start(), timeout=timeout, nests=True, writes=writes)
         if wanted is None:

@@ -1,0 +1,80 @@
+"""Drops a collection while other clients may still write to it (M13)."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import msgspec
+
+from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.api.collection_definitions import Definitions, definition_key
+from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES, for_each, outlast_leases
+from agi.core.dht.client.api.parts import PartsStore
+from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
+from agi.core.dht.protocol.formats.vectors import MARK, definition_of
+from agi.core.dht.types import Consistency, Entry
+
+PERMISSION_PROBE_ITEM = "\0\0drop"
+"""The name of an item that never exists. Deleting it tests whether a user may write the whole collection."""
+
+
+async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool], timeout: float | None) -> bool:
+    """Drops a collection with the `chosen` keys under its prefix, and returns whether it existed."""
+    key, definitions = definition_key(prefix), Definitions(client, timeout)
+    if await definitions.read([prefix]) == [None]:
+        return False
+    # Check the permissions first, because marking the definition hides the collection from all users.
+    await next_keys(core_of(client), start_scan(core_of(client), prefix, page_size=1, timeout=timeout))
+    await client.delete(prefix + PERMISSION_PROBE_ITEM, timeout=timeout)
+    nested = tuple(await definitions.nested_collections(prefix))
+    drop_id = 1 + core_of(client).rng.getrandbits(48)
+
+    def mark(stored: bytes | None) -> bytes | None:
+        if stored is None or (found := definition_of(stored)).drop_id:  # Overlapping drops share a mark.
+            return stored
+        return msgspec.structs.replace(found, dropping=True, drop_id=drop_id).packed
+
+    def is_own(entry: Entry) -> bool:
+        """Whether a key belongs to the collection that is being dropped. Its prefix may overlap other collections and
+        the store's own keys, which must stay."""
+        is_foreign = entry.key.startswith(RESERVED_PREFIXES) and not entry.value.startswith(MARK)
+        return not (is_foreign or is_internal(entry.key) or entry.key.startswith(nested)) and chosen(entry.key)
+
+    marked = await client.update(key, mark, timeout=timeout)
+    if marked is None:
+        return False
+
+    async def is_marked() -> bool:
+        return await client.get(key, consistency=Consistency.LINEARIZABLE, timeout=timeout) == marked
+
+    await outlast_leases()
+    from agi.core.dht.parts.memories import ENTRY_PREFIX  # It imports protobuf, which most clients never need.
+
+    if prefix.startswith(ENTRY_PREFIX):
+        await _strip_vectors(client, prefix, is_marked, timeout)
+    else:
+        await PartsStore(client).delete_prefix(prefix, is_own, timeout, is_marked)
+    emptied = msgspec.structs.replace(definition_of(marked), emptied=True).packed
+    if await client.update(key, lambda stored: emptied if stored == marked else stored, timeout=timeout) == emptied:
+        await outlast_leases()  # An overlapping drop may still be deleting a page (M13).
+        await client.update(key, lambda stored: None if stored == emptied else stored, timeout=timeout)
+    return True
+
+
+async def _strip_vectors(
+    client: KeyValueClient, prefix: str, proceeds: Callable[[], Awaitable[bool]], timeout: float | None
+) -> None:
+    """Replaces the search items of a memory type with empty values. Their keys stay, because `MemoryIndex.newest` lists
+    memories by these keys."""
+    core, items = core_of(client), dict[str, bytes]()
+
+    async def strip(key: str) -> None:
+        await client.update(key, lambda value: b"" if value == items[key] else value, timeout=timeout, keep_ttl=True)
+
+    cursor = start_scan(core, prefix, page_size=CONCURRENT_UPDATES, timeout=timeout)
+    while not cursor.over:
+        items = {entry.key: entry.value for entry in await next_entries(core, cursor) if entry.value.startswith(MARK)}
+        if items and not await proceeds():
+            return
+        await for_each([*items], strip)
