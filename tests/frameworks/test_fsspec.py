@@ -30,6 +30,7 @@ import pytest
 from fsspec.implementations.local import LocalFileSystem
 
 from agi.core.dht import InvalidRequest, InvalidTTL, Unavailable
+from agi.core.dht.client.api import scan
 from agi.core.dht.integrations.fsspec import store
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.parts.large import MARK, chunk_prefix, work_under
@@ -154,18 +155,6 @@ def test_open_files_work_in_worker_processes(method, fs):
 # --- a file appears whole or not at all
 
 
-@pytest.mark.parametrize("path", ["f", "f.gz"])
-@pytest.mark.parametrize("mode", ["wb", "w", "ab"])
-@pytest.mark.parametrize("through_url", [False, True])
-def test_a_block_that_raises_changes_nothing(path, mode, through_url, fs, options):
-    fs.pipe(path, b"old")
-    opened = fsspec.open(f"dht://{path}", mode, compression="infer", **options) if through_url else None
-    with pytest.raises(KeyError), opened or fs.open(path, mode, compression="infer") as file:
-        file.write(b"new" if "b" in mode else "new")
-        raise KeyError
-    assert fs.cat(path) == b"old"
-
-
 @pytest.mark.parametrize("compression", ["gzip", "bz2", "xz", "zip"])
 def test_compressed_files(compression, fs):
     def content():
@@ -267,7 +256,7 @@ def test_pandas_keeps_the_old_file_wherever_it_is_interrupted(name, owner, metho
     def save(frame):
         if owner is not None:
             return frame.to_csv(url)
-        # As `to_excel` does, which needs a library that the tests lack.
+        # As `to_excel` does.
         code = "handles = get_handle(url, 'w')\ntry: raise KeyboardInterrupt\nfinally: handles.close()"
         return exec(code, {**vars(pd.io.common), "url": url})
 
@@ -312,17 +301,6 @@ def test_an_exception_handler_can_save_a_file(fs):
             file.write("state")
         earlier.commit()
     assert fs.cat(["earlier", "last"]) == {"earlier": b"", "last": b"state"}
-
-
-def test_a_failed_block_discards_a_file_that_its_text_wrapper_has_closed(fs):
-    with pytest.raises(KeyError), fs.open("f", "wb") as file, io.TextIOWrapper(file) as text:
-        text.write("half")
-        raise KeyError
-    assert not fs.exists("f")
-    with fs.open("f", "wb") as file, contextlib.suppress(KeyError), io.TextIOWrapper(file) as text:
-        text.write("whole")
-        raise KeyError
-    assert fs.cat("f") == b"whole"
 
 
 @pytest.mark.parametrize("in_client_thread", [False, True])
@@ -1109,3 +1087,17 @@ def test_the_longest_key_is_an_ordinary_file(fs, prefix):
     assert fs.ls(path, detail=False) == fs.ls("d", detail=False) == [path]
     fs.rm(path, recursive=True)
     assert fs.find("") == ["f"]
+
+
+@pytest.mark.parametrize("size", [1])
+def test_writing_a_file_needs_no_scan(size, fs, options, tmp_path):
+    """A scan reaches every node, and fails if any range of keys lacks a quorum."""
+    (local := tmp_path / "f").write_bytes(data := LARGE[:size])
+    fs.pipe("first", b"")  # The first use of a prefix in a cluster looks for the keys of early versions.
+    with mock.patch.object(scan, "Scan", wraps=scan.Scan) as scans:
+        for mode in ("xb", "wb", "ab", "r+b"):
+            with fsspec.open("dht://new/f", mode, **options) as file:
+                file.write(data)
+        fs.pipe("new/f", data), fs.put_file(str(local), "new/f")
+        assert not scans.called
+        assert fs.ls("new") and scans.called

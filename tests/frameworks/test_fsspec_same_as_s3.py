@@ -218,7 +218,7 @@ def test_writers(ending, sides):
             gc.collect(1)
             results.append((error, digest(unwrapped(side.fs.cat(f"{side.root}/{name}")))))
         ours, theirs = results
-        can_know = opener != "simplecache" and (opener, wrapper) != ("fsspec.open", "text")
+        can_know = opener != "simplecache"
         if ending is in_failing_blocks and can_know:  # Difference: a failed block changes nothing.
             theirs = Failure, digest(b"old")
         if ending is written and opener != "simplecache" and not data and wrapper in (None, "text"):

@@ -570,14 +570,14 @@ class DHTFileSystem(AsyncFileSystem):
         - It was opened through `simplecache::`.
         - Another thread closes it.
         - The only `with` block belongs to a wrapper, such as `gzip.open`.
-        - It came from `fsspec.open`, and your own `io.TextIOWrapper` closes it.
 
         Use `fs.transaction` there. It keeps about the last 20 MiB of each closed file in memory. To include a file that
         another thread writes, open it in the transaction and pass it to that thread.
 
         A file that is never closed is stored when it is garbage-collected or the interpreter exits. Because a failed
         `to_parquet` leaves its file open, an unclosed file never overwrites a later save through the same file system,
-        and an empty one never overwrites existing content.
+        and an empty one never overwrites existing content. The file of an unclosed `pandas.ExcelWriter` is stored only
+        if its workbook has been saved.
         """
         # The inherited method would never commit a compressed file, or an "r+b" one in a transaction.
         if mode in ("r", "rt", "tr", "rb"):

@@ -8,6 +8,7 @@ Any other directory exists as long as a key is below it.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import os
@@ -116,7 +117,9 @@ class FileStore(KeepsValues):
             return self._wait(coroutine)
 
     def is_client_thread(self) -> bool:
-        """Returns whether the caller runs in the client's own thread, where `wait` cannot be used."""
+        """Returns whether the caller runs in the client's event loop, where `wait` cannot be used."""
+        if asyncio._get_running_loop() is None:  # At exit, the main thread runs that loop only while it waits.
+            return False
         return self._shared_client.connected and core_of(self._dht).thread == threading.get_ident()
 
     # --- reading
