@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.storage.reserve import MIB, next_size
-from agi.core.dht.storage.reserve_state import QUOTA_VALID_S, Growth, ReserveState
+from agi.core.dht.storage.reserve_state import EXPLANATION, QUOTA_VALID_S, Growth, Phase, ReserveState
 
 UNFLUSHED = 24 * MIB
 
@@ -69,3 +70,41 @@ def test_restoring_takes_at_most_half_and_remembers_a_quota_for_a_while() -> Non
     assert [state.missing_bytes(plan, 999 * MIB, used * MIB, now) // MIB for used, now in cases] == [10, 0, 0]
     assert state.free_bytes(999 * MIB, 96 * MIB) == 30 * MIB
     assert state.after_attempt(plan, plan.needed, 86 * MIB, now=1) == ReserveState()
+
+
+FULL = StorageFull("no space")
+EVENTS = {
+    "open": lambda state: state.opened(None),
+    "open-full": lambda state: state.opened(state.shortage or FULL),
+    "release": lambda state: state.failed(FULL, has_freed_space=True, wait_until=5),
+    "fill": lambda state: state.failed(FULL, has_freed_space=False, wait_until=5),
+    "break": lambda state: state.failed(StorageError("bad disk"), has_freed_space=False, wait_until=5),
+    "stop": ReserveState.stopped,
+    "restore": lambda state: state.rechecked(state.shortage, None),
+    "restore-late": lambda state: state.rechecked(FULL, None),
+}
+
+
+@pytest.mark.parametrize(
+    ("events", "phase"),
+    [
+        ("release", Phase.RECOVERING),
+        ("fill", Phase.STOPPED),
+        ("fill open", Phase.ACCEPTING),
+        ("release stop fill", Phase.STOPPED),
+        ("release open-full", Phase.DELETING),
+        ("open-full fill", Phase.RECOVERING),
+        ("open-full break", Phase.STOPPED),
+        ("open-full restore", Phase.ACCEPTING),
+        ("open-full restore-late", Phase.DELETING),
+        ("open-full fill restore", Phase.RECOVERING),
+    ],
+)
+def test_the_phases_of_a_full_disk(events, phase) -> None:
+    state = ReserveState()
+    for event in events.split():
+        state = EVENTS[event](state)
+    uses_reserve = phase in (Phase.RECOVERING, Phase.DELETING)
+    assert state.phase is phase
+    assert (state.shortage and state.shortage.message) == (FULL.message + EXPLANATION if uses_reserve else None)
+    assert [state.waits_for_room(now) for now in (4, 5)] == [phase is Phase.RECOVERING, False]

@@ -639,7 +639,7 @@ async def test_a_refusal_says_how_much_space_is_missing_now(tmp_path: Path, monk
     async with opened(tmp_path) as store:
         for free_mb in (4, 10):  # noqa: B007  # The patch reads it.
             await store._keeper.check()
-            with pytest.raises(StorageFull, match="has used up its disk space") as caught:
+            with pytest.raises(StorageFull, match=r"has used up its disk space.*a reserve for deletions") as caught:
                 store.check_room(1)
             missing.append(int(re.search(r"(\d+) MiB more", str(caught.value))[1]))
     assert missing[0] - missing[1] == 6
@@ -676,7 +676,7 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
     for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper._state.fitted >= 0, "the first check")
+        await until(lambda: store._keeper.state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7_000_000 // size)):
             store.write(inserts({key: rec(key, bytes(size))}))
         replay_bytes = wal_check.wal_bytes(tmp_path)
@@ -692,7 +692,7 @@ async def test_a_burst_wakes_the_task_that_grows_the_reserve_of_a_low_disk(
     monkeypatch.setattr(reserve, "STEP_BYTES", step)
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper._state.fitted >= 0, "the first check")
+        await until(lambda: store._keeper.state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7 * step // 4000)):
             store.write(inserts({key: rec(key, os.urandom(4000))}))
         assert not path.exists()

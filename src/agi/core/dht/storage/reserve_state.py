@@ -1,4 +1,4 @@
-"""Decides when a store resizes or restores its reserve (storage/reserve.py). It performs no I/O."""
+"""Decides when a store is full, and when it resizes or restores its reserve (storage/reserve.py). It has no I/O."""
 
 from __future__ import annotations
 
@@ -6,12 +6,30 @@ from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import NamedTuple
 
+from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.storage import reserve as sizes
 
 STALE_SHARE = 16
 """The reserve is resized early once the data has grown by 1/STALE_SHARE."""
 QUOTA_VALID_S = 15.0
 """After this long, a store tries again to exceed a quota that it has measured."""
+EXPLANATION = ". The disk may still show free space, because the store keeps a reserve for deletions"
+
+
+class Phase(Enum):
+    """Which writes a store has room for.
+
+    Attributes:
+        ACCEPTING: all of them.
+        RECOVERING: it has just run out of space, and writes wait while it reopens with its released reserve.
+        DELETING: it lives on its reserve, and refuses new data.
+        STOPPED: none, until it has been reopened.
+    """
+
+    ACCEPTING = auto()
+    RECOVERING = auto()
+    DELETING = auto()
+    STOPPED = auto()
 
 
 class Growth(Enum):
@@ -66,6 +84,8 @@ class ReserveState:
         fitted: the data size for which the reserve was last sized in full, or -1.
         is_low: whether the disk may soon be full.
         used_when_released: the size of the store's files when it began to use its reserve.
+        shortage: why it refuses new data, in the phases RECOVERING and DELETING.
+        recovers_until: until when writes wait for room, in the phase RECOVERING.
     """
 
     fitted: int = -1
@@ -73,6 +93,35 @@ class ReserveState:
     pause: Pause | None = None
     used_when_released: int | None = None
     quota: Quota | None = None
+    phase: Phase = Phase.ACCEPTING
+    shortage: StorageFull | None = None
+    recovers_until: float = 0.0
+
+    # --- changes of phase
+
+    def opened(self, shortage: StorageFull | None) -> ReserveState:
+        """The database has been opened or reopened. There is a shortage if its reserve is in use."""
+        return self._enter(Phase.ACCEPTING if shortage is None else Phase.DELETING, shortage)
+
+    def failed(self, failure: StorageError, *, has_freed_space: bool, wait_until: float) -> ReserveState:
+        """A write has failed. If the reserve was in use already, a compaction may have taken it only for a moment."""
+        if isinstance(failure, StorageFull) and (has_freed_space or self.shortage is not None):
+            return replace(self._enter(Phase.RECOVERING, failure), recovers_until=wait_until)
+        return self.stopped()
+
+    def stopped(self) -> ReserveState:
+        return self._enter(Phase.STOPPED, None)
+
+    def rechecked(self, before: StorageFull, now: StorageFull | None) -> ReserveState:
+        """An attempt to restore the reserve has ended. Its result is void if the disk has filled up meanwhile."""
+        return self.opened(now) if self.phase is Phase.DELETING and self.shortage is before else self
+
+    def waits_for_room(self, now: float) -> bool:
+        return self.phase is Phase.RECOVERING and now < self.recovers_until
+
+    def _enter(self, phase: Phase, cause: StorageFull | None) -> ReserveState:
+        shortage = None if cause is None else StorageFull(cause.message.removesuffix(EXPLANATION) + EXPLANATION)
+        return replace(self, phase=phase, shortage=shortage)
 
     # --- while the reserve is held
 
@@ -139,4 +188,4 @@ class ReserveState:
         """An allocation that has found less room than the file system shows has measured a quota."""
         if room < plan.needed:
             return replace(self, quota=Quota(used_bytes + room, now))
-        return ReserveState(is_low=self.is_low)
+        return replace(self, fitted=-1, pause=None, used_when_released=None, quota=None)
