@@ -21,11 +21,12 @@ from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
 from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.wire.snapshots import FORMATS
+from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.search.definitions import is_definition
 
 Version: TypeAlias = tuple[int, ...]
 
-OLDEST, READS_LINKS, OPENS_FULL_STORE, READS_TERMS = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 11, 0)
+OLDEST, READS_LINKS, OPENS_FULL_STORE, KNOWS_TERMS_AND_PAUSES = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 11, 0)
 POLL_S = 1.0
 QUERY_S = 10.0
 
@@ -55,8 +56,10 @@ def check_downgrade(version: str, wait: float) -> None:
         while True:
             states = runner_of(client)(_ask_all(core_of(unwrap(client)), max(QUERY_S, end - time.monotonic())))
             found = [*obstacles(target, states), *_changes(client.topology())]
-            if target < READS_TERMS and not found and (found := _keyword_collections(client)):
-                break  # Waiting would not help.
+            if target < KNOWS_TERMS_AND_PAUSES and not found:
+                found = [*_keyword_collections(client), *_paused_queues(client)]
+                if found:
+                    break  # Waiting would not help.
             clear_polls = 0 if found else clear_polls + 1  # Repair may have copied a record between two answers.
             if clear_polls == 2 or (found and time.monotonic() + POLL_S > end):
                 break
@@ -82,6 +85,14 @@ def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
                 yield f"{name} has {output.keys_text(state['links'])} of unfinished commits: stop all transactions"
             if state["was_full"] and target < OPENS_FULL_STORE:
                 yield f"{name} has been full: make sure that it has room, and run `agi-dht compact`"
+
+
+def _paused_queues(client: SyncDHTClient) -> Iterator[str]:
+    start = KEYS
+    while (key := next(client.iterate_keys(KEYS, start=start, page_size=1), None)) is not None:
+        queue, start = QueueKeys.of(key)
+        if queue is not None and client.exists(queue.paused):
+            yield f"the queue {queue.name!r:.80} is paused, but that version would run its jobs: resume or delete it"
 
 
 def _keyword_collections(client: SyncDHTClient) -> list[str]:
