@@ -245,6 +245,7 @@ async def test_the_search_box_searches_the_chosen_collection_each_time(tmp_path:
     async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
         client = await cluster.client(timeout=WAIT_S)
         first, second = [await client.collection(name, language="simple") for name in ("first:", "second:")]
+        await client.collection("embeddings:", dims=1)  # If it were offered, the second choice would be `first:`.
         await first.put("wrong", text="tea")
         await tab.shows("search", "first:", "second:")
         await tab.run("""

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import codecs
+import json
+from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from agi.core.dht.errors import NotFound
@@ -15,7 +20,9 @@ from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.search.queries import set_query
 from agi.core.dht.types import Consistency
 
-HITS, EXCERPT_BYTES = 20, 200
+HITS, EXCERPT_CHARACTERS = 20, 200
+READ_BYTES = 128 << 10
+"""How much of a value is decoded. Longer JSON is shown as it is stored."""
 TIMEOUT_MS = 5000
 
 
@@ -33,6 +40,39 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
     hits = []
     for key, record, score in zip(reply.keys, reply.records, reply.scores, strict=True):
         item = item_of(inline_part(record, HEADER) or record[HEADER:])
-        excerpt = b"" if item is None else item.value[:EXCERPT_BYTES]
-        hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt.decode(errors="replace")})
+        excerpt = excerpt_of(b"" if item is None else item.value)
+        await asyncio.sleep(0)  # Decoding many long values would stall the node.
+        hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt})
     return hits
+
+
+def excerpt_of(value: bytes) -> str:
+    """Returns the start of a value as text. JSON, in which the integrations store items, loses its syntax."""
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(value[:READ_BYTES], final=len(value) <= READ_BYTES)
+    except UnicodeDecodeError:
+        return "(binary)"
+    if text.startswith(('{"', '["', "[[", "[{")):
+        with suppress(ValueError, RecursionError):
+            text = ", ".join(_phrases(_content(json.loads(text))))
+    text = " ".join(text.split()).encode(errors="replace").decode()  # JSON can hold lone surrogates.
+    return text if len(text) <= EXCERPT_CHARACTERS else f"{text[:EXCERPT_CHARACTERS]}\u2026"
+
+
+def _content(value: Any) -> Any:
+    match value:
+        case [str(text), dict()] if text:  # A LangChain document or a memory of mem0, with its metadata.
+            return text
+        case [list(), str(), dict(content), _]:  # A LangGraph item, whose key already shows its namespace and name.
+            return content
+    return value
+
+
+def _phrases(value: Any) -> Iterator[str]:
+    if isinstance(value, dict):
+        yield from (f"{name}: {', '.join(_phrases(each))}" for name, each in value.items())
+    elif isinstance(value, list):
+        for each in value:
+            yield from _phrases(each)
+    else:
+        yield str(value)

@@ -322,6 +322,7 @@ function Find({ collections }) {
     setSearches(searches + 1);
     setPath(`console/find?collection=${encodeURIComponent(collection)}&text=${encodeURIComponent(text)}`);
   };
+  if (!collections.length) return html`<p>No collection has a language, so none can be searched by keywords.</p>`;
   return html`<form role="search" onSubmit=${find}>
       <label>Collection<select value=${collection} onChange=${(event) => setChosen(event.target.value)}>
         ${collections.map((name) => html`<option value=${name}>${name}</option>`)}</select></label>
@@ -339,7 +340,7 @@ function Search() {
   const known = useAnswers("console/search", ASK_MS);
   const state = (row) => row.refused ? "out of memory" : row.ready ? "ready" : row.node_id ? "loading" : known.found.unanswered ? UNKNOWN : "not loaded";
   return html`<section><h2>Search</h2><${Answer} known=${known} rows=${(found) => found.indexes} none="No collections."
-    show=${(found) => html`<${Find} collections=${[...new Set(found.indexes.map((row) => row.collection))].sort()} />
+    show=${(found) => html`<${Find} collections=${[...new Set(found.indexes.filter((row) => row.language).map((row) => row.collection))].sort()} />
       <${Table} sorts caption="Each node keeps a collection's index in memory while it is being searched."
       rows=${found.indexes} name=${(row) => `${row.collection} ${row.dims} ${row.node_id}`} columns=${[
         ["collection", (row) => row.collection, null, "wrap"],
