@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import random
+import subprocess
+import sys
 from datetime import date
+from decimal import Decimal
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -12,8 +18,12 @@ from langchain_core.language_models import FakeListChatModel
 from langchain_core.vectorstores.utils import maximal_marginal_relevance
 
 from agi.core.dht.errors import BatchError, InvalidRequest
+from agi.core.dht.integrations.collection import _filter_for_nodes
 from agi.core.dht.integrations.langchain import DHTVectorStore
 from agi.core.dht.integrations.langgraph import DHTStore
+from agi.core.dht.integrations.langgraph.digests import fields_with_digests, where_with_digests
+from agi.core.dht.integrations.langgraph.filters import fields_of, predicate_of
+from agi.core.dht.search.filters import Filter
 
 TEXTS = ["Login fails with ERR_4031", "Ada drinks tea", "Bob likes chess", "我们在北京"]
 EMBEDDING = DeterministicFakeEmbedding(size=512)
@@ -111,3 +121,99 @@ class Constant(DeterministicFakeEmbedding):
 
     def _get_embedding(self, seed: int) -> list[float]:
         return [1.0, 0.0]
+
+
+def test_mem0_finds_lemmas_and_knows_that_it_can(client, nodes, prefix, tmp_path, monkeypatch) -> None:
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+    store.add_embeddings([[1.0]], [{"data": "Bought bicycles", "text_lemmatized": "buy bicycle"}])
+    assert len({store._keyword_hits(word, 1, None)[0][1] for word in ("buy", "bought", "bicycle")}) == 1
+    assert store.index_texts() == 0
+    monkeypatch.setenv("MEM0_TELEMETRY", "False")
+    monkeypatch.setenv("MEM0_DIR", str(tmp_path))
+    program = f"""
+from langchain_core.embeddings import FakeEmbeddings
+from langchain_core.language_models import FakeListChatModel
+from mem0 import Memory
+from agi.core.dht.integrations.langchain import DHTVectorStore
+store = DHTVectorStore.connect({nodes!r}, embedding=FakeEmbeddings(size=1), language="english")
+parts = dict(vector_store=dict(client=store), embedder=dict(model=store.embeddings))
+parts["llm"] = dict(model=FakeListChatModel(responses=[""]))
+Memory.from_config({{name: dict(provider="langchain", config=each) for name, each in parts.items()}})
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=120, check=True)
+    assert "keyword search" not in done.stderr
+
+
+def test_field_names_are_keywords(client, prefix) -> None:
+    store = DHTStore(client, prefix=prefix, language="english")
+    store.put(("ada",), "health", {"profile": {"food_allergy": "peanuts"}})
+    store.put(("ada",), "home", {"profile": {"city": "London"}})
+    assert [hit.key for hit in store.search(("ada",), query="allergies")] == ["health"]
+
+
+def test_indexing_works_without_a_definition_or_says_why_it_does_nothing(client, prefix, caplog) -> None:
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+    assert store.index_texts() == 0 and "it has no items" in caplog.text
+    DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix).add_texts(TEXTS)
+    assert client.delete(f"vectors:{prefix}")  # As after loading a dump of the prefix.
+    assert store.index_texts() == 4 and store.similarity_search("chess", 1)[0].page_content == TEXTS[2]
+    DHTStore(client, prefix=f"g{prefix}").put(("a",), "1", {"text": "tea"})
+    graph = DHTStore(client, prefix=f"g{prefix}", language="english", index={"dims": 512, "embed": EMBEDDING})
+    assert graph.index_texts() == 0 and "no item has an embedding" in caplog.text
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "langgraph 0.11", "langchain"])
+@pytest.mark.parametrize(("nested", "wanted"), [("bob:", None), ("", {"readers": {"$contains": "ann"}})])
+def test_another_tenant_changes_no_score(framework, nested, wanted, client, prefix) -> None:
+    def put_and_search(prefix, reader, texts):
+        metadata = {"readers": [reader], "rating": math.nan}
+        if framework == "langchain":
+            store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+            store.add_texts(texts, [metadata] * len(texts))
+            return [score for _, score in store.similarity_search_with_score("merger budget", filter=wanted)]
+        store = DHTStore(client, prefix=prefix, language="english")
+        is_old = framework.endswith("0.11")
+        with mock.patch(f"{DHTStore.__module__}.fields_with_digests", fields_of if is_old else fields_with_digests):
+            for text in texts:
+                store.put(("docs",), text, metadata | {"text": text})
+        assert store.index_texts() == len(texts) * is_old
+        return [hit.score for hit in store.search((), query="merger budget", filter=wanted)]
+
+    before = put_and_search(prefix, "ann", ["merger", "travel budget"])
+    put_and_search(prefix + nested, "bob", [f"merger {number}" for number in range(5)])
+    assert put_and_search(prefix, "ann", []) == before and len(before) == 2
+
+
+@pytest.mark.parametrize("is_plain", [True, False])
+def test_the_nodes_select_what_a_langgraph_filter_matches(is_plain) -> None:
+    """With unusual values they may select more, but never less."""
+    rng, names, scalars = random.Random(1), ["a", "b", "a.b"], [None, True, 0, 1, 1.0, 2.5, "", "ann", "Anna"]
+    if not is_plain:
+        names += ["#a", "b.$c"]
+        scalars += ["1", "ann" * 50, "\ud800", math.nan, math.inf, 2**70, 2**70 + 1, date(2026, 1, 1), Decimal(1)]
+
+    def value(depth=0):
+        if depth and (depth > 2 or rng.random() < 0.7):
+            return rng.choice(scalars) if rng.random() < 0.7 else rng.choices(scalars, k=rng.randrange(3))
+        return {name: value(depth + 1) for name in rng.sample(names, rng.randrange(4))}
+
+    def condition(depth=0):
+        if depth < 2 and rng.random() < 0.3:
+            return {rng.choice(("$and", "$or", "$not")): [condition(depth + 1) for _ in range(2)]}
+        choices = [
+            value(2),
+            {rng.choice(("$eq", "$ne", "$contains")): value(2)},
+            {rng.choice(("$in", "$nin")): [value(2) for _ in range(rng.randrange(3))]},
+            {rng.choice(("$lt", "$lte", "$gt", "$gte")): rng.choice(scalars[1:])},
+            {"$exists": rng.random() < 0.5},
+            {"$icontains": "AN"},
+        ]
+        return {rng.choice(names): rng.choice(choices)}
+
+    items = [(item := value(), fields_with_digests(item)) for _ in range(80)]
+    for _ in range(500):
+        wanted = condition()
+        matches, at_nodes = predicate_of(wanted), Filter(_filter_for_nodes(where_with_digests(wanted)))
+        for item, fields in items:
+            selected = at_nodes.matches(fields)
+            assert selected == matches(item) or (selected and not is_plain), (wanted, item)

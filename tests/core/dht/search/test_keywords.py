@@ -16,8 +16,9 @@ from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import BatchError, InvalidRequest, NewItem
 from agi.core.dht.errors import OlderNode
+from agi.core.dht.node.http.console_search import excerpt_of
 from agi.core.dht.protocol.formats.vectors import MARK
-from agi.core.dht.search import analysis, postings
+from agi.core.dht.search import analysis, key_order, postings
 from agi.core.dht.search.analysis import analyzer_of
 
 WORDS = [f"w{number}" for number in range(30)]
@@ -65,6 +66,7 @@ async def compare(notes, model: dict[str, NewItem], rng: random.Random) -> None:
 def test_a_cluster_of_any_size_ranks_like_plain_bm25(nodes: int, dims: int | None, monkeypatch) -> None:
     monkeypatch.setattr(postings, "BLOCK_ROWS", 16)
     monkeypatch.setattr(postings, "FRESH_MAX", 3)
+    monkeypatch.setattr(key_order, "SORT_KEYS", 4)
 
     @in_virtual_time(nodes)
     async def run(cluster: Cluster) -> None:
@@ -116,6 +118,8 @@ TEXTS = {
     "chinese": "我们在北京吃烤鸭",
     "japanese": "東京でラーメンを食べた",
     "french": unicodedata.normalize("NFD", "Un café à l'Hôtel de la Straße"),
+    "c": "C",
+    "cpp": "We write C++ at AT&T",
     "emoji": "shipped 🚀",
 }
 
@@ -133,6 +137,8 @@ async def test_any_text_is_a_valid_query(cluster: Cluster) -> None:
         "CAFÉ": ["french"],
         "hotel STRASSE": ["french"],
         "🚀": ["emoji"],
+        "c++": ["cpp", "c"],
+        "AT&T": ["cpp"],
         "the of and": [],
         "": [],
         "\ud800\0": [],
@@ -163,6 +169,12 @@ def test_stored_terms_never_change(language: str, forms: str, terms: str) -> Non
         ("english", "ConnectionResetError in HTTPServer", "reset servers connectionreseterror"),
         ("english", "S3Client, base64Encode and Float32Array", "s3 client base64 encode float float32 array"),
         ("english", "OAuth2Token, parseURLs, userIDs", "token url id"),
+        ("english", "UnicodeDecodeError in getHTTPServerName", "DecodeError unicodedecode HTTPServerName"),
+        ("english", "C++17 and C# at AT&T", "c++ C# at&t"),
+        ("english", "Søren from Łódź, Đà Nẵng, œuvres", "soren lodz da oeuvre"),
+        ("french", "les sœurs", "soeur"),
+        ("danish", "København", "kobenhavn"),
+        ("hindi", "ज़रूरी फ़िल्म पाँच हिन्दी डॉक्टर", "जरूरी फिल्म पांच हिंदी डाक्टर"),
         ("english", "two GPUs and a CPU", "gpu cpus"),
         ("english", "Acme\u2122 by Smith\u00b9, \u21164031", "acme smith 4031"),
         ("english", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7", "\u2b50 \u23f0 \U0001f1eb\U0001f1f7"),
@@ -249,3 +261,72 @@ async def test_an_item_in_chunks_is_found_whole(cluster: Cluster) -> None:
     notes = await (await cluster.client()).collection("notes:", language="simple")
     await notes.put("large", value=(value := bytes(9 << 20)), text="needle")
     assert [hit.value for hit in await notes.search(text="needle")] == [value] and await notes.count() == 1
+
+
+@pytest.mark.parametrize(
+    ("language", "text", "words"),
+    [
+        ("english", "C++ R&D", "c r d"),
+        ("english", "Søren's œuvres", "søren œuvr"),
+        ("simple", "Łódź पाँच", "łodz पाँच"),
+        ("simple", "getUserName", "getusername"),
+    ],
+)
+def test_items_and_queries_keep_the_terms_of_version_0_11(language: str, text: str, words: str) -> None:
+    for is_query in (False, True):
+        terms = memoryview(analyzer_of(language).terms(text, is_query=is_query)).cast("Q")
+        assert {analysis._hash(word) | 1 for word in words.split()} <= {*terms}
+
+
+@pytest.mark.parametrize("query", [{"text": "failed"}, {"vector": [1, 0], "text": "rare", "keyword_weight": 1}])
+def test_no_page_reads_the_keys_of_all_items_that_tie(query: dict, monkeypatch) -> None:
+    sizes = []
+
+    def counted(values, **options):
+        sizes.append(len(found := sorted(values, **options)))
+        return found
+
+    monkeypatch.setattr(key_order, "SORT_KEYS", 100)
+    monkeypatch.setattr(key_order, "sorted", counted, raising=False)
+
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        logs = await (await cluster.client()).collection("logs:", dims=2, language="simple")
+        await logs.put_many({f"{n * 7 % 1000:03}": NewItem([1, n], text="failed") for n in range(1000)})
+        hits = await logs.search(**query)
+        for after in (None, hits[-1]):
+            sizes.clear()
+            page = await logs.search(**query, after=after)
+            assert 0 < sum(sizes) < 50
+        assert [int(hit.key) for hit in hits + page] == [*range(20)]
+
+    run()
+
+
+def test_indexing_warns_if_it_leaves_nothing_to_find(caplog) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        notes = await (await cluster.client()).collection("notes:", language="simple")
+        await notes.index_texts()
+        await notes.put("a")
+        await notes.index_texts()
+        await notes.put("b", value=b"tea")
+        assert [await notes.index_texts() for _ in range(2)] == [1, 0]
+
+    run()
+    first, second = (message for message in caplog.messages if "find nothing" in message)
+    assert "has no items" in first and "no item has a text" in second
+
+
+@pytest.mark.parametrize(
+    ("value", "excerpt"),
+    [
+        (b"[error] green\ntea", "[error] green tea"),
+        (b'["Tea\\nfor two", {"hash": "5f"}]', "Tea for two"),
+        (b'[["notes"], "1", {"city": "\\u5317\\u4eac", "tags": ["a", "\\ud800"]}, null]', "city: 北京, tags: a, ?"),
+        (b"\x80\x04", "(binary)"),
+        pytest.param("北".encode() * 100_000, "北" * 200 + "…", id="long"),
+    ],
+)
+def test_the_console_shows_a_hit_as_text(value: bytes, excerpt: str) -> None:
+    assert excerpt_of(value) == excerpt

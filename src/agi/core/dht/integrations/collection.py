@@ -21,6 +21,7 @@ from agi.core.dht.client.api.search import (
     open_collection,
     open_without_definition,
     slices_of,
+    warn_nothing_indexed,
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
@@ -87,16 +88,28 @@ class OwnCollection:
         start, keys = await self._keys.start(), self._keys
 
         async def index(client: DHTClient, timeout: float | None) -> int:
-            await open_collection(client, start, timeout=timeout, nests=True)  # A language alone would create it.
-            collection = await open_collection(client, start, timeout=timeout, language=language, nests=True)
+            opening = partial(open_collection, client, start, timeout=timeout, nests=True)
+            dims = None
+            try:
+                await opening()  # A language alone would create it without dimensions.
+            except NotFound:  # A loaded dump may have items without their definition.
+                if (dims := await self._stored_dims()) is None:
+                    warn_nothing_indexed(start, "it has no items")
+                    return 0
+            collection = await opening(dims=dims, language=language)
             return await collection.index_texts(
                 lambda item: text_of(item) if keys.owns_key(start + item.key) else None, replace=True
             )
 
         self._opened = None
-        with suppress(NotFound):
-            return await keys.call_with_retries(index)
-        return 0
+        return await keys.call_with_retries(index)
+
+    async def _stored_dims(self) -> int | None:
+        """Returns the dimensions of the first item, or None if there is no item."""
+        async for entry in self._keys.iterate_entries(page_size=1):
+            if (item := item_of(entry.value)) is not None:
+                return item.dims
+        return None
 
     async def check_prefix(self) -> None:
         """Raises InvalidRequest if another collection's items could be mistaken for the integration's."""
@@ -153,11 +166,10 @@ class OwnCollection:
 
         with suppress(NotFound):
             return await self._collect(page, limit, fits)
-        async for entry in self._keys.iterate_entries(page_size=1):
-            if (item := item_of(entry.value)) is not None:
-                sampled = Definition.of_index(item.dims, COSINE)
-                return await self._collect(page, limit, fits)
-        return []
+        if (dims := await self._stored_dims()) is None:
+            return []
+        sampled = Definition.of_index(dims, COSINE)
+        return await self._collect(page, limit, fits)
 
     async def drop(self) -> None:
         """Deletes the integration's keys and the collection's definition. Nested prefixes keep their keys."""

@@ -21,13 +21,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
-import re
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
-
-import xxhash
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
@@ -48,6 +45,7 @@ from agi.core.dht.errors import (
 from agi.core.dht.parts import is_inner, parts_below, parts_of
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.large import MARK, is_collectable
+from agi.core.dht.parts.prefix_tags import tagged, tagged_prefix_of
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, TOUCH
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
@@ -72,14 +70,7 @@ KEYS_PER_CALL = 4096
 CONCURRENT_RENEWALS = 128
 """How many keys are renewed concurrently. Each touch is a consensus round that rewrites the value."""
 
-_TAG = re.compile("~[0-9a-f]{12}:")
 _starts: WeakKeyDictionary[DHTClient, dict[str, str]] = WeakKeyDictionary()
-
-
-def tagged(prefix: str) -> str:
-    """Returns the prefix followed by its tag, `~HASH:`. The tag keeps its keys apart from those of overlapping
-    prefixes, such as `user1` and `user10`."""
-    return f"{prefix}~{xxhash.xxh3_64_hexdigest(prefix.encode())[:12]}:"
 
 
 def owner(key: str) -> str | None:
@@ -87,11 +78,7 @@ def owner(key: str) -> str | None:
     if the key has no such suffix. For this module's own bookkeeping keys, returns their prefix, NOTES."""
     if key.startswith(NOTES):
         return NOTES
-    if "~" in key:
-        for found in _TAG.finditer(key):
-            if tagged(key[: found.start()]) == key[: found.end()]:
-                return key[: found.end()]
-    return None
+    return tagged_prefix_of(key)
 
 
 def is_word(prefix: str) -> bool:

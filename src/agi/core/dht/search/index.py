@@ -9,7 +9,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import compress, groupby, islice
+from itertools import compress, groupby, islice, pairwise
 from math import inf
 from typing import NamedTuple
 
@@ -77,6 +77,7 @@ class IndexSnapshot(NamedTuple):
     rows: int
     fitting: Array
     extra: int
+    order: KeyOrder
 
 
 class Candidates(NamedTuple):
@@ -139,11 +140,11 @@ class Index:
     Args:
         horizon_ms: items under consensus are omitted if they have expired by then. Unlike plain ones, they keep their
             value in the store until they are garbage-collected.
-        token_of: returns a key's position on the hash ring.
+        token_of: returns a key's position on the hash ring, or None if keyword statistics must not count its item.
     """
 
     def __init__(
-        self, definition: Definition, horizon_ms: int = 0, token_of: Callable[[bytes], int] = lambda key: 0
+        self, definition: Definition, horizon_ms: int = 0, token_of: Callable[[bytes], int | None] = lambda key: 0
     ) -> None:
         self.postings = Postings()
         self._token_of = token_of
@@ -352,7 +353,7 @@ class Index:
     # --- searches
 
     async def sort_keys(self) -> None:
-        """Prepares for the search of a key range, so that `begin` does not block the event loop."""
+        """Prepares for a search with a key range or many ties, so that it does not block the event loop."""
         await self._order.sort()
 
     def begin(self, start: bytes, end: bytes, now_ms: int) -> IndexSnapshot:
@@ -365,7 +366,7 @@ class Index:
         if expires.any():
             fitting &= (expires == 0) | (expires > now_ms)
         extra = rows - len(self._free.reusable) - len(self._rows)
-        return IndexSnapshot(self._free.begin_search(), rows, fitting, extra)
+        return IndexSnapshot(self._free.begin_search(), rows, fitting, extra, self._order.snapshot())
 
     async def narrow(self, moment: IndexSnapshot, where: Filter) -> IndexSnapshot:
         """Restricts a search to the rows that match a filter."""
@@ -376,7 +377,7 @@ class Index:
         most = min(limit * self._vectors_max, limit + moment.extra) + 1
         ceiling = inf if after is None else -after[0]
         rows, scores = self._dense.search(query, most, moment.rows, moment.fitting, ceiling)
-        return self._best(rows, scores, limit, after)
+        return _best(moment.order, rows, scores, limit, after)
 
     def compare_texts(
         self,
@@ -391,6 +392,9 @@ class Index:
         bm25 = postings.scores(query, moment.fitting)
         if vector is None:
             rows, cosines, error = np.flatnonzero(bm25 > 0), None, 0.0
+        elif query.share == 1:  # The cosines do not count, and would have to be computed for every item that ties.
+            rows = np.flatnonzero(moment.fitting)
+            cosines, error = np.zeros(len(rows)), 0.0
         else:
             rows, cosines, error = self._dense.estimate_cosines(vector, moment.rows, moment.fitting)
             error += FUSION_ERROR
@@ -400,18 +404,11 @@ class Index:
             rows, scores = rows[is_later], scores[is_later]
             most += int(np.count_nonzero(scores >= -after[0] - error))
         if most < len(rows):
-            rows = rows[scores >= np.partition(scores, -most)[-most] - 2 * error]
-        exact = query.final(bm25[rows], None if vector is None else self._dense.cosines(vector, rows))
-        return self._best(rows, exact, limit, after)
-
-    def _best(self, rows: Array, scores: Array, limit: int, after: Rank | None) -> Candidates:
-        best: dict[bytes, float] = {}
-        for rank in sorted(zip((-scores).tolist(), map(self._keys.__getitem__, rows.tolist()), strict=True)):
-            if rank[1] not in best and (after is None or rank > after):
-                if len(best) == limit:
-                    return Candidates([*best], [*best.values()], rank)
-                best[rank[1]] = -rank[0]
-        return Candidates([*best], [*best.values()], None)
+            is_close = scores >= np.partition(scores, -most)[-most] - 2 * error
+            rows, scores = rows[is_close], scores[is_close]
+        if vector is not None and error:
+            scores = query.final(bm25[rows], self._dense.cosines(vector, rows))
+        return _best(moment.order, rows, scores, limit, after)
 
     def first(self, moment: IndexSnapshot, limit: int) -> Candidates:
         """Returns the first `limit` matching keys in key order, all with a score of 0.
@@ -458,6 +455,23 @@ class Index:
             for key, header in zip(keys, headers, strict=True)
             if key in self._rows and (header is None or self._version(self._rows[key]) != header[:VERSION])
         ]
+
+
+def _best(order: KeyOrder, rows: Array, scores: Array, limit: int, after: Rank | None) -> Candidates:
+    """Ranks rows by score and then by key. Of the rows that tie, it reads only about as many keys as it needs."""
+    places, best = np.argsort(-scores, kind="stable"), dict[bytes, float]()
+    rows, distances = rows[places], -scores[places]
+    last_distance, last_key = after or (-inf, b"")
+    cuts = [0, *(np.flatnonzero(distances[1:] != distances[:-1]) + 1).tolist(), len(rows)] if len(rows) else []
+    for first, end in pairwise(cuts):
+        if (distance := float(distances[first])) < last_distance:
+            continue
+        for key in order.keys_from(last_key + b"\0" if distance == last_distance else b"", rows[first:end], limit + 1):
+            if key not in best:
+                if len(best) == limit:
+                    return Candidates([*best], [*best.values()], (distance, key))
+                best[key] = -distance
+    return Candidates([*best], [*best.values()], None)
 
 
 def _page(keys: list[bytes], limit: int, floor: Rank | None) -> Candidates:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
 import numpy as np
@@ -66,6 +66,20 @@ class KeyOrder:
                 found += map(keys.__getitem__, places[:end].tolist())
                 runs[number] = keys, places[end:]
             yield from sorted(found)
+
+    def snapshot(self) -> KeyOrder:
+        """Returns a copy that any thread may use for the rows that are now in use, as long as they are not reused."""
+        copy = KeyOrder(self._keys)
+        copy._blocks, copy._stale = self._blocks.copy(), self._stale.copy()
+        return copy
+
+    def keys_from(self, start: bytes, rows: Array, count: int) -> Iterable[bytes]:
+        """Like `sorted_keys`, for those of these rows with start <= key."""
+        if len(rows) <= SORT_KEYS:
+            return sorted(key for key in map(self._keys.__getitem__, rows.tolist()) if start <= key)
+        mask = np.zeros(len(self._stale), bool)
+        mask[rows] = self.between(start, b"")[rows] if start else True
+        return self.sorted_keys(mask, count)
 
     def between(self, start: bytes, end: bytes) -> Array:
         """Returns a mask of the rows with start <= key < end. An empty `end` means no upper bound."""

@@ -18,7 +18,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, name_of
 from agi.core.dht.protocol.formats.vectors import Vector, pack_item, vectors_of
-from agi.core.dht.search.filters import AMONG, AND, EQUAL, EXISTS, NOT_AMONG, NOT_EQUAL, OR, ORDER, Filter
+from agi.core.dht.search.filters import AMONG, AND, CONTAINS, EQUAL, EXISTS, NOT_AMONG, NOT_EQUAL, OR, ORDER, Filter
 
 with needs("langchain"):
     from langchain_core.documents import Document
@@ -103,6 +103,8 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
             key is not a string. Version 0.7 cannot evaluate that.
     """
     safe = {name: each for name, each in wanted.basic_part().items() if _is_safe(each)}
+    if lists:
+        safe |= {name: each for name, each in wanted.where.items() if _is_containment(name, each)}
     rest = {name: each for name, each in wanted.where.items() if name not in safe}
     incomplete = {COMPLETE: {EXISTS: False}}
     clauses = [{OR: [incomplete, rest]}] if rest else []
@@ -111,6 +113,11 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
         if not isinstance(each, dict) or each.keys() - {NOT_EQUAL, NOT_AMONG}:
             clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
     return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
+
+
+def _is_containment(name: str, wanted: Any) -> bool:
+    """Whether this is a `$contains` on a top-level field, which any item that has the field can decide."""
+    return "." not in name and isinstance(wanted, dict) and wanted.keys() == {CONTAINS}
 
 
 def _is_safe(wanted: Any) -> bool:

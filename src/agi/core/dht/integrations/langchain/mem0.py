@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import re
 import sys
 from collections.abc import Callable, Mapping
@@ -13,6 +14,7 @@ from typing import Any, TypeAlias
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import allow_reconnect
+from agi.core.dht.search.analysis import analyzer_of
 from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, OPERATORS, ORDER, Filter, value_at
 
 ANY_VALUE = "*"
@@ -26,12 +28,16 @@ MetadataTest: TypeAlias = Callable[[Mapping[str, Any]], bool]
 
 
 def adapt_provider(store_type: type) -> None:
-    """Adapts mem0's `langchain` provider, if it is loaded, for the stores of this type. Other stores are unaffected.
+    """Adapts mem0's `langchain` provider, if mem0 is loaded, for the stores of this type. Other stores are unaffected.
 
     A store could not make up for the provider by itself, because the provider makes identical calls for different
     purposes. mem0 always reads or adds a memory before it updates one or touches entities, so it is enough to call this
-    on those reads and additions, and on a reset.
+    on those reads and additions, and on a reset. A store with a language also calls it when it is created, because a
+    new `Memory` warns if its provider has no keyword search.
     """
+    if "mem0" in sys.modules and PROVIDER_MODULE not in sys.modules:  # mem0 imports a provider only to create it.
+        with suppress(ImportError):
+            importlib.import_module(PROVIDER_MODULE)
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
     if provider is not None:
         _patch_provider(provider, store_type)
@@ -88,6 +94,12 @@ def _update(provider: Any, vector_id: str, vector: object = None, payload: objec
 def _keyword_search(provider: Any, query: str, top_k: int = 5, filters: Mapping[str, Any] | None = None) -> Any:
     hits = provider.client._keyword_hits(query, top_k, filters)
     return hits and [SimpleNamespace(id=found.id, score=score, payload=found.metadata) for found, score in hits]
+
+
+def with_lemmas(language: str, text: str, metadata: Mapping[str, Any]) -> str:
+    """Returns what to index of a text. mem0 searches for lemmas, and no stemmer turns `bought` into `buy`."""
+    lemmas = metadata.get("text_lemmatized")
+    return analyzer_of(language).with_words(text, lemmas.split()) if isinstance(lemmas, str) else text
 
 
 def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, MetadataTest | None]:

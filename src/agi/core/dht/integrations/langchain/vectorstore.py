@@ -45,7 +45,8 @@ class DHTVectorStore(Integration, VectorStore):
     Qdrant, `eq` and `in` match a list that has such an element, and `ne` and `nin` exclude that list. A range of ISO
     8601 timestamps compares points in time, in UTC if they have no time zone. The client evaluates it, so it may read
     all memories that match the other conditions. Calls for a `collection_name` that ends in `_entities` are refused,
-    because mem0's provider would mix entities with memories.
+    because mem0's provider would mix entities with memories. Import mem0 before you create a store with a `language`,
+    or it wrongly warns that keyword search is off.
 
     Args:
         client, prefix: as for all integrations (docs/integrations.md).
@@ -163,7 +164,9 @@ class DHTVectorStore(Integration, VectorStore):
         definition = self._definition(dims_of(vectors[0]))
 
         def pack(text: str, metadata: dict[str, Any], vector: Sequence[float]) -> bytes:
-            terms = encode_text(definition, text if self._language else None)
+            terms = encode_text(
+                definition, mem0.with_lemmas(self._language, text, metadata) if self._language else None
+            )
             return pack_document(text, metadata, vector, definition.dims, terms)
 
         values = map(pack, texts, metadatas or [{}] * len(texts), vectors)
@@ -175,9 +178,14 @@ class DHTVectorStore(Integration, VectorStore):
         return Definition(dims, model=self._model, language=self._language)
 
     def index_texts(self) -> int:
-        """Indexes the documents that were stored without a `language`, and returns their number."""
+        """Indexes the documents that were stored without a `language` or by earlier rules, and returns their number."""
+
+        def text_of(item: CollectionItem) -> str:
+            document = _document(item)
+            return mem0.with_lemmas(self._language, document.page_content, document.metadata)
+
         encode_text(self._definition(0), "")
-        return self._wait(self._items.index_texts(self._language, lambda item: _document(item).page_content))
+        return self._wait(self._items.index_texts(self._language, text_of))
 
     def delete(self, ids: list[str] | None = None, **kwargs: Any) -> bool:
         """Deletes the documents that have one of these `ids` and match `filter`, or all documents if given neither.

@@ -11,6 +11,7 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.collection import model_of
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.vectors import COSINE, DOT, EUCLID, Definition
+from agi.core.dht.search.analysis import TEXT_CHARACTERS_MAX
 
 with needs("langgraph"):
     from langgraph.store.base import (
@@ -66,9 +67,12 @@ def _texts_at(value: Any, path: Any) -> list[str]:
 
 def words_of(texts: Iterable[str]) -> str:
     """Returns what keyword search indexes of an item's texts. A path to a dict or list gives JSON, whose escapes would
-    hide words, and whose names are in every item."""
+    hide words. Each field name counts once, so that a list of records does not drown its values."""
+    names: dict[str, None] = {}
 
     def leaves(value: Any) -> Iterator[str]:
+        if isinstance(value, dict):
+            names.update(dict.fromkeys(value))
         if isinstance(value, dict | list):
             for each in value.values() if isinstance(value, dict) else value:
                 yield from leaves(each)
@@ -80,7 +84,9 @@ def words_of(texts: Iterable[str]) -> str:
             return json.loads(text) if text.startswith(("{", "[")) else text
         return text
 
-    return "\n".join(leaves([*map(parsed, texts)]))
+    values = "\n".join(leaves([*map(parsed, texts)]))
+    named = "\n".join([values, *names])
+    return named if len(named) <= TEXT_CHARACTERS_MAX else values  # The names are no reason to refuse an item.
 
 
 class Meaning:

@@ -86,7 +86,7 @@ def _or_none(value: Any) -> Any:
 
 
 def _is_ordered(value: Any, compare: Callable[[Any, Any], Any], operand: Any) -> bool:
-    if _number(operand) is None:
+    if number_of(operand) is None:
         return kind_of(value) == kind_of(operand) != filters.ValueKind.UNORDERED and bool(compare(value, operand))
     try:  # Integers stay exact.
         return bool(compare(*(each if isinstance(each, int) else float(each) for each in (value, operand))))
@@ -94,7 +94,7 @@ def _is_ordered(value: Any, compare: Callable[[Any, Any], Any], operand: Any) ->
         return False
 
 
-def _number(value: Any) -> float | None:
+def number_of(value: Any) -> float | None:
     """Returns the nearest finite float, or None if the value is not numeric."""
     try:
         number = float(value)
@@ -128,7 +128,7 @@ def _fields(value: Mapping[str, Any], path: str) -> Iterator[tuple[str, Field]]:
             continue
         if _is_short(each):
             yield f"{path}{name}", each
-        if (number := _number(from_numpy(each))) is not None:
+        if (number := number_of(from_numpy(each))) is not None:
             yield f"{NUMBER}{path}{name}", number
 
 
@@ -151,7 +151,7 @@ def _conditions(wanted: Any, path: tuple[str, ...]) -> Iterator[dict[str, Any]]:
         elif name == OR:
             branches = [where_of(each, path) for each in operand]
             yield {OR: branches} if all(branches) else {}
-        elif name in ORDER and (number := _number(operand)) is not None:
+        elif name in ORDER and (number := number_of(operand)) is not None:
             bounds[name[:3] + "e"] = number  # Inclusive, because numbers that differ may round to the same float.
         elif name in (filters.EQUAL, filters.AMONG):
             values = [operand] if name == filters.EQUAL else [*map(from_numpy, operand)]

@@ -1,0 +1,175 @@
+"""Lets the nodes evaluate a whole filter, because every item that they select counts in keyword scores (M14).
+
+`fields_of` describes only short strings and numbers. An item with terms therefore also has one field for
+each path in its value, with a list of digests: that of the value, and those of its elements. Where that cannot decide a
+condition, as for a substring of a long text or a type that JSON lacks, the nodes select the item and the store decides.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from typing import Any, NamedTuple, TypeAlias
+
+import xxhash
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.langgraph.filters import BETWEEN, NUMBER, fields_of, number_of, where_of
+from agi.core.dht.protocol.formats.metadata import Field, from_numpy
+from agi.core.dht.search import filters
+from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, NOT, OR, ORDER, Filter, Path
+
+DIGESTS = 2 * NUMBER
+"""The start of these fields' names, and the name of the flag that an item has them."""
+DIGESTS_MAX = 20_000
+"""An item that needs more has none, because too much metadata would hide it from searches."""
+OPAQUE, UNCOPIED_TEXT, DICT = range(3)
+"""Marks among the digests: a value that has no digest, a string that the other fields lack, and a dict."""
+
+Where: TypeAlias = dict[str, Any] | bool
+
+
+class _Bounds(NamedTuple):
+    """Filters for the items that certainly satisfy a condition, and for those that may."""
+
+    certain: Where
+    possible: Where
+
+
+_UNKNOWN = _Bounds(certain=False, possible=True)
+
+
+def fields_with_digests(value: Mapping[str, Any]) -> dict[str, Field]:
+    fields, digests = fields_of(value), dict[str, Any]()
+    if len(found := [*islice(_digests(value, (), fields), DIGESTS_MAX + 1)]) > DIGESTS_MAX:
+        return fields
+    for path, digest in found:
+        digests.setdefault(_field(path), []).append(digest)
+    return fields | digests | {DIGESTS: True}
+
+
+def where_with_digests(wanted: Mapping[str, Any]) -> dict[str, Any]:
+    """Like `where_of`, but narrower for the items that have digests."""
+    rough = where_of(wanted)
+    where = _join(AND, [rough or True, _join(OR, [{DIGESTS: {EXISTS: False}}, _bounds(wanted, ()).possible])])
+    try:
+        return rough if isinstance(where, bool) else Filter(where).where
+    except InvalidRequest:  # It exceeds a limit.
+        return rough
+
+
+def _digests(value: Mapping[str, Any], outer: Path, fields: Mapping[str, Field]) -> Iterator[tuple[Path, int]]:
+    for name, each in value.items():
+        yield (path := (*outer, str(name))), _digest(each)
+        if isinstance(each, dict):
+            yield path, DICT
+            yield from _digests(each, path, fields)
+        elif isinstance(each, list):
+            yield from ((path, _digest(element, "in")) for element in each)
+        elif isinstance(each, str) and fields.get(BETWEEN.join(path)) != each:
+            yield path, UNCOPIED_TEXT
+
+
+def _field(path: Path) -> str:
+    return f"{DIGESTS}{xxhash.xxh3_64_hexdigest(ascii([*map(str.__str__, path)]).encode())}"
+
+
+def _digest(value: Any, role: str = "") -> int:
+    try:
+        return int(xxhash.xxh3_64_intdigest(f"{role}{_canonical(value)}".encode())) >> 1
+    except (TypeError, RecursionError):
+        return OPAQUE
+
+
+def _canonical(value: Any) -> str:
+    """Returns a text that is equal for JSON values that are equal in Python. Raises TypeError for any other value."""
+    kind = type(value)
+    if kind in (bool, int) or (kind is float and value.is_integer()):
+        return hex(int(value))
+    if value is None or (kind in (str, float) and value == value):  # NaN equals nothing.
+        return ascii(value)
+    if kind is list:
+        return f"[{','.join(map(_canonical, value))}]"
+    if kind is dict:
+        return f"{{{','.join(sorted(_canonical([*pair]) for pair in value.items()))}}}"
+    raise TypeError(kind)
+
+
+# --- filters, by the rules of `predicate_of`
+
+
+def _bounds(wanted: Any, path: Path) -> _Bounds:
+    wanted = from_numpy(wanted)
+    if isinstance(wanted, Mapping):
+        return _combine(AND, [_part(name, each, path) for name, each in wanted.items()] or [_is_dict(path)])
+    if isinstance(wanted, list | tuple):  # Its elements are filters too.
+        is_flat = not any(isinstance(each, Mapping | list) for each in wanted)
+        return _equals_any(path, [[*wanted]]) if is_flat else _UNKNOWN
+    return _equals_any(path, [wanted])
+
+
+def _part(name: str, wanted: Any, path: Path) -> _Bounds:
+    if name in LOGICAL:
+        parts = [_bounds(each, path) for each in ([wanted] if isinstance(wanted, Mapping) else wanted)]
+        return _negate(_combine(OR, parts)) if name == NOT else _combine(name, parts)
+    if name.startswith("$"):
+        return _operator(name, from_numpy(wanted), path)
+    found = _bounds(wanted, (*path, name))
+    if "." in name:
+        is_literal, nested = _exists((*path, name)), _bounds(wanted, (*path, *name.split(".")))
+        found = _combine(OR, [_combine(AND, [is_literal, found]), _combine(AND, [_negate(is_literal), nested])])
+    return _combine(AND, [_is_dict(path), found])
+
+
+def _operator(name: str, operand: Any, path: Path) -> _Bounds:
+    if name == EXISTS:
+        return _exists(path) if operand else _negate(_exists(path))
+    if name in filters.EQUALITY_OPERATORS:
+        found = _equals_any(path, [*operand] if name in (AMONG, filters.NOT_AMONG) else [operand])
+        return found if name in (filters.EQUAL, AMONG) else _negate(found)
+    parts = [_has_any(path, [_digest(operand, "in")])] if name == filters.CONTAINS else []
+    field, is_copied = BETWEEN.join(path), not any(each.startswith((NUMBER, "$")) for each in path)
+    if name in ORDER and (number := number_of(operand)) is not None:
+        # Numbers that differ may round to the same float, so the digest decides at the bound.
+        near = _Bounds(*({NUMBER + field: {name[:3] + end: number}} for end in ("", "e"))) if is_copied else _UNKNOWN
+        equal = _equals_any(path, [operand])
+        return _combine(OR, [near, equal]) if name.endswith("e") else _combine(AND, [near, _negate(equal)])
+    if isinstance(operand, str):
+        text: Where = is_copied and {field: {name: operand}}
+        parts.append(_Bounds(text, _join(OR, [text, _has_any(path, [UNCOPIED_TEXT]).possible, not is_copied])))
+    return _combine(OR, parts) if parts else _UNKNOWN
+
+
+def _equals_any(path: Path, values: list[Any]) -> _Bounds:
+    found = _has_any(path, [*map(_digest, values)])
+    return _combine(OR, [found, _negate(_exists(path))]) if any(each is None for each in values) else found
+
+
+def _has_any(path: Path, digests: list[int]) -> _Bounds:
+    if OPAQUE in digests:
+        return _UNKNOWN
+    return _Bounds({_field(path): {AMONG: digests}}, {_field(path): {AMONG: [*digests, OPAQUE]}})
+
+
+def _exists(path: Path) -> _Bounds:
+    return _Bounds(where := {_field(path): {EXISTS: True}}, where)
+
+
+def _is_dict(path: Path) -> _Bounds:
+    return _Bounds(where := not path or _has_any(path, [DICT]).certain, where)
+
+
+def _negate(bounds: _Bounds) -> _Bounds:
+    return _Bounds(*(not each if isinstance(each, bool) else {NOT: each} for each in reversed(bounds)))
+
+
+def _combine(operator: str, parts: list[_Bounds]) -> _Bounds:
+    return _Bounds(*(_join(operator, side) for side in zip(*parts, strict=True)))
+
+
+def _join(operator: str, parts: Iterable[Where]) -> Where:
+    neutral = operator == AND
+    left = [part for part in parts if part is not neutral]
+    if any(isinstance(part, bool) for part in left):
+        return not neutral
+    return {operator: left} if len(left) > 1 else left[0] if left else neutral
