@@ -7,7 +7,7 @@ import struct
 from collections.abc import Awaitable, Callable, Sequence
 from functools import lru_cache
 from itertools import chain
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.coordinator.ring_coverage import FINAL, TIMEOUT_MIN_S, RingCoverage, RingView
 from agi.core.dht.errors import DHTError, StaleEpoch, Unavailable
@@ -26,28 +26,54 @@ async def collect_totals(covering: RingCoverage, view: RingView, timeout_s: floa
     peers = covering.node.peers
     others = sorted((name for name in view.everyone if name in peers.usable), key=peers.is_tried_last)
 
-    async def count(sets: Sequence[ReplicaSet], able: list[str], error: DHTError) -> list[bytes]:
-        ranks, shares = {name: rank for rank, name in enumerate(able)}, dict[str, list[ReplicaSet]]()
-        for replicas in sets:
-            if not (choices := [name for name in replicas if name in ranks]):
-                raise error if isinstance(error, FINAL) else Unavailable(f"some keys cannot be searched: {error}")
-            shares.setdefault(min(choices, key=ranks.__getitem__), []).append(replicas)
-        return [*chain.from_iterable(await all_of(count_at(name, share, able) for name, share in shares.items()))]
+    async def count(shares: list[_Share] | None, able: Sequence[str], error: DHTError) -> list[bytes]:
+        if shares is None:
+            raise error if isinstance(error, FINAL) else Unavailable(f"some keys cannot be searched: {error}")
+        return [*chain.from_iterable(await all_of(count_at(share, able) for share in shares))]
 
-    async def count_at(name: str, sets: list[ReplicaSet], able: list[str]) -> list[bytes]:
-        rest = [each for each in able if each != name]
-        has_substitutes = all(any(each in rest for each in replicas) for replicas in sets)
+    async def count_at(share: _Share, able: Sequence[str]) -> list[bytes]:
         try:
-            async with asyncio.timeout(max(TIMEOUT_MIN_S, timeout_s / 4) if has_substitutes else None):
-                return [await ask(name, b"" if view.everywhere else _encoded_arcs(view, sets))]
+            async with asyncio.timeout(max(TIMEOUT_MIN_S, timeout_s / 4) if share.has_substitutes else None):
+                return [await ask(share.name, share.arcs)]
         except StaleEpoch:
             raise
-        except TimeoutError:
-            return await count(sets, rest, Unavailable(f"{name} has not answered"))
-        except DHTError as error:
-            return await count(sets, rest, error)
+        except (TimeoutError, DHTError) as error:
+            why = Unavailable(f"{share.name} has not answered") if isinstance(error, TimeoutError) else error
+            rest = [each for each in able if each != share.name]
+            return await count(_divide(view, share.sets, rest), rest, why)
 
-    return await count(view.old, [covering.me, *others], Unavailable("no replica is connected"))
+    able = covering.me, *others
+    return await count(_divide_ring(view, able), able, Unavailable("no replica is connected"))
+
+
+class _Share(NamedTuple):
+    """The replica sets that one node counts."""
+
+    name: str
+    sets: list[ReplicaSet]
+    arcs: bytes
+    has_substitutes: bool
+
+
+def _divide(view: RingView, sets: Sequence[ReplicaSet], able: Sequence[str]) -> list[_Share] | None:
+    """Gives each replica set to the first of its nodes in `able`. Returns None if a set has none."""
+    ranks, shares = {name: rank for rank, name in enumerate(able)}, dict[str, list[ReplicaSet]]()
+    irreplaceable: set[str] = set()
+    for replicas in sets:
+        if not (choices := [name for name in replicas if name in ranks]):
+            return None
+        shares.setdefault(min(choices, key=ranks.__getitem__), []).append(replicas)
+        if len(choices) == 1:
+            irreplaceable.add(choices[0])
+    return [
+        _Share(name, own, b"" if view.everywhere else _encoded_arcs(view, own), name not in irreplaceable)
+        for name, own in shares.items()
+    ]
+
+
+@lru_cache(2)  # This visits every token range, and its arguments rarely change.
+def _divide_ring(view: RingView, able: tuple[str, ...]) -> list[_Share] | None:
+    return _divide(view, view.old, able)
 
 
 def _encoded_arcs(view: RingView, sets: list[ReplicaSet]) -> bytes:
