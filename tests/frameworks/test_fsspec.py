@@ -1089,7 +1089,7 @@ def test_the_longest_key_is_an_ordinary_file(fs, prefix):
     assert fs.find("") == ["f"]
 
 
-@pytest.mark.parametrize("size", [1])
+@pytest.mark.parametrize("size", [1, len(LARGE)])
 def test_writing_a_file_needs_no_scan(size, fs, options, tmp_path):
     """A scan reaches every node, and fails if any range of keys lacks a quorum."""
     (local := tmp_path / "f").write_bytes(data := LARGE[:size])

@@ -207,7 +207,8 @@ def results() -> dict[str, Any]:
     for owner, names in RETURNED.items():
         kind = getattr(agi.core.dht, owner, None)  # Earlier versions do not have it.
         for name in names if kind else ():
-            hints = typing.get_type_hints(getattr(kind, name, kind.__init__))
+            member = getattr(kind, name, kind.__init__)
+            hints = typing.get_type_hints(getattr(member, "fget", member))
             visit(hints.get(name, hints["return"]))
     return found
 
