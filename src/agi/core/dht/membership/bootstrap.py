@@ -28,7 +28,8 @@ from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transport.base import Transport
-from agi.core.dht.transport.handshake import NullLinkHandler, greet
+from agi.core.dht.transport.greeter import Greeter
+from agi.core.dht.transport.handshake import NullLinkHandler
 from agi.core.dht.transport.peers import STARTUP_GRACE_S
 
 _log = structlog.get_logger("agi.core.dht.membership.bootstrap")
@@ -94,7 +95,7 @@ class Bootstrapper:
         self.missing: tuple[str, ...] = ()
         self._node = node
         self._transport = transport
-        self._hello = hello
+        self._greeter = Greeter(transport, hello)
         self._check = check
         self._logged_at = float("-inf")
         self._loop = asyncio.get_running_loop()
@@ -234,9 +235,7 @@ class Bootstrapper:
 
     async def _ask(self, address: str, join: bool) -> Hello | DHTError:
         try:
-            own = self._hello()
-            own.join = join
-            link, hello = await greet(self._transport, address, own, NullLinkHandler())
+            link, hello = await self._greeter.greet(address, NullLinkHandler(), may_join=join)
         except DHTError as error:
             return error
         link.close()

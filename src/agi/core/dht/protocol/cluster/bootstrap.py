@@ -151,7 +151,7 @@ class Bootstrap:
         """The peer addresses that this node must contact to form the cluster: those in its own configuration and in its
         peers', in the order of discovery. Its own address and those declared dead are left out."""
         found: dict[str, None] = {}
-        for addresses in self._peer_lists.values():
+        for addresses in dict.fromkeys(self._peer_lists.values()):  # Most nodes have the same list.
             found |= dict.fromkeys(addresses)
         return [address for address in found if address not in self._without and not self._is_me(address)]
 
@@ -466,7 +466,7 @@ class Bootstrap:
             return NotYet(reason, incomplete=True, missing=tuple(missing))
         seen = self.members_seen
         for hello in self._hellos.values():
-            if hello.settled and self._me.node_id not in {name for name, _ in hello.members_seen}:
+            if hello.settled and hello.members_seen != seen and self._me.node_id not in dict(hello.members_seen):
                 # The others will form a cluster without this node, which can then join it.
                 return NotYet(f"{hello.name} does not list this node: waiting to be added")
         if self.vote is None:
