@@ -1,4 +1,4 @@
-"""What happens to nodes besides the scenario's faults: clean restarts, damage, low disk space, and restores."""
+"""What happens to nodes besides the planned faults: clean restarts, damage, low disk space, a lost rack, restores."""
 
 from __future__ import annotations
 
@@ -8,8 +8,10 @@ import random
 from collections import Counter
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import DHTError, FolderMismatch, StorageFull
 from agi.core.dht.node.node import ClusterNode
@@ -18,6 +20,7 @@ from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import JOINING
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.disk import SimDisk
+from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import address_of
 from lab.swarm.damage import Damage, Flaw
 
@@ -38,16 +41,17 @@ class IncidentPlan:
     damage: bool = False
     restore: bool = False
     low_space: bool = False
+    rack_loss: bool = False
 
     @classmethod
     def draw(cls, seed: int) -> IncidentPlan:
         rng = random.Random(f"{seed}/incidents")
-        return cls(rng.random() < 0.12, rng.random() < 0.15, rng.random() < 0.1, rng.random() < 0.06)
+        return cls(*(rng.random() < share for share in (0.12, 0.15, 0.1, 0.06, 0.08)))
 
     @property
     def disturbs(self) -> bool:
         """Whether calls may fail."""
-        return self.restarts or self.damage or self.low_space
+        return self.restarts or self.damage or self.low_space or self.rack_loss
 
     @property
     def constants(self) -> Mapping[str, float]:
@@ -68,10 +72,13 @@ class Incidents:
         self.damage = Damage(cluster.disks[self.victim])
         if plan.damage:
             self.damage.disk.store = self.damage.store  # type: ignore[method-assign]  # only this disk
+        self._operator = cluster.client_host("operator") if plan.rack_loss else None
         cluster.on_start.append(lambda node: counts.update({"trees loaded": node.antientropy.merkle.restored}))
 
     async def run(self) -> None:
         """Causes incidents until the faults end."""
+        if self._operator is not None:
+            self._operator.boot(partial(self._lose_rack, self._operator))
         kinds = ["restart"] * self.plan.restarts + ["damage"] * self.plan.damage + ["space"] * self.plan.low_space
         while kinds:
             await asyncio.sleep(self.rng.expovariate(1.5))
@@ -91,6 +98,32 @@ class Incidents:
                     await self._restart(self.victim)
                 elif choice < 0.35 and node is not None:  # As after a snapshot that could not be copied.
                     self.sim.hosts[self.victim].run(node.antientropy.scrubber.suspect_all)
+        if self._operator is not None:
+            await self._operator.wait_end()
+
+    async def _lose_rack(self, operator: Host) -> None:
+        """Cuts a rack's power for good, and removes its nodes in one change, which must lose no data."""
+        cluster, racks = self.cluster, self.cluster.scenario.racks
+        rack = [name for name in racks if racks[name] == racks[self.victim]]
+        await asyncio.sleep(self.rng.uniform(0.0, cluster.scenario.plan.safety_s))
+        cluster.gone.update(rack)
+        for name in rack:
+            self.sim.hosts[name].kill(power_loss=True)
+        deadline, error = self.sim.now + HEAL_S, None
+        while (newest := cluster.newest()) is None or newest.by_id.keys() & rack:
+            if self.sim.now > deadline:
+                self.find("rack", f"{rack} are still members after {HEAL_S:g} s: {error}")
+                return
+            for name in racks if cluster.settling else ():
+                cluster.boot(name)
+            try:
+                settings = cluster.client_settings(operator, self.rng)
+                async with await DHTClient.open(",".join(cluster.scenario.addresses), **settings) as client:
+                    await client.remove(rack, timeout=10.0)
+            except DHTError as refusal:
+                error = refusal
+            await asyncio.sleep(0.3)
+        self.counts["racks removed"] += 1
 
     async def _run_low_on_space(self, name: str) -> None:
         """Lets a store accept only deletions for a while."""

@@ -1,0 +1,112 @@
+"""Several nodes are down at once: what still works, and how they are removed."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import Cluster
+from msgspec.structs import replace
+from structlog.testing import capture_logs
+from waiting import until
+
+from agi.core.dht.coordinator import scan
+from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode, Unavailable
+from agi.core.dht.node.handlers import queries
+from agi.core.dht.protocol.wire.messages import Scan
+from agi.core.dht.types import lock_key
+
+ITEMS = {f"k{number:03}": b"%d" % number for number in range(200)}
+
+
+def has_quorum(cluster: Cluster, lock: str) -> bool:
+    return len(cluster.node(0).up(lock_key(lock))) >= 2
+
+
+async def test_dead_nodes_are_removed_together(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(7, factor=5) as cluster:
+        client = await cluster.client()
+        await client.put_many(ITEMS)
+        for number in (5, 6):
+            await cluster.down(number)
+        await asyncio.sleep(5)
+        for names, error in ((["n5", "n4"], ChangeRefused), (["n5", "n9"], InvalidRequest), ([], InvalidRequest)):
+            with pytest.raises(error):
+                await client.remove(names)
+        with monkeypatch.context() as older:
+            decode = queries._order
+            older.setattr(queries, "_order", lambda packed: replace(decode(packed), nodes=()))
+            with pytest.raises(OlderNode):
+                await client.remove(["n5", "n6"])
+        assert (await client.plan("remove", ["n5", "n6"]))["arcs"] and cluster.node(0).epoch == 1
+        assert len((await client.remove(["n6", "n5", "n6"]))["members"]) == 5
+        assert all(None not in cluster.held(key)[:5] for key in ITEMS)
+
+
+async def test_a_group_that_holds_a_majority_of_some_keys_needs_lose_data() -> None:
+    async with Cluster(7) as cluster:
+        client = await cluster.client()
+        for number in (5, 6):
+            await cluster.down(number)
+        await asyncio.sleep(5)
+        with pytest.raises(ChangeRefused, match="too few replicas"):
+            await client.remove(["n5", "n6"])
+        assert len((await client.remove(["n5", "n6"], lose_data=True))["members"]) == 5
+
+
+async def test_a_join_that_waits_for_a_dead_node_names_the_remedy() -> None:
+    async with Cluster(4) as cluster:
+        await cluster.down(3)
+        await asyncio.sleep(5)
+        with capture_logs() as logs:
+            joiner = await cluster.add(wait=False)
+            async with asyncio.timeout(8):
+                await until(lambda: "waiting for n3, which is down" in joiner.waiting_for)
+        assert "`agi-dht cancel`" in joiner.waiting_for and "`agi-dht remove n3`" in joiner.waiting_for
+        assert any(line["event"] == "change_waiting" and "remove n3" in line["reason"] for line in logs)
+
+
+async def test_a_semaphore_passes_over_a_slot_without_a_quorum_while_scans_fail() -> None:
+    async with Cluster(7) as cluster:
+        client, now = await cluster.client(), asyncio.get_running_loop().time
+        for number in (5, 6):
+            await cluster.down(number)
+        await asyncio.sleep(5)
+        with pytest.raises(Unavailable, match="not covered"):
+            await client.scan()
+        name = next(
+            name
+            for name in ITEMS
+            if [has_quorum(cluster, f"{name}:{each}") for each in ("gate", "slot:0", "slot:1")] == [True, False, True]
+        )
+        began = now()
+        async with client.semaphore(name, 2, timeout=5) as permit:
+            assert permit.slot == 1 and now() - began < 2
+            with pytest.raises(Unavailable):
+                await client.semaphore(name, 2).try_acquire()
+            waiter = asyncio.create_task(client.semaphore(name, 2, timeout=10).acquire())
+            await asyncio.sleep(3)
+        assert (await waiter).slot == 1
+
+
+async def test_a_semaphore_finds_a_holder_with_a_larger_n_without_a_scan() -> None:
+    async with Cluster(7) as cluster:
+        client, kinds = await cluster.client(), set()
+        cluster.rule(lambda source, target, message: kinds.add(type(message)))
+        *lower, last = [await client.semaphore("s", 9).acquire() for _ in range(9)]
+        await asyncio.gather(*(permit.release() for permit in lower))
+        with pytest.raises(InvalidRequest, match="held with n=9"):
+            await client.semaphore("s", 1).acquire()
+        await last.release()
+        assert (await client.semaphore("s", 1).acquire()).slot == 0 and Scan not in kinds
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_a_page_is_full_although_one_node_has_all_of_its_keys(reverse: bool) -> None:
+    async with Cluster(5, factor=1) as cluster:
+        client, kinds, count = await cluster.client(), [], 4 * scan.SHARE_MARGIN_KEYS
+        keys = [key for key in map(str, range(1000)) if cluster.node(0).up(key.encode()) == ["n1"]]
+        await client.put_many(dict.fromkeys(keys, b""))
+        cluster.rule(lambda source, target, message: kinds.append(type(message)))
+        found = await client.scan(limit=count, reverse=reverse)
+        assert [key for key, _ in found] == sorted(keys, reverse=reverse)[:count] and kinds.count(Scan) == 1
