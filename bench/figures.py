@@ -45,6 +45,9 @@ BENCHMARKS = {
         ("headline", "throughput", "peers"),
         900,
     ),
+    "clients": Benchmark(
+        "bench.clients", "", "--clients 4 --rounds 1 --seconds 0.05", ("clients-headline", "clients"), 600
+    ),
     "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis-headline", "redis"), 400),
     "consensus": Benchmark(
         "bench.consensus --isolations 0",

@@ -81,6 +81,9 @@ class Calls:
     """Returns the values of all keys under a prefix."""
 
 
+Connect = Callable[[], AbstractAsyncContextManager[Calls]]
+
+
 @dataclass(frozen=True, slots=True)
 class Running:
     """A peer whose servers run. It has `fill` and `measure` if the load must run in another process."""
@@ -90,6 +93,8 @@ class Running:
     """The pids of its servers, without their children."""
     fill: Callable[[Plan], Awaitable[None]] | None = None
     measure: Callable[[Plan, Cell, int], Awaitable[Sample]] | None = None
+    connect: Connect | None = None
+    """Connects a further client. It can be sent to another process."""
 
 
 class Peer(Protocol):

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -81,10 +82,19 @@ class Aetcd:
 
     @asynccontextmanager
     async def running(self, directory: Path) -> AsyncIterator[Running]:
-        import aetcd
+        async with leader(directory) as (servers, port), _connect_aetcd(port) as calls:
+            yield Running(calls, servers.pids, connect=partial(_connect_aetcd, port))
 
-        async with leader(directory) as (servers, port), aetcd.Client(HOST, port, timeout=CALL_TIMEOUT_S) as client:
-            yield Running(_aetcd_calls(client), servers.pids)
+
+@asynccontextmanager
+async def _connect_aetcd(port: int) -> AsyncIterator[Calls]:
+    import aetcd
+
+    # By default, the channels of one process would share a connection.
+    async with aetcd.Client(
+        HOST, port, timeout=CALL_TIMEOUT_S, options={"grpc.use_local_subchannel_pool": 1}
+    ) as client:
+        yield _aetcd_calls(client)
 
 
 def _aetcd_calls(client: Any) -> Calls:
@@ -147,13 +157,18 @@ class Rust:
 
     @asynccontextmanager
     async def running(self, directory: Path) -> AsyncIterator[Running]:
-        import etcd_client
+        async with leader(directory) as (servers, port), _connect_rust(port) as calls:
+            yield Running(calls, servers.pids, connect=partial(_connect_rust, port))
 
-        async with leader(directory) as (servers, port):
-            options = etcd_client.ConnectOptions().with_timeout(CALL_TIMEOUT_S)
-            library = etcd_client.Client([f"http://{HOST}:{port}"], options)
-            async with library.connect() as client:
-                yield Running(_rust_calls(client, library, etcd_client), servers.pids)
+
+@asynccontextmanager
+async def _connect_rust(port: int) -> AsyncIterator[Calls]:
+    import etcd_client
+
+    options = etcd_client.ConnectOptions().with_timeout(CALL_TIMEOUT_S)
+    library = etcd_client.Client([f"http://{HOST}:{port}"], options)
+    async with library.connect() as client:
+        yield _rust_calls(client, library, etcd_client)
 
 
 def _rust_calls(client: Any, connector: Any, library: Any) -> Calls:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from bench.peers.base import CALL_TIMEOUT_S, Calls, Facts, Running
@@ -28,11 +29,17 @@ class Ours:
     @asynccontextmanager
     async def running(self, directory: Path) -> AsyncIterator[Running]:
         settings = {"storage.wal_sync": self.wal_sync} if self.wal_sync else {}
-        client = DHTClient(unix=False, timeout=CALL_TIMEOUT_S)
-        async with LocalCluster(NODES, directory, storage=self.storage, settings=settings) as cluster, client:
-            await client.connect(cluster.addresses)
-            pids = tuple(cluster.node(i).process.pid for i in range(NODES))
-            yield Running(_calls(client), pids)
+        async with LocalCluster(NODES, directory, storage=self.storage, settings=settings) as cluster:
+            connect = partial(_connect, cluster.addresses)
+            async with connect() as calls:
+                yield Running(calls, tuple(cluster.node(i).process.pid for i in range(NODES)), connect=connect)
+
+
+@asynccontextmanager
+async def _connect(addresses: list[str]) -> AsyncIterator[Calls]:
+    async with DHTClient(unix=False, timeout=CALL_TIMEOUT_S) as client:
+        await client.connect(addresses)
+        yield _calls(client)
 
 
 def _calls(client: DHTClient) -> Calls:

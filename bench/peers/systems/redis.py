@@ -133,12 +133,20 @@ class Cluster:
                 await _replicating(client)
                 if self.client == GLIDE:
                     async with glide_calls(ports[0]) as calls:
-                        yield Running(calls, servers.pids)
+                        yield Running(calls, servers.pids, connect=partial(glide_calls, ports[0]))
                     return
                 calls = await (_waiting_calls if self.wait else _cluster_calls)(client)
                 if self.client == PIPELINED:
                     calls = _pipelined(client, calls, wait=self.wait)
-                yield Running(calls, servers.pids)
+                yield Running(calls, servers.pids, connect=None if self.wait else partial(_connect, ports[0]))
+
+
+@asynccontextmanager
+async def _connect(port: int) -> AsyncIterator[Calls]:
+    import redis.asyncio as client_library
+
+    async with client_library.RedisCluster(host=HOST, port=port, socket_timeout=CALL_TIMEOUT_S) as client:
+        yield Calls(get=client.get, put=client.set)
 
 
 def _pipelined(client: Any, plain: Calls, *, wait: bool = False) -> Calls:

@@ -1,0 +1,146 @@
+"""Measures separate clients, as in a batch job, beside etcd and Redis Cluster.
+
+Each client has its own connections and makes one call at a time, so no client can batch. The clients are spread over
+several processes. The stores take turns in each round, every read is verified, and any error ends the run.
+
+    python -m bench.clients [--clients 32,256] [--peers ours-group,etcd] [--reads 0.5]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import multiprocessing
+import random
+import tempfile
+import time
+from collections import defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import AsyncExitStack
+from pathlib import Path
+from statistics import median
+from threading import Barrier
+from typing import NamedTuple
+
+from bench import pages
+from bench.machine import provenance
+from bench.peers.base import Calls, Connect, PeerFailed, Running, missing
+from bench.peers.processes import cost
+from bench.peers.systems import PEERS
+
+from agi.core.dht import system
+
+PROCESSES = 4
+KEYS = [f"key:{number}" for number in range(10_000)]
+VALUE = bytes(100)
+WARM_S, WAIT_S = 0.5, 120.0
+OURS = "ours-group"
+STORES = {"etcd": ("etcd", "etcd-rust"), "Redis Cluster": ("redis-cluster-glide-always", "redis-cluster-always")}
+"""The other stores, each with a peer for every client library."""
+
+
+class Load(NamedTuple):
+    clients: int
+    reads: float
+    seconds: float
+
+
+class Rate(NamedTuple):
+    ops_per_s: float
+    server_cpu_us: float
+
+
+async def _call(calls: Calls, reads: float, until: float, rng: random.Random) -> int:
+    assert calls.put is not None
+    count = 0
+    while time.monotonic() < until:
+        key = rng.choice(KEYS)
+        if rng.random() >= reads:
+            await calls.put(key, VALUE)
+        elif await calls.get(key) != VALUE:
+            raise PeerFailed(f"{key} must have the value that was stored")
+        count += 1
+    return count
+
+
+def _process(connect: Connect, load: Load, number: int, barrier: Barrier) -> int:
+    async def run() -> int:
+        rng = random.Random(number)
+        async with AsyncExitStack() as stack:
+            clients = [await stack.enter_async_context(connect()) for _ in range(number, load.clients, PROCESSES)]
+            for seconds in (WARM_S, load.seconds):
+                until = time.monotonic() + seconds
+                counts = await asyncio.gather(*(_call(calls, load.reads, until, rng) for calls in clients))
+                await asyncio.to_thread(barrier.wait, WAIT_S)
+                await asyncio.to_thread(barrier.wait, WAIT_S)  # The servers' CPU time is read in between.
+        return sum(counts)
+
+    try:
+        return system.run(run())
+    except BaseException:
+        barrier.abort()
+        raise
+
+
+def measure(running: Running, load: Load) -> Rate:
+    if running.connect is None:
+        raise PeerFailed("this peer cannot connect further clients")
+    context = multiprocessing.get_context("spawn")
+    with context.Manager() as manager, ProcessPoolExecutor(PROCESSES, context) as pool:
+        barrier = manager.Barrier(PROCESSES + 1)
+        counts = [pool.submit(_process, running.connect, load, number, barrier) for number in range(PROCESSES)]
+        try:
+            barrier.wait(WAIT_S)
+            before, began = cost(running.pids), time.monotonic()
+            barrier.wait(WAIT_S)
+            barrier.wait(WAIT_S)
+            took_s, cpu_s = time.monotonic() - began, cost(running.pids).cpu_s - before.cpu_s
+            barrier.wait(WAIT_S)
+        finally:
+            calls = sum(count.result(WAIT_S) for count in counts)  # It raises a client's error.
+    return Rate(calls / took_s, 1e6 * cpu_s / calls)
+
+
+async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tuple[str, int], Rate]:
+    """Returns the medians by peer and number of clients."""
+    peers, rates = {peer.facts.name: peer for peer in PEERS}, defaultdict(list)
+    for name in names * rounds:
+        if why := missing(peers[name].facts):
+            raise PeerFailed(why)
+        with tempfile.TemporaryDirectory() as directory:
+            async with peers[name].running(Path(directory)) as running:
+                assert running.calls is not None and running.calls.put_many is not None
+                for first in range(0, len(KEYS), 1000):
+                    await running.calls.put_many(dict.fromkeys(KEYS[first : first + 1000], VALUE))
+                for load in loads:
+                    rates[name, load.clients].append(await asyncio.to_thread(measure, running, load))
+    return {cell: Rate(*map(median, zip(*found, strict=True))) for cell, found in rates.items()}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--clients", default="32,256")
+    parser.add_argument("--peers", default=",".join([OURS, *(name for names in STORES.values() for name in names)]))
+    parser.add_argument("--reads", type=float, default=0.5, help="the share of the calls that are reads")
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--seconds", type=float, default=2.0)
+    pages.add_option(parser)
+    options = parser.parse_args()
+    names, counts = options.peers.split(","), [int(count) for count in options.clients.split(",")]
+    loads = [Load(count, options.reads, options.seconds) for count in counts]
+    rates = asyncio.run(compare(names, loads, options.rounds))
+    head, titles = [f"{count} separate clients" for count in counts], {p.facts.name: p.facts.title for p in PEERS}
+    rows = [[titles[name], *(" / ".join(map(pages.rounded, rates[name, count])) for count in counts)] for name in names]
+    table = pages.table(["operations per second / server CPU us per call", *head], rows)
+    print(provenance(), table, sep="\n")
+    if options.docs:
+        rows = [["operations per second", *(pages.rounded(rates[OURS, count].ops_per_s) for count in counts)]]
+        for store, libraries in STORES.items():
+            ratios = (rates[OURS, n].ops_per_s / max(rates[name, n].ops_per_s for name in libraries) for n in counts)
+            rows.append([f"relative to {store}", *(f"{ratio:.2f}" for ratio in ratios)])
+        pages.write(options.docs, "clients-headline", pages.table(["", *head], rows))
+        pages.write(options.docs, "clients", table)
+
+
+if __name__ == "__main__":
+    main()
