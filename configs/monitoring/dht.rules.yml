@@ -204,7 +204,7 @@ groups:
           summary: backups are scheduled, but no snapshot has succeeded yet
           runbook: *runbook
       - alert: DhtFilesLow
-        expr: process_open_fds{job="dht"} / process_max_fds{job="dht"} > 0.8
+        expr: dht_links_used_ratio{job="dht"} > 0.8 or process_open_fds{job="dht"} / process_max_fds{job="dht"} > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -283,3 +283,12 @@ tests:
       - eval_time: 80m
         alertname: DhtWorkOverdue
         exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: b, chore: parts}, exp_annotations: {summary: background task parts on b is 1h 20m 0s overdue, runbook: *runbook}}]
+
+  - name: clients use up the files for links long before the process's
+    interval: 1m
+    input_series:
+      - {series: 'dht_links_used_ratio{job="dht",instance="a"}', values: '0.9x10'}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: DhtFilesLow
+        exp_alerts: [{exp_labels: {severity: warning, job: dht, instance: a}, exp_annotations: {summary: a is using 90% of its file descriptors, runbook: *runbook}}]

@@ -6,10 +6,10 @@ import asyncio
 from unittest import mock
 
 import pytest
-from cluster import Cluster
+from cluster import CLOCK, Cluster
 from waiting import until
 
-from agi.core.dht import DHTClient, Overloaded
+from agi.core.dht import ConnectFailed, DHTClient, InvalidRequest, Overloaded
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, MemberStatus
@@ -69,3 +69,17 @@ async def test_open_without_an_argument_uses_the_environment(monkeypatch):
         monkeypatch.setenv("AGI_DHT_CONNECT", cluster.addresses[0])
         async with DHTClient.open(data_transport=cluster._transport("client")) as client:
             assert await client.incr("n") == 1
+
+
+async def test_the_environment_sets_only_the_timeouts_that_the_caller_left_open(monkeypatch):
+    monkeypatch.setenv("AGI_DHT_TIMEOUT", "30")
+    async with Cluster(1, factor=1) as cluster:
+        assert [(await cluster.client(timeout=given))._core.timeout_s for given in (None, 1)] == [30, 1]
+        for given, expected_s in ((None, 30), (1, 1)):
+            began = CLOCK.monotonic()
+            with pytest.raises(ConnectFailed):
+                await DHTClient.open("nobody:1", connect_timeout=given, data_transport=cluster._transport("client"))
+            assert CLOCK.monotonic() - began == pytest.approx(expected_s, abs=0.2)
+    monkeypatch.setenv("AGI_DHT_TIMEOUT", "30s")
+    with pytest.raises(InvalidRequest, match="AGI_DHT_TIMEOUT must be"):
+        DHTClient()

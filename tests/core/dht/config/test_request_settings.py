@@ -19,7 +19,7 @@ from waiting import HANG_S, until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX
 from agi.core.dht.coordinator.requests import KEYS_LEAST, ReplyTo
-from agi.core.dht.errors import ClockSkew, ConnectFailed, NotReady, OutcomeUnknown, Overloaded
+from agi.core.dht.errors import ClockSkew, ConnectFailed, NotReady, OutcomeUnknown, Overloaded, Unavailable
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.wire.messages import Hello, Put, PutReply, ReplicaPutReply, ReplicaWriteReply
 from agi.core.dht.transport.factory import create_transport
@@ -130,10 +130,10 @@ async def test_retry_count_limits_the_retries() -> None:
 
             def refuse(request: Put, reply: ReplyTo, *_: str, asked: list[Put] = asked) -> None:
                 asked.append(request)
-                reply(PutReply(request.id, [], None, Overloaded("full").to_wire()))
+                reply(PutReply(request.id, [], None, Unavailable("no quorum").to_wire()))
 
             coordinator.write = refuse  # type: ignore[method-assign]
-            with pytest.raises(Overloaded):
+            with pytest.raises(Unavailable):
                 await client.put("k", b"v")
             assert len(asked) == 1 + retries
 
