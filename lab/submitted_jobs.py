@@ -6,6 +6,7 @@ Producers submit jobs and wait for them, cancel some while they wait or run, and
 - No attempt starts after a successful cancellation.
 - Each tick makes one job.
 - No more jobs run under valid leases than the queue's limit allows, and a semaphore has at most `n` valid holders.
+  A lease is not valid once the nodes have expired it because their clocks differ by more than its margin (Q7).
 - Once the faults have ended, the surviving workers start a new job, and every waiter gets its permit or lock.
 """
 
@@ -16,11 +17,13 @@ import contextlib
 import itertools
 import random
 from collections import Counter
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
 from agi.core.dht.client import DHTClient, Job, JobHandle, Permit, Queue, Transaction
 from agi.core.dht.errors import JobCancelled, JobFailed, TimedOut
+from agi.core.dht.protocol.registers.locks import MARGIN
 from agi.core.dht.queues.keys import PRIORITIES
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.checks import Finding
@@ -57,13 +60,33 @@ class SubmittedJobsRun(QueueRun):
         self.permits: dict[Permit, tuple[Host, int]] = {}
         self.last_turns: dict[str, float] = {}
         """When each caller last got its permit or lock."""
+        self.expired_by_skew: set[str] = set()
+        """The keys of the leases that a worker has found expired while the nodes' clocks could explain that."""
+        self._clock_offsets_ms: list[float] = []
         self._hosts: dict[Queue, Host] = {}
         for number in range(2):
             self.programs[self.cluster.client_host(f"s{number}")] = partial(self._program, self._hold_permits)
 
     def _queue_of(self, client: DHTClient, host: Host, rng: random.Random) -> Queue:
         self._hosts[queue := super()._queue_of(client, host, rng)] = host
+        store, leases = queue._working.store, queue._keys.worker("")
+        get = store.get
+
+        async def observed_get(keys: Collection[str]) -> dict[str, bytes | None]:
+            found = await get(keys)
+            if self._clock_spread_s() > MARGIN * LEASE_S:
+                self.expired_by_skew.update(key for key in keys if key.startswith(leases) and found[key] is None)
+            return found
+
+        store.get = observed_get  # type: ignore[method-assign]  # It is this run's own wrapper.
         return queue
+
+    def _clock_spread_s(self) -> float:
+        """Returns how far the nodes' clocks have differed so far, from each other or by jumping."""
+        offsets = [self.sim.hosts[name].clock.wall_ms() - 1000 * self.sim.now for name in self.cluster.scenario.nodes]
+        least, *_, most = sorted([*offsets, *(self._clock_offsets_ms or offsets)])
+        self._clock_offsets_ms = [least, most]
+        return (most - least) / 1000
 
     def _find(self, kind: str, text: str) -> None:
         self.report.findings.append(Finding(kind, text))
@@ -170,7 +193,7 @@ class SubmittedJobsRun(QueueRun):
             entry = job._delivery.job.stored.id
             if self.ticks.setdefault(int(job.key.removeprefix("tick@")), entry) != entry:
                 self._find("ticks", f"{job.key} made two jobs")
-        valid = [each.id for each, process in self.running.items() if _is_valid(each, *process)]
+        valid = [each.id for each, process in self.running.items() if _is_valid(each, *process, self.expired_by_skew)]
         if self.limit is not None and len(valid) > self.limit:
             self._find("limit", f"the jobs {valid} ran together, with a limit of {self.limit}")
 
@@ -234,9 +257,11 @@ class SubmittedJobsRun(QueueRun):
         self.counts["started again"] = sum(count > 1 for count in self.starts.values())
 
 
-def _is_valid(job: Job, host: Host, incarnation: int) -> bool:
-    """Returns whether a job's process is alive, and has a lease by its own clock."""
+def _is_valid(job: Job, host: Host, incarnation: int, expired_leases: Collection[str]) -> bool:
+    """Returns whether a job's process is alive, and has a lease by its own clock and by those of the nodes."""
     worker = job._delivery.worker
+    if job._delivery.steps.keys.worker(worker.name) in expired_leases:
+        return False
     is_alive = host.alive and host.incarnation == incarnation and not worker.ended
     return is_alive and not job._delivery.done and not worker._lease.has_expired()
 
