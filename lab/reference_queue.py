@@ -7,6 +7,7 @@ lab/queue_programs.py tells it what a program does on a real queue, and it raise
   delayed job takes its place when a worker next takes a job of its lane.
 - `running` counts the functions that are running. A thread past its time limit counts for the grace period, and a dead
   worker's job until its lease expires.
+- Two starts are at least the rate limit's interval apart. If the limit changes between them, the highest rate counts.
 - If a job may start and a worker has room, some job starts within START_S. A worker that polls gets it at once.
 
 A call takes effect at some instant while it runs, so the reference keeps two answers to each question: what is
@@ -115,7 +116,8 @@ class ReferenceQueue:
         self._rules: list[tuple[Rules, float]] = [(Rules(), math.inf)]
         """The rules that are possibly in force, each with the time until which it is."""
         self._last_start = self._last_possible_start = -math.inf
-        self._last_rules: list[Rules] = []
+        self._interval_s = 0.0
+        """The shortest interval that the rate limit has possibly had since the last start."""
         self._overdue_since = math.inf
         self._overtaken: list[tuple[Waiting, Waiting, float]] = []
         """Each job that was waiting when one behind it started, with that job and the time."""
@@ -143,8 +145,7 @@ class ReferenceQueue:
 
     def changing(self, now: float, **changes: float) -> None:
         rules = replace(self._rules[-1][0], **changes)  # type: ignore[arg-type]  # A bool is a float.
-        if rules != self._rules[-1][0]:  # A rate that is lifted and set again starts afresh.
-            self._last_rules = []
+        self._interval_s = min(self._interval_s, rules.interval_s)
         self._rules.append((rules, math.inf))
         self.changed_at = now
 
@@ -173,8 +174,7 @@ class ReferenceQueue:
         for other in self.waiting.values():
             if other.lane == job.lane and other.ready < now - SLACK_S and other.name not in self.schedules:
                 other.placed = min(other.placed, now + SLACK_S)
-        # A recovered job may start late, because it first waits until it is alone.
-        self._last_start, self._last_rules = now, [] if job.is_recovered else self._possible_rules(now)
+        self._last_start, self._interval_s = now, min(rules.interval_s for rules in self._possible_rules(now))
         self._last_possible_start, self._overdue_since = max(now, self._last_possible_start), math.inf
         self.changed_at = now
         self.running.append(run := Running(job, worker))
@@ -200,10 +200,7 @@ class ReferenceQueue:
         running = [run.job.name for run in self.running if run.counts > now]
         if len(running) >= (most := max(rules.running for rules in possible)):
             raise Violation("running", f"{name} started beside {running}, with running={most}")
-        if (
-            possible == self._last_rules
-            and now - self._last_start < min(each.interval_s for each in possible) - JITTER_S
-        ):
+        if now - self._last_start < self._interval_s - JITTER_S:
             raise Violation("rate", f"{name} started {now - self._last_start:.2f} s after another, under {possible}")
 
     def _check_order(self, job: Waiting, now: float) -> None:

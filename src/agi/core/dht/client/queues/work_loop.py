@@ -202,11 +202,9 @@ class WorkLoop:
                 isolation.release(suspect)
                 crashes = delivery.job.crashes
                 suspect = isolation.claim(self._work_call, crashes, self._now()) if crashes else None
-                if suspect is not None:
-                    await self._isolate(delivery, suspect)
-                is_paused = self._consumer.view.state.is_paused  # A suspect may have waited for long.
-                halted = self._halted() if suspect is None else self.stopping or is_paused
+                halted = self._halted() if suspect is None else not await self._await_start(delivery, suspect)
                 if halted or (crashes and suspect is None):
+                    delivery.declined = True
                     await outcome_of(delivery.worker.hand_back(delivery.number))
                     await asyncio.sleep(0 if halted else REFUSED_S)
                     return
@@ -225,17 +223,24 @@ class WorkLoop:
         finally:
             isolation.release(suspect)
 
-    async def _isolate(self, delivery: Delivery, suspect: CrashSuspect) -> None:
-        """Waits up to ISOLATION_MAX_S for the process's other jobs to end, so that a crash is blamed on this one
-        (Q13)."""
+    async def _await_start(self, delivery: Delivery, suspect: CrashSuspect) -> bool:
+        """Waits until a suspect is alone, and then until the queue's limits let it start. Returns whether it may."""
         try:
-            await self._failures.settled()
-            while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
-                await asyncio.sleep(ISOLATION_POLL_S)
-        except asyncio.CancelledError:
+            await self._isolate(suspect)
+            suspect.since = self._now()
+            may_start = await self._consumer.await_delayed_start(delivery, lambda: self.stopping)
+        except (Exception, asyncio.CancelledError):
             self._unfinished.append(delivery)
             raise
         suspect.since = self._now()
+        return may_start
+
+    async def _isolate(self, suspect: CrashSuspect) -> None:
+        """Waits up to ISOLATION_MAX_S for the process's other jobs to end, so that a crash is blamed on this one
+        (Q13)."""
+        await self._failures.settled()
+        while self._isolation.must_wait(suspect, self._now()) and not self.stopping:  # noqa: ASYNC110  # Threads.
+            await asyncio.sleep(ISOLATION_POLL_S)
 
     async def _acknowledge(self, delivery: Delivery) -> None:
         with contextlib.suppress(JobLost):
