@@ -303,3 +303,20 @@ def test_the_status_has_the_limits_and_schedules(dht: Any, cluster: Any) -> None
     assert schedule.startswith("schedule report: 30 8 * * * in Europe/Paris, next at ")
     shown = msgspec.json.decode(dht("queue", "limited", "--json").text)
     assert (shown["limits"], shown["schedules"][0]["cron"]) == ({"running": 4, "per_second": 0.5}, "30 8 * * *")
+
+
+@pytest.mark.parametrize("since", ["nothing", "deleted", "retry_dead", "retry", "done", "done during the dump"])
+def test_a_load_dead_letters_only_a_job_that_has_failed(dht: Any, cluster: Any, since: str) -> None:
+    with SyncDHTClient.open(cluster.connect) as client:
+        handle = (queue := client.queue("reloaded", tries=1)).submit(b"job")
+        queue.take().fail()
+        dump = dht("dump", "queue:reloaded:~normal:" if "during" in since else "queue:reloaded:").out
+        {"nothing": bool, "deleted": queue.delete, "retry": handle.retry}.get(since, queue.retry_dead)()
+        if "done" in since:
+            queue.take().done()
+        if "during" in since:
+            dump += dht("dump", "queue:reloaded:~state:").out
+            queue.delete()
+        assert dht("load", "-", stdin=dump).code == 0
+        assert queue.status().dead == (handle.status().state == "failed") == (since in ("nothing", "deleted"))
+        queue.delete()

@@ -32,9 +32,9 @@ def is_job_record(item: LoadItem) -> bool:
 def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator[LoadItem]:
     """Yields the items to import, with each queue's dumped settings merged into its existing ones. The dump wins where
     both have limits or the same schedule. Omits the records of jobs that the queue already has, because a job's outcome
-    never changes."""
+    never changes, and the dead letters of jobs that were retried since the dump."""
     records: list[LoadItem] = []
-    for item in items:
+    for item in _without_dead_letters(items, get_many, lambda each: each.state != "failed"):
         keys, is_record = _queue_of(item), is_job_record(item)
         if records and (not is_record or len(records) == RECORDS_PER_READ):
             yield from _items_not_stored(records, get_many)
@@ -66,10 +66,10 @@ def with_queue_entries_last(
 ) -> Iterator[LoadItem]:
     """Yields the items to import, but holds back the delayed jobs, outbox entries and dead letters of submitted jobs
     until `flush` has stored all other items. Otherwise a worker could take such a job before its record is stored, and
-    would discard it (J2). Omits the dead letters of jobs that were retried after the dump, or ended during it."""
+    would discard it (J2). Omits the dead letters of jobs that ended during the dump."""
     with contextlib.ExitStack() as stack:
         spool, count = None, 0
-        for item in _without_dead_letters(items, get_many, lambda record: record.state != "failed"):
+        for item in items:
             if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox, keys.dead)):
                 spool = spool or stack.enter_context(tempfile.TemporaryFile())
                 pickle.dump(item, spool)
