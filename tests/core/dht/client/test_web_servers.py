@@ -79,6 +79,7 @@ def test_the_cache_the_rate_limiter_and_the_jobs_work(server: str, tmp_path: Pat
             status, order = ask("/reports", b"sales")
             assert status == 202 and client.queue("reports", codec=TEXT).work(str.upper, idle=0) == 1
             assert json.loads(ask(f"/reports/{json.loads(order)['id']}")[1]) == {"state": "done", "report": "SALES"}
+            assert ask("/reports/nonsense")[0] == ask(f"/reports/{'0' * 24}")[0] == 404
             client.delete("requests:127.0.0.1")
             assert Counter(status for status, _ in pool.map(ask, ["/"] * 110)) == {200: 100, 429: 10}
 
