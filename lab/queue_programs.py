@@ -2,7 +2,8 @@
 
 Each seed chooses some of FEATURES, so that a rare combination is not drowned by the others. A producer whose clock is
 wrong enqueues, cancels and retries jobs, and changes the limits. Workers wait, poll, block, exceed their time limit or
-die. The cluster itself stays healthy: lab/submitted_jobs.py has the faults.
+die. The cluster itself stays healthy: lab/submitted_jobs.py has the faults. At the end the queue is drained, and only
+its head records and keys that expire may remain.
 """
 
 from __future__ import annotations
@@ -20,8 +21,10 @@ from pathlib import Path
 from typing import Any
 
 from agi.core.dht.client import JobHandle, Queue, SyncJob
+from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.client.sync.job_threads import JobThreads
 from agi.core.dht.errors import JobCancelled, JobFailed
+from agi.core.dht.queues.records import record_of
 from agi.core.dht.runtime.tasks import all_of
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.cluster import SimCluster
@@ -36,14 +39,16 @@ FEATURES = (
     *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
     *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
 )
-LARGE_FEATURES = ("burst", "many schedules")
-"""These are chosen less often, because they take longer to simulate."""
+RARE_FEATURES = ("burst", "many schedules", "sparse")
+"""These are chosen less often, because they take longer to simulate or leave few calls."""
 PROGRAM_S, CHECK_S = 30.0, 0.05
 TRIES = 2
 TIME_LIMIT_S, GRACE_S = 3.0, 4.0
 BLOCK_S, LONG_LEASE_S, LEASE_S = 20.0, 90.0, 6.0
 """A blocked worker is a paused one whose lease outlasts the pause, as the lease keeper would ensure."""
 BACKLOG, BURST, SCHEDULES = 400, 300, 100
+MAP_TTL_S, DRAIN_S = 1234.0, 60.0
+"""The `result_ttl` by which the jobs of the final `map` are recognized, and the time for the queue to drain."""
 FAILURE_S = 0.3
 """A failure is recorded after this time, in which a shutdown could excuse it."""
 
@@ -77,6 +82,7 @@ class QueueProgram:
         self._workers: list[Host] = []
         self._followers: dict[str, asyncio.Task[None]] = {}
         self._numbers = itertools.count()
+        self._is_draining = False
         self.counts: Counter[str] = Counter()
 
     async def run(self) -> None:
@@ -95,13 +101,39 @@ class QueueProgram:
                 self._reference.check_progress(self._sim.now)
                 self._check_results()
         troubles.cancel()
+        if not self._report.findings:
+            self._is_draining = True
+            for worker in self._workers:
+                worker.resume()
+            (judge := self._cluster.client_host("judge")).boot(asyncio.Event().wait)
+            await judge.spawn(self._check_remains(judge))
+
+    async def _check_remains(self, host: Host) -> None:
+        queue = (client := await client_on(self._cluster, host)).queue("jobs")
+        for name in self._reference.schedules:
+            await queue.unschedule(name)
+        await queue.set_limits()
+        await queue.resume()
+        results: Any = queue.map([b"mapped"] * 6, result_ttl=MAP_TTL_S, timeout=DRAIN_S)
+        async with contextlib.aclosing(results):
+            for _ in range(self._rng.randint(1, 6)):
+                await anext(results)
+        await queue.join(timeout=DRAIN_S)
+        await queue.drop_dead()
+        await asyncio.sleep(GRACE_S)  # The retry of a cancelled job leaves once it is due.
+        async for entry in client.iterate_entries("queue:"):
+            record = record_of(entry.value) if ":~state:" in entry.key else None
+            is_mapped = record is not None and record.keep_s == MAP_TTL_S and record.state == "done"
+            if is_mapped or not (entry.expires_at or entry.key.endswith(":head")):
+                self._report.findings.append(Finding("remains", f"{entry.key} is left in the drained queue"))
 
     @contextlib.contextmanager
     def _checked(self) -> Iterator[None]:
         try:
             yield
         except Violation as violation:
-            self._report.findings.append(Finding(violation.kind, f"at {self._sim.now:.2f} s, {violation}"))
+            if not self._is_draining:
+                self._report.findings.append(Finding(violation.kind, f"at {self._sim.now:.2f} s, {violation}"))
 
     def _note(self, text: str) -> None:
         self._report.plan += f"{self._sim.now:7.3f} {text}\n"
@@ -131,6 +163,8 @@ class QueueProgram:
             elif sum(job.cancelled == math.inf for job in self._reference.waiting.values()) < waiting_max:
                 await self._enqueue(queue)
             await asyncio.sleep(rng.choice((0, 0, 0.02, 0.5, 2.5)) * rng.random())
+            if "sparse" in self._features:  # The next call would make up for a lost wake-up.
+                await asyncio.sleep(3)
         await asyncio.Event().wait()
 
     def _lane(self) -> str:
@@ -265,6 +299,8 @@ class QueueProgram:
         host.boot(run)
 
     def _start(self, host: Host, body: bytes, key: str, tries: int) -> tuple[PlannedJob, Running | None]:
+        if self._is_draining:
+            return PlannedJob("", 0), None
         name, run = key or body.decode(), None
         self._note(f"{host.name} starts {name}")
         self.counts["starts"] += 1
@@ -301,7 +337,7 @@ class QueueProgram:
         self._workers.append(host)
         self._reference.capacity[host.name] = concurrency = self._rng.choice((1, 2, 4))
         if "time limit" in self._features:
-            threads: Any = JobThreads(len, queue, asyncio.run)
+            threads: Any = JobThreads(len, queue, asyncio.run, JobCodecs())
             threads._spawn = partial(self._run_as_thread, host)
             await queue.work(threads.do, concurrency=concurrency, time_limit=TIME_LIMIT_S, grace=GRACE_S)
         else:
@@ -340,7 +376,8 @@ class QueueProgram:
                 await asyncio.sleep(min(job.seconds, 1))
                 self._end(job, run, current.tries, has_failed=False)
                 await current.done()
-            await asyncio.sleep(self._rng.choice((0.05, 2.3)))
+            if not self._is_draining or current is None:
+                await asyncio.sleep(self._rng.choice((0.05, 2.3)))
 
     async def _trouble(self) -> None:
         """Blocks or kills a worker now and then. A job that it was just taking would be held up with it, so this waits
@@ -391,7 +428,7 @@ def run_program(seed: int, features: Collection[str] | None = None, *, trace_pat
         chosen = [name for name in FEATURES if rng.random() < 0.45] if features is None else features
         if features is None:
             sizes = sim.stream("large features")
-            chosen = [*chosen, *(name for name in LARGE_FEATURES if sizes.random() < 0.15)]
+            chosen = [*chosen, *(name for name in RARE_FEATURES if sizes.random() < 0.15)]
         report.title = f"queue program, seed {seed}: {', '.join(chosen)}"
         program = QueueProgram(sim, await healthy_cluster(sim, rng.choice((1, 1, 3))), chosen, report)
         await program.run()

@@ -12,7 +12,7 @@ from cluster import Cluster
 from still_time import StillLoop
 
 from agi.core.dht import DHTClient
-from agi.core.dht.errors import StorageFull
+from agi.core.dht.errors import NotFound, StorageFull
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 
@@ -100,5 +100,29 @@ def test_a_full_store_refuses_even_a_small_job(runner: asyncio.Runner, kind: typ
             with pytest.raises(StorageFull):
                 await queue.add(b"small")
             assert await queue.work(lambda _: asyncio.sleep(0), idle=0) == 5
+
+    runner.run(run())
+
+
+@pytest.mark.parametrize("filler", ["the backlog", "other values", "cancelled jobs", "nothing"])
+def test_cancelled_jobs_keep_their_bodies_only_in_a_store_with_room(runner: asyncio.Runner, filler: str) -> None:
+    async def run() -> None:
+        async with Cluster(1, factor=1, store=lambda _: MemoryStore(token_bytes("xxh3"), max_mb=24)) as cluster:
+            client, body = await cluster.client(), bytes(1 << 20)
+            handles = await (queue := client.queue("jobs")).submit_many([body] * 12)
+
+            async def submit(_: int) -> None:
+                handles.append(await queue.submit(body))
+
+            if filler == "cancelled jobs":
+                await queue.cancel_many(handles)
+            if filler != "nothing":
+                await fill((lambda n: client.put(f"{n}", body)) if filler == "other values" else submit)
+            await queue.cancel_many(handles)
+            await asyncio.sleep(1)
+            kept = sum([len(value) async for _, value in client.iterate("queue:")])
+            assert kept >> 20 == 12 * (filler == "nothing")
+            with contextlib.nullcontext() if filler == "nothing" else pytest.raises(NotFound, match="body was dropped"):
+                assert await handles[0].retry()
 
     runner.run(run())

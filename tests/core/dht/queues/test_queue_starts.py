@@ -92,3 +92,12 @@ def test_a_recovered_job_obeys_the_rate_limit_and_is_not_starved(workers: int, i
         assert list(starts).index(b"0") < 7
 
     run()
+
+
+async def test_pausing_a_queue_that_does_not_exist_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.queue("jobs").submit(b"")
+        for name in ("jobs", "typo"):
+            await client.queue(name).pause()
+            assert await client.queue(name).is_paused() and ("does not exist" in caplog.text) == (name == "typo")

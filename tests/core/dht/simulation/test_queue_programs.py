@@ -12,7 +12,7 @@ from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.queues.lanes import Lanes
-from agi.core.dht.queues.submitted import LaneSteps
+from agi.core.dht.queues.submitted import JobRecords, LaneSteps
 from agi.core.dht.queues.tickets import Tickets
 from lab.queue_programs import run_program
 
@@ -51,8 +51,9 @@ MUTANTS = {
     "earlier-jobs-do-not-count": ("running", "running", Admission, "_taken", lambda _: {}),
     "rate-is-ignored": ("rate", "rate", Tickets, "next_start_ms", lambda _, limits, now_ms: now_ms),
     "changes-are-not-published": ("rate,pause", "stalled", Lanes, "publish", mock.AsyncMock()),
-    "one-worker-is-woken": ("block", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
+    "one-worker-is-woken": ("block,sparse", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
     "ticks-go-singly": ("many schedules", "stalled", periodic, "BATCH_JOBS", 1),
+    "map-keeps-results": ("add", "remains", JobRecords, "delete", mock.AsyncMock()),
     "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
 }
 

@@ -14,7 +14,7 @@ import structlog
 
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.coordinator.coordinator import read_records, replied
-from agi.core.dht.errors import DHTError, VersionConflict
+from agi.core.dht.errors import DHTError, StorageFull, VersionConflict
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.formats.record import HEADER, created_ms_of, expires_ms_of
 from agi.core.dht.protocol.registers.consensus import (
@@ -29,7 +29,7 @@ from agi.core.dht.protocol.registers.consensus import (
     REMOVE,
     UNCONDITIONAL,
 )
-from agi.core.dht.protocol.registers.queues import QueueAnswer, QueueCommand, answer_of, pack
+from agi.core.dht.protocol.registers.queues import CHECK_ROOM, QueueAnswer, QueueCommand, answer_of, pack
 from agi.core.dht.protocol.wire import messages as m
 from agi.core.dht.runtime.retry import retry_until_known
 from agi.core.dht.types import Consistency
@@ -70,6 +70,13 @@ class NodeQueueStore:
 
     async def change(self, head: str, command: QueueCommand) -> QueueAnswer:
         return await self._node.queue_slots.send(head, command, self._retry_for_s, partial(self._change, head))
+
+    async def is_full(self, head: str) -> bool:
+        try:
+            await self.change(head, CHECK_ROOM)
+        except StorageFull:
+            return True
+        return False
 
     async def _change(self, head: str, command: QueueCommand, retry_s: float) -> QueueAnswer:
         op = m.Op(secrets.token_bytes(NAME_BYTES), head.encode(), QUEUE, UNCONDITIONAL, pack(command))

@@ -38,7 +38,7 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.registers.queues import adds_inline_jobs, job_of
+from agi.core.dht.protocol.registers.queues import CHECK_ROOM, adds_inline_jobs, job_of, pack
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -53,6 +53,8 @@ SMALL_BYTES = 4096
 larger write counts as moving data."""
 IGNORED_GROWTH_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
+_CHECK_ROOM, _CHECKED_ROOM = pack(CHECK_ROOM), 5 * 1024 * 1024
+"""The command by which a queue asks whether its store is full, and its demand: a little more than the largest job."""
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~?[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
@@ -216,14 +218,14 @@ def growth_bound(op: Op) -> int:
         return 0
     if op.tx is not None and op.tx.demand is not None:
         return max(op.tx.demand)
-    return _stored_bytes(op.key, op.value)
+    return _CHECKED_ROOM if op.kind == QUEUE and op.value == _CHECK_ROOM else _stored_bytes(op.key, op.value)
 
 
 def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> SpaceDemand:
     """Returns the demand of a consensus operation, were it applied to this record. Raises StorageCorrupt."""
     if op.kind == QUEUE:
-        size = _stored_bytes(op.key, op.value)
-        return SpaceDemand(size, size) if adds_inline_jobs(op.value) else FREES_SPACE
+        size = growth_bound(op)
+        return SpaceDemand(size, size) if op.value == _CHECK_ROOM or adds_inline_jobs(op.value) else FREES_SPACE
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)

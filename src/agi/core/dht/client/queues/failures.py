@@ -11,12 +11,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import traceback
 from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.errors import DHTError, JobLost
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.runtime.backoff import Backoff
@@ -31,9 +31,6 @@ PENDING_FAILURES_PER_TASK = 4
 """How many failures may wait for a signal at a time, per unit of concurrency. One more ends the oldest wait."""
 EXCUSED_COUNT_TIMEOUT_S = 1.0
 """How long a shutdown waits to learn how often a job has been excused."""
-
-TRACEBACK_PART_MAX = 500
-"""The most characters that are kept of one frame or message."""
 
 
 class FailureRecorder:
@@ -140,21 +137,6 @@ async def _count_shutdown(delivery: Delivery, kind: str) -> int:
     return 0
 
 
-def note_traceback(delivery: Delivery, error: BaseException) -> None:
-    """Keeps the traceback of a submitted job's error for its handle, from the job's own first frame on."""
-    if delivery.attempt is not None:
-        frames = error.__traceback__
-        while frames is not None and frames.tb_frame.f_globals.get("__name__", "").startswith("agi.core.dht.client."):
-            frames = frames.tb_next
-        parts = traceback.format_exception(None, error, frames)  # A long message would leave no room for frames.
-        text = "".join(
-            each if len(each) <= TRACEBACK_PART_MAX else f"{each[:TRACEBACK_PART_MAX]}...\n" for each in parts
-        )
-        delivery.job = replace(delivery.job, traceback=text.rstrip())
-
-
-def describe(error: BaseException) -> str:
-    try:
-        return repr(error)
-    except Exception:  # noqa: BLE001  # A broken `__repr__` in the job's exception must not stop the worker.
-        return type(error).__name__
+def note_traceback(delivery: Delivery, failure: DescribedFailure) -> None:
+    """Keeps the traceback of a submitted job's error for its handle."""
+    delivery.job = replace(delivery.job, traceback=failure.traceback)

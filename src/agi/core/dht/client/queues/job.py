@@ -19,7 +19,8 @@ from agi.core.dht.client.api.transactions import (
     read_committed,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.failures import describe, note_traceback
+from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
+from agi.core.dht.client.queues.failures import note_traceback
 from agi.core.dht.client.queues.results import JobCodecs, encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import require_awaitable
@@ -72,10 +73,7 @@ class Job(Unsendable):
 
         Raises InvalidValue unless MessagePack stores the value in 2 KiB.
         """
-        if self._delivery.attempt is None:
-            encode_progress(progress)
-        else:
-            await self._delivery.attempt.report(progress)
+        await report_encoded(self, encode_progress(progress))
 
     async def done(self, result: object = None, *, tx: Transaction | None = None) -> None:
         """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
@@ -152,9 +150,9 @@ class Job(Unsendable):
         After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
         lease expired.
         """
-        text, delay_s = str(error), seconds_of("delay", delay)
-        if isinstance(error, BaseException):
-            note_traceback(self._delivery, error)
+        failure = error if isinstance(error, DescribedFailure) else DescribedFailure(error, str)
+        text, delay_s = str(failure), seconds_of("delay", delay)
+        note_traceback(self._delivery, failure)
         await self._finish(lambda: self._consumer.fail(self._delivery, text, delay_s))
 
     def _check_running(self) -> None:
@@ -184,6 +182,11 @@ def delivery_of(job: Job) -> Delivery:
     return job._delivery
 
 
+async def report_encoded(job: Job, progress: bytes) -> None:
+    if (attempt := job._delivery.attempt) is not None:
+        await attempt.report(progress)
+
+
 async def hand_back(job: Job) -> None:
     """Returns a job that the application never received to its queue."""
     job._consumer.drop(job._delivery.worker, job._delivery.number)
@@ -191,15 +194,21 @@ async def hand_back(job: Job) -> None:
 
 async def run_submitted(delivery: Delivery, function: Callable[[Any], Awaitable[object]], codecs: JobCodecs) -> None:
     """Runs a submitted job's function, and keeps its result for the work loop to store."""
-    attempt, job = delivery.attempt, delivery.job
-    assert attempt is not None
-    value = await require_awaitable(function(codecs.decode_body(job.stored.body)))
+    assert delivery.attempt is not None
+    value = await require_awaitable(function(codecs.decode_body(delivery.job.stored.body)))
+    delivery.attempt.returned = result_to_store(delivery, value, codecs)
+
+
+def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Result | None:
+    """Encodes the return value of a job's function. Returns None if nothing stores it. Raises DescribedFailure."""
+    job = delivery.job
+    if delivery.attempt is None or delivery.abandoned:
+        return None
     if delivery.finish_task is not None or delivery.number not in delivery.worker.held:
         if value is not None:
             _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
-        return
+        return None
     try:
-        attempt.returned = codecs.encode_result(value)
+        return codecs.encode_result(value)
     except InvalidValue as error:  # Another attempt would repeat the job's effects, and fail in the same way.
-        await attempt.give_up(describe(error))
-        raise
+        raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None

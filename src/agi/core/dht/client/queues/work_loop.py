@@ -11,7 +11,8 @@ import threading
 from collections.abc import Awaitable, Callable
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.failures import FailureRecorder, describe, note_traceback
+from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
+from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
 from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
 from agi.core.dht.errors import InvalidRequest, JobLost
 from agi.core.dht.runtime.backoff import Backoff
@@ -257,7 +258,8 @@ class WorkLoop:
             if delivery.finish_task is not None:  # The function has finished the job itself.
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
-                self._failures.count_failed_attempt(delivery, describe(error))
+                note_traceback(delivery, described := DescribedFailure(error))
+                self._failures.count_failed_attempt(delivery, str(described))
             else:
                 self._unfinished.append(delivery)
             raise
@@ -268,14 +270,14 @@ class WorkLoop:
             return False
         if failure is None:
             self._succeeded += 1
-        elif isinstance(failure, BaseException):
+        elif isinstance(failure, DescribedFailure):
             note_traceback(delivery, failure)
-            await self._failures.add(delivery, describe(failure))
+            await self._failures.add(delivery, str(failure))
         elif worker.check_lease():
             await outcome_of(self._failures.count_failed_attempt(delivery, failure))
         return failure is None
 
-    async def _run_job(self, delivery: Delivery) -> BaseException | str | None:
+    async def _run_job(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Like `_call`, but also records the start and the result of a submitted job, outside of its time limit."""
         attempt, worker = delivery.attempt, delivery.worker
         if attempt is not None and worker.check_lease() and not await attempt.start():
@@ -283,12 +285,14 @@ class WorkLoop:
         if not worker.check_lease():
             return "its worker's lease expired"
         failure = await self._call(delivery)
+        if attempt is not None and isinstance(failure, DescribedFailure) and failure.is_final:
+            await attempt.give_up(str(failure), failure.traceback)
         if attempt is None or attempt.returned is None or failure is not None:
             return failure
         await outcome_of(worker.finish(attempt.finish(attempt.returned)))
         return "it was cancelled" if attempt.cancelled else None
 
-    async def _call(self, delivery: Delivery) -> BaseException | str | None:
+    async def _call(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Calls the function. Returns what it raised, a description of another failure, or None on success."""
         worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
         task = worker.held[delivery.number] = asyncio.ensure_future(_result(self._function, delivery))
@@ -306,7 +310,10 @@ class WorkLoop:
             del self._work_call.started[delivery]
             if not task.done():
                 await cancel_all((task,))
-        error = None if task.cancelled() else task.exception()
+        try:
+            error = task.exception()
+        except asyncio.CancelledError as cancellation:  # Its traceback shows where a coroutine was waiting.
+            note_traceback(delivery, DescribedFailure(error := cancellation))
         if timed_out:
             _log.warning("the job %s of %r exceeded its time limit of %g s", job.id, name, self._time_limit_s)
             return f"it exceeded its time limit of {self._time_limit_s:g} s"
@@ -316,8 +323,7 @@ class WorkLoop:
             return None
         if isinstance(error, WrongFunctionKind):
             raise error
-        _log.warning("the job %s of %r failed: %s", job.id, name, describe(error), exc_info=error)
-        return error
+        return log_failure(error, job.id, name)
 
 
 async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:

@@ -11,12 +11,14 @@ from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import Any
 
+from agi.core.dht.client.queues.descriptions import DescribedFailure, describe, log_failure
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
-from agi.core.dht.client.queues.job import delivery_of
+from agi.core.dht.client.queues.job import delivery_of, result_to_store
 from agi.core.dht.client.queues.queue import (
     Queue,
     attribute_calls_to,
 )
+from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.client.queues.work_loop import WrongFunctionKind
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import (
@@ -36,17 +38,18 @@ class JobThreads:
     A thread that is still running a cancelled job is replaced, or the next job would wait for it.
     """
 
-    def __init__(self, function: Callable[[Any], object], queue: Queue, call: CoroutineRunner) -> None:
+    def __init__(
+        self, function: Callable[[Any], object], queue: Queue, call: CoroutineRunner, codecs: JobCodecs
+    ) -> None:
         self._function = function
-        self._queue, self._call = queue, call
+        self._queue, self._call, self._codecs = queue, call, codecs
         self._jobs: SimpleQueue[tuple[SyncJob, Future[object]] | None] = SimpleQueue()
         self._threads = self._running = 0
         self._stuck: list[Future[object]] = []
         self._spawn = greenlets.spawner() if greenlets.are_threads() else None
 
-    async def do(self, body: object) -> object:
-        job = SyncJob(self._queue.current_job(), self._call)
-        job.body = body  # It is decoded already.
+    async def do(self, _: bytes) -> object:
+        job = SyncJob(self._queue.current_job(), self._call, self._codecs)
         done: Future[object] = Future()
         if self._spawn is not None:
             self._spawn(self._run_job, job, done)
@@ -75,20 +78,23 @@ class JobThreads:
 
     def _run_job(self, job: SyncJob, done: Future[object]) -> None:
         thread_job.set((self._queue.name, job))
-        attribute_calls_to(delivery_of(unwrap(job)))
+        attribute_calls_to(delivery := delivery_of(unwrap(job)))
         if done.set_running_or_notify_cancel():
             try:
-                result = self._do(job.body)
-            except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
+                result = result_to_store(delivery, self._do(job.body), self._codecs)
+            except WrongFunctionKind as error:
                 done.set_exception(error)
+            except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
+                is_moot = delivery.abandoned
+                done.set_exception(DescribedFailure(error) if is_moot else log_failure(error, job.id, self._queue.name))
             else:
                 done.set_result(result)
 
     def _do(self, body: object) -> object:
         try:
             result = self._function(body)
-        except (StopIteration, SystemExit) as error:  # A future rejects the first; the second stops event loops.
-            raise RuntimeError(repr(error)) from error
+        except (StopIteration, SystemExit) as error:  # These end only the job, and its dead letter says so.
+            raise RuntimeError(describe(error)) from error
         if inspect.isawaitable(result):
             if inspect.iscoroutine(result):
                 result.close()

@@ -1,13 +1,16 @@
-"""Blocking jobs and their handles."""
+"""Blocking jobs and their handles. They encode and decode in the calling thread."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from datetime import timedelta
 from functools import cached_property
 from typing import Any
 
+from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.handles import JobHandle
-from agi.core.dht.client.queues.job import Job
+from agi.core.dht.client.queues.job import Job, delivery_of, report_encoded
+from agi.core.dht.client.queues.results import JobCodecs, encode_progress
 from agi.core.dht.client.sync.bridge import (
     CoroutineRunner,
     ReopenedAfterFork,
@@ -30,14 +33,15 @@ class SyncJob(JobForwarders):
         attempt: the number of this attempt, starting at 1.
     """
 
-    def __init__(self, job: Job, call: CoroutineRunner) -> None:
+    def __init__(self, job: Job, call: CoroutineRunner, codecs: JobCodecs) -> None:
         super().__init__(job, call)
+        self._codecs = codecs
         self.id, self.key, self.tries, self.attempt = job.id, job.key, job.tries, job.attempt
 
     @cached_property
     def body(self) -> Any:
         """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
-        return self._inner.body
+        return self._codecs.decode_body(self._inner.body)
 
     @property
     def cancelled(self) -> bool:
@@ -56,7 +60,25 @@ class SyncJob(JobForwarders):
         Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
         transaction has completed the job. In a transaction, raises JobCancelled if the job was cancelled.
         """
+        if delivery_of(self._inner).attempt is not None and not isinstance(result, SyncTransaction):
+            result = self._codecs.encode_result(result)
         self._call(self._inner.done(transaction_of(result), tx=transaction_of(tx)))
+
+    def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
+        """Marks this attempt as failed, so that the job is retried after `delay` seconds.
+
+        After its last attempt, the job moves to the dead-letter queue with `error`. Raises JobLost if this worker's
+        lease expired.
+        """
+        self._call(self._inner.fail(DescribedFailure(error, str), delay=delay))
+
+    def report(self, progress: object) -> None:
+        """Reports the job's progress, such as 0.4 or {"frames": 12}, for its handle's `status`. Each call is a write. A
+        job from `add` has no handle, so nothing is stored.
+
+        Raises InvalidValue unless MessagePack stores the value in 2 KiB.
+        """
+        self._call(report_encoded(self._inner, encode_progress(progress)))
 
 
 class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
@@ -66,9 +88,21 @@ class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
         id: the job's id, from which `SyncQueue.handle` makes a handle in any client.
     """
 
-    def __init__(self, handle: JobHandle, call: CoroutineRunner, reopen: Callable[[], JobHandle] | None = None) -> None:
+    def __init__(
+        self, handle: JobHandle, call: CoroutineRunner, reopen: Callable[[], JobHandle], codecs: JobCodecs
+    ) -> None:
         super().__init__(handle, call, reopen)
         self.id = handle.id
+        self._codecs = codecs
+
+    def result(self, timeout: float | timedelta | None = None) -> Any:
+        """Waits until the job is done, and returns what its function returned. With no timeout, waits forever, also
+        through outages. Neither a timeout nor the cancellation of this call affects the job.
+
+        Raises JobFailed, with the worker's traceback, if the job was dead-lettered. Raises JobCancelled, TimedOut, and
+        NotFound if the id is unknown or the result has expired.
+        """
+        return self._codecs.decode_result(self._call(self._inner.result(timeout)))
 
     def __eq__(self, other: object) -> bool:
         return unwrap(self) == unwrap(other) if isinstance(other, SyncJobHandle) else NotImplemented

@@ -1,9 +1,10 @@
-"""The blocking job queue."""
+"""The blocking job queue. It wraps a queue without codecs, because those must run in the application's threads."""
 
 from __future__ import annotations
 
 import contextlib
 import math
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
@@ -12,7 +13,7 @@ from typing import Any
 
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.job import hand_back
-from agi.core.dht.client.queues.mapping import MapWindow
+from agi.core.dht.client.queues.mapping import SLICE_S, MapWindow
 from agi.core.dht.client.queues.queue import (
     GRACE_S,
     MAP_BUFFER_SIZE,
@@ -20,7 +21,9 @@ from agi.core.dht.client.queues.queue import (
     Queue,
     map_window,
 )
+from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.client.queues.signals import sigterm_handler
+from agi.core.dht.client.queues.submissions import checked_job_body
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, check_job_function
 from agi.core.dht.client.sync.bridge import (
     CoroutineRunner,
@@ -35,6 +38,7 @@ from agi.core.dht.client.sync.forwarders import (
 )
 from agi.core.dht.client.sync.job_threads import JobThreads, thread_job
 from agi.core.dht.client.sync.jobs import SyncJob, SyncJobHandle
+from agi.core.dht.client.sync.loop_thread import is_exiting
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
 from agi.core.dht.errors import ClientClosed, InvalidRequest, TimedOut, Unavailable
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
@@ -47,12 +51,13 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     The lease is renewed in the background, so even a function that computes for hours keeps its job.
     """
 
-    def __init__(self, queue: Queue, call: CoroutineRunner, reopen: Callable[[], Queue] | None = None) -> None:
+    def __init__(self, queue: Queue, call: CoroutineRunner, reopen: Callable[[], Queue], codecs: JobCodecs) -> None:
         super().__init__(queue, call, reopen)
         self.name = queue.name
+        self._codecs = codecs
 
     def _wrap(self, handle: JobHandle) -> SyncJobHandle:
-        return SyncJobHandle(handle, self._call, lambda: self._inner.handle(handle.id))
+        return SyncJobHandle(handle, self._call, lambda: self._inner.handle(handle.id), self._codecs)
 
     def add(
         self,
@@ -76,6 +81,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         Raises InvalidValue, InvalidKey, Unavailable, and OutcomeUnknown if the job may have been added. With a `key`,
         retrying is safe.
         """
+        body = self._codecs.encode_body(body)
         self._call(self._inner.add(body, delay=delay, key=key, timeout=timeout, tx=transaction_of(tx)))
 
     def submit(
@@ -101,7 +107,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         With a `key`, retrying is safe.
         """
         submitting = self._inner.submit(
-            body,
+            self._codecs.encode_body(body),
             priority=priority,
             delay=delay,
             key=key,
@@ -127,7 +133,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         each job counts as one of its keys.
         """
         if not isinstance(bodies, bytes | str):
-            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+            bodies = list(map(self._codecs.encode_body, bodies))
         submitting = self._inner.submit_many(
             bodies, priority=priority, delay=delay, result_ttl=result_ttl, timeout=timeout, tx=transaction_of(tx)
         )
@@ -145,25 +151,38 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         """Submits a job for each body, and yields their results in the same order.
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
-        example with JobFailed or because the client closes, the outstanding jobs are cancelled.
+        example with JobFailed or because the client closes or the process exits, the outstanding jobs are cancelled.
+        Each job is deleted once its result has been read. With `DHTClient`, `bodies` may also be an async iterable.
 
         Args:
             buffersize: the most jobs that are submitted and whose results are not yet yielded.
             result_ttl: as in `submit`. A result must last until all earlier ones have been yielded.
-            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. None sets no limit.
+            timeout: raises TimedOut if the whole iteration takes longer than this many seconds. With None, it waits
+                forever, also through outages.
         """
         return self._results(map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), iter(bodies))
 
     def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
-        """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client."""
-        call = in_this_process(self._call)
+        """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client. That
+        thread takes inputs and yields results in turns, so that neither waits for all of the other."""
+        call, encoded = (
+            in_this_process(self._call),
+            (checked_job_body(self._codecs.encode_body(each)) for each in bodies),
+        )
         try:
-            while True:
-                while batch := window.next_bodies(bodies):
-                    call(window.submit(batch))
-                if not window:
-                    return
-                yield call(window.next_result())
+            while not window.is_finished:
+                until = time.monotonic() + SLICE_S
+                while window.wants_input and not (window.has_result and time.monotonic() > until):
+                    call(window.put(next(encoded, None)))
+                until = time.monotonic() + SLICE_S
+                while not window.is_finished:
+                    yield self._codecs.decode_result(call(window.next_result()))
+                    if not window.has_result or time.monotonic() > until:
+                        break
+        except ClientClosed:
+            if is_exiting() and threading.current_thread().daemon:
+                raise SystemExit from None  # Such a thread ends with its process, without a traceback.
+            raise
         finally:  # If this is garbage-collected in the client's thread, closing the client cancels the jobs.
             with contextlib.suppress(ClientClosed, InvalidRequest):
                 call(window.close())
@@ -190,6 +209,8 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     ) -> Iterator[SyncJobHandle]:
         """Yields each of any number of handles as soon as its job is done, has failed or is cancelled.
 
+        A result stays readable until the loop has moved past its handle, even if its `result_ttl` ends earlier.
+
         Raises TimedOut if some jobs have not finished after `timeout` seconds. With None, waits forever.
         """
         given = list(jobs)
@@ -197,6 +218,48 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         wrappers = dict(zip(map(id, inner), given, strict=True))
         completed = iterate_blocking(self._inner.as_completed(inner, timeout=timeout), self._call, at_once=1)
         return (wrappers[id(handle)] for handle in completed)
+
+    def schedule(
+        self,
+        name: str,
+        body: Any = b"",
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        timezone: str | None = None,
+        priority: str = "normal",
+        overlap: bool = True,
+        result_ttl: float | timedelta = RESULT_TTL_S,
+    ) -> None:
+        """Creates or replaces a periodic job. The queue's workers submit one job for each tick, however many of them
+        run. Ticks that pass while none is running make a single job, as soon as one starts.
+
+        The next tick stays as it is unless the times change, so every process may make this call when it starts.
+
+        A job's `key` is the schedule's name, `@` and the time of the tick in milliseconds. Daylight saving time works
+        as in Debian's cron: a job for a fixed time runs once if that time occurs twice, and right after the change if
+        it is skipped. An expression with `*` as its hour or minute follows the clock.
+
+        Args:
+            every: the interval in seconds. The first tick is one interval from now.
+            cron: instead of `every`, a cron expression such as "30 2 * * mon-fri". With six fields, the first is the
+                second.
+            timezone: the time zone of `cron`, such as "Europe/Paris". The default is UTC.
+            overlap: if False, a tick is skipped while the job of the previous one is waiting or running.
+        """
+        body = self._codecs.encode_scheduled_body(body)
+        self._call(
+            self._inner.schedule(
+                name,
+                body,
+                every=every,
+                cron=cron,
+                timezone=timezone,
+                priority=priority,
+                overlap=overlap,
+                result_ttl=result_ttl,
+            )
+        )
 
     def join(
         self, *, timeout: float | None = None, progress: Callable[[QueueStatus], object] | None = None
@@ -245,7 +308,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         `timeout` applies to each request. In a transaction, as in `add`, the jobs count towards its size limit.
         """
         if not isinstance(bodies, bytes | str):
-            bodies = list(bodies)  # Consume the iterator here, since it may not be thread-safe.
+            bodies = list(map(self._codecs.encode_body, bodies))
         self._call(self._inner.add_many(bodies, delay=delay, timeout=timeout, tx=transaction_of(tx)))
 
     def work(
@@ -281,7 +344,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         function runs to its end even if its job is cancelled or handed back.
         """
         check_job_function(function)
-        threads = JobThreads(function, self._inner, self._call)
+        threads = JobThreads(function, self._inner, self._call, self._codecs)
         try:
             with sigterm_handler():
                 return self._call(
@@ -297,7 +360,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         The function may finish the job itself, for example with `done(tx=tx)`. Raises InvalidRequest outside a job.
         """
         name, job = thread_job.get(("", None))
-        return job if job is not None and name == self.name else SyncJob(self._inner.current_job(), self._call)
+        if job is not None and name == self.name:
+            return job
+        return SyncJob(self._inner.current_job(), self._call, self._codecs)
 
     def stop(self) -> None:
         """Makes the `work` calls of this object shut down gracefully, and later ones return at once.
@@ -319,4 +384,4 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         Unlike `work`, a loop of these calls does not isolate the jobs that may have crashed a worker.
         """
         job = acquire_or_undo(self._call, partial(self._inner.take, timeout=timeout), hand_back)
-        return None if job is None else SyncJob(job, self._call)
+        return None if job is None else SyncJob(job, self._call, self._codecs)

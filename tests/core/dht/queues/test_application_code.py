@@ -1,0 +1,121 @@
+"""Codecs, iterators and exceptions run outside the client's thread, and cannot break a worker."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import threading
+import warnings
+
+import pytest
+from cluster import Cluster, ThreadedCluster
+from queue_crashes import in_virtual_time
+from test_job_interface import Request
+from waiting import HANG_S
+
+from agi.core.dht import JobFailed, Json, MessagePack
+
+
+class Unprintable(Exception):
+    def __repr__(self):
+        raise ValueError("no text")
+
+    __str__ = __repr__
+    __notes__ = property(__repr__)
+
+
+class Falsy(Exception):
+    def __len__(self):
+        return 0
+
+
+ERRORS = [Unprintable, Falsy, TimeoutError, StopIteration, asyncio.CancelledError, concurrent.futures.CancelledError]
+
+
+def test_the_applications_code_may_block_call_the_client_and_fail(nodes: ThreadedCluster) -> None:
+    threads = set()
+
+    def blocking(value):
+        threads.add(threading.current_thread().name)
+        client.incr("application")  # This blocks until the client's thread has served it.
+        return value
+
+    class Codec:
+        def encode(self, value):
+            return blocking(b"%d" % value)
+
+        def decode(self, data):
+            return blocking(int(data))
+
+    class Progress:
+        shape = ()
+
+        def item(self):
+            return blocking(1)
+
+        def __ne__(self, other):
+            return False
+
+    class Talkative(Exception):
+        def __repr__(self):
+            return blocking("talkative")
+
+        __str__ = __repr__
+
+    def function(number):
+        queue.current_job().report(Progress())
+        if number < 0:
+            raise errors[number]
+        return number or "not a number"
+
+    errors = [*ERRORS, Talkative, SystemExit, KeyboardInterrupt]
+    with nodes.client() as client:
+        queue = client.queue("application", tries=1, codec=Codec())
+        queue.schedule("tick", 1, every=1e6)
+        queue.add(1)
+        queue.add_many(map(blocking, [1]))
+        handle = queue.submit(7)
+        queue.take().fail(Talkative())
+        queue.take().fail(Unprintable())
+        (job := queue.take()).done(job.body)
+        assert handle.result(HANG_S) == 7
+        (worker := threading.Thread(target=queue.work, args=(function,))).start()
+        try:
+            failing = queue.submit_many(map(blocking, range(-len(errors), 1)))
+            for handle in queue.as_completed(map(blocking, failing), timeout=HANG_S):
+                with pytest.raises(JobFailed, match=r"in (function|encode)\n"):
+                    handle.result()
+            assert list(queue.map(map(blocking, [1, 2]), timeout=HANG_S)) == [1, 2]
+        finally:
+            queue.stop()
+            worker.join()
+    assert "dht-client" not in threads
+
+
+@in_virtual_time()
+async def test_every_failure_of_a_coroutine_keeps_its_traceback(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs", tries=1)
+
+    async def function(body):
+        await asyncio.sleep(0 if body else 10)
+        raise ERRORS[body[0]]
+
+    submitted = await queue.submit_many([b"", *(bytes([number]) for number in range(len(ERRORS)))])
+    await queue.work(function, idle=0, time_limit=1)
+    for handle in submitted:
+        with pytest.raises(JobFailed, match="in function"):
+            await handle.result()
+
+
+@pytest.mark.filterwarnings("ignore:MessagePack gives")
+@in_virtual_time()
+async def test_a_result_that_loses_fields_to_the_codec_of_the_bodies_causes_a_warning(cluster: Cluster) -> None:
+    client = await cluster.client()
+    for codec in (Json(list[Request]), MessagePack(list[Request])):
+        whole, cut = await (queue := client.queue("jobs", codec=codec)).submit_many([[], []])
+        for result in (Request(1), {"size": 1, "score": 2}):
+            await (await queue.take()).done([result])
+        with pytest.warns(UserWarning, match=r"lost the fields \['score'\].*result_codec"):
+            await cut.result()
+        with warnings.catch_warnings(action="error"):
+            assert await whole.result() == await client.queue("jobs", result_codec=codec).handle(cut.id).result()
