@@ -33,6 +33,7 @@ from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage import retire
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
+from agi.core.dht.storage.host_lease import has_foreign_lease
 
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
@@ -106,6 +107,8 @@ def _restore_on_error(directory: str) -> Iterator[list[str]]:
 
 
 def _remove_new_files(directory: str, names: Iterable[str], before: Collection[str]) -> None:
+    if has_foreign_lease(Path(directory)):  # Another host may just have created them.
+        return
     for name in names:
         if name not in before:
             with contextlib.suppress(OSError):

@@ -9,6 +9,7 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.local_mode.lock_files import LOCK, is_store_file, starting
 from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.directory_kinds import has_store
+from agi.core.dht.storage.host_lease import has_foreign_lease
 
 
 class NewStore:
@@ -38,7 +39,7 @@ class NewStore:
     def _remove(self) -> None:
         path = self._path
         with starting(str(path), 0) as locked:  # No node can start meanwhile.
-            if not locked or in_use(path) or (has_store(path) and _has_values(path)):
+            if not locked or has_foreign_lease(path) or in_use(path) or (has_store(path) and _has_values(path)):
                 return
             for file in list(path.iterdir()):
                 if is_store_file(file.name) and file.name != LOCK:

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from pathlib import Path
 
 from agi.core.dht import system
+from agi.core.dht.storage.host_lease import is_held_elsewhere
 
 
 def in_use(directory: Path) -> bool:
-    """Whether another process, on this host or another, has the store open."""
-    try:
-        return system.is_locked(directory / "LOCK")
-    except OSError:  # Either there is no store yet, or opening it will report the error.
-        return False
+    """Whether another process, on this host or another, has the store open. If the lock is free but another host has
+    left a lease, this blocks until that is renewed or expires (storage/host_lease.py)."""
+    with contextlib.suppress(OSError):  # Either there is no store yet, or opening it will report the error.
+        if system.is_locked(directory / "LOCK"):
+            return True
+    with contextlib.suppress(OSError):
+        return is_held_elsewhere(directory)
+    return False
 
 
 def is_replaced(directory: Path, lock_file: os.stat_result) -> bool:

@@ -26,7 +26,7 @@ is reached, the operator must delete some."""
 UNFINISHED = "removing"
 SNAPSHOTS = "snapshots"
 """The store's only subdirectory (storage/rocksdb/checkpoints.py)."""
-_NODE_FILE = re.compile(r"SNAPSHOT|dht\.(closed|damaged|lock|log|manifest|open|sock|unflushed|wanted)(\.\d+)?")
+_NODE_FILE = re.compile(r"SNAPSHOT|dht\.(closed|damaged|lease|lock|log|manifest|open|sock|unflushed|wanted)(\.\d+)?")
 """The files that a node keeps beside the database's. The prefix is not enough, because a user may have a `dht.yaml`."""
 
 

@@ -34,12 +34,24 @@ def set_cpus(cpus: Collection[int]) -> None:
     """Threads are not pinned here."""
 
 
+def address_space_limit() -> int | None:
+    return None
+
+
+def set_thread_stacks(size: int) -> None:
+    """Only a limited address space calls for it."""
+
+
 def tune_malloc(options: Mapping[int, int]) -> None:
     """There is no glibc here."""
 
 
 def allocate(file: int, offset: int, length: int) -> None:
     os.ftruncate(file, offset + length)
+
+
+def lock_scope(directory: Path) -> str:
+    return boot_id()
 
 
 def scratch_parent() -> str | None:

@@ -282,6 +282,12 @@ def file_limit() -> int | None:
     return None if soft == resource.RLIM_INFINITY else soft
 
 
+def file_limit_restorer() -> Callable[[], None]:
+    """Returns a function that sets that limit back to what it is now."""
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return lambda: resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
 def raise_file_limit(wanted: int) -> None:
     """Raises that limit as far towards `wanted` as the system permits."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

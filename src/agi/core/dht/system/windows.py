@@ -301,5 +301,9 @@ def file_limit() -> int | None:
     return None
 
 
+def file_limit_restorer() -> Callable[[], None]:
+    return lambda: None
+
+
 def raise_file_limit(wanted: int) -> None:
     """There is no limit to raise."""

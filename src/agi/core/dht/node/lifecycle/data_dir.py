@@ -164,7 +164,7 @@ async def wait_until_unlocked(directory: Path, wait_s: float) -> None:
     loop = asyncio.get_running_loop()
     until = loop.time() + wait_s
     said = False
-    while loop.time() < until and in_use(directory):
+    while loop.time() < until and await asyncio.to_thread(in_use, directory):
         if not said:
             _log.warning("waiting_for_data_folder", data_folder=str(directory), reason="another process has it open")
             said = True

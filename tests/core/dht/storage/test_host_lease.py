@@ -1,0 +1,112 @@
+"""Leases between hosts, in virtual time. A host is a symbolic link to the directory. tests/deployments uses mounts."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from waiting import NEVER_S, blocking_until
+
+from agi.core.dht import system
+from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.storage import host_lease
+from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.host_lease import SILENT_S, VALID_S, HostLease
+from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+
+pytestmark = [pytest.mark.real_time, pytest.mark.posix]
+
+
+class Site:
+    def __init__(self, root: Path) -> None:
+        self.now, self.renews, self.shared = 0.0, False, root / "shared"
+        self.shared.mkdir()
+        self.leases: list[HostLease] = []
+
+    def acquire(self, host: str) -> HostLease:
+        if not (mount := self.shared.with_name(host)).exists():
+            mount.symlink_to(self.shared)
+        self.leases.append(HostLease(mount))
+        return self.leases[-1]
+
+    def files(self) -> list[Path]:
+        return list(self.shared.glob("dht.lease.*"))
+
+    def pause(self, seconds: float) -> None:
+        self.now += seconds
+        for file in self.files() if self.renews else ():
+            os.utime(file, (self.now, self.now))  # The holder's clock is decades off.
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    site = Site(tmp_path)
+    monkeypatch.setattr(system, "lock_scope", lambda directory: directory.name)
+    monkeypatch.setattr(system, "boottime", lambda: site.now)
+    monkeypatch.setattr(host_lease, "_pause", site.pause)
+    monkeypatch.setattr(host_lease, "RENEW_S", NEVER_S)
+    yield site
+    for lease in site.leases:
+        lease.release()
+    assert not site.files()
+
+
+def test_a_second_host_is_refused_until_the_first_closes(site: Site) -> None:
+    first, site.renews = site.acquire("a"), True
+    with pytest.raises(FolderUnusable, match=rf"process {os.getpid()} on \S+ has this directory open"):
+        Engine(site.shared, MIB)
+    assert in_use(site.shared) and not first.is_lost and len([*site.shared.iterdir()]) == 1
+    first.release()
+    Engine(site.shared, MIB).close()
+    assert site.now < 1
+
+
+def test_an_idle_holder_renews(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_lease, "RENEW_S", 0.01)
+    site.acquire("a")
+    os.utime(site.files()[0], (0, 0))
+    blocking_until(lambda: site.files()[0].stat().st_mtime)
+
+
+def test_a_crash_on_this_host_costs_no_wait(site: Site) -> None:
+    site.acquire("shared")
+    Engine(site.shared, MIB).close()
+    assert site.now == 0 and not site.files()
+
+
+def test_a_silent_host_is_displaced_after_ten_seconds(site: Site) -> None:
+    frozen, lock = Engine(site.shared, MIB), (site.shared / "LOCK").stat()
+    successor = site.acquire("b")
+    assert site.now == pytest.approx(10, abs=0.3) and frozen.seems_displaced and frozen.displaced
+    frozen.close()
+    assert not successor.is_lost and os.path.samestat(lock, (site.shared / "LOCK").stat())
+
+
+def test_a_renewal_just_before_the_takeover_is_waited_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, acquire = site.acquire("a"), HostLease._acquire
+    assert not in_use(site.shared)
+    monkeypatch.setattr(HostLease, "_acquire", lambda self: (acquire(self), first.is_lost)[0])
+    site.acquire("b")
+    assert first.is_lost and site.now < SILENT_S + VALID_S + 1
+
+
+@pytest.mark.parametrize("after_crash", [False, True])
+def test_one_of_two_racing_hosts_wins(site: Site, monkeypatch: pytest.MonkeyPatch, after_crash: bool) -> None:
+    """After a crash, the winner closes and reopens, so the two create files with different numbers."""
+    create = HostLease._create
+
+    def overtaken(lease: HostLease) -> bool:
+        monkeypatch.setattr(HostLease, "_create", create)
+        site.acquire("a").release()
+        site.acquire("a")
+        site.renews = True
+        return create(lease)
+
+    if after_crash:
+        site.acquire("crashed")
+    monkeypatch.setattr(HostLease, "_create", overtaken)
+    with pytest.raises(FolderUnusable):
+        site.acquire("b")
+    assert not site.leases[-1].is_lost and len(site.files()) == 1
