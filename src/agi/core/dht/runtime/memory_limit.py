@@ -1,5 +1,5 @@
-"""Determines this process's memory limit from the machine, the Slurm job and the enclosing cgroups (containers, batch
-jobs), and sizes buffers to fit it."""
+"""Determines this process's memory limit from the machine, the Slurm job, the enclosing cgroups (containers, batch
+jobs) and its resource limits, and sizes buffers to fit it."""
 
 from __future__ import annotations
 
@@ -23,6 +23,8 @@ COPIES = 4
 """The maximum number of in-memory copies of a value during a write."""
 SPARE_BYTES = 24 * MIB
 """Headroom for background work, such as RocksDB's flushes and compactions."""
+UNTOUCHED_BYTES = 256 * MIB
+"""The address space that a node maps without using it, for libraries and thread stacks. Half of it is for numpy."""
 JOB_MEMORY = {
     "SLURM_MEM_PER_NODE": None,
     "SLURM_MEM_PER_CPU": "SLURM_CPUS_ON_NODE",
@@ -88,7 +90,9 @@ def has_room(size: int) -> bool:
 @cache
 def _allowed_bytes() -> int:
     launched = os.environ.get(NODES_ON_HOST_VARIABLE, "")
-    return memory_bytes() // max(_processes, int(launched) if launched.isdecimal() else 1)
+    share = memory_bytes() // max(_processes, int(launched) if launched.isdecimal() else 1)
+    mapped = system.address_space_limit()  # Unlike the other limits, it applies to each process.
+    return share if mapped is None else min(share, max(mapped - UNTOUCHED_BYTES, mapped * 2 // 3))
 
 
 def memory_bytes(root: Path = Path("/"), environ: Mapping[str, str] = os.environ) -> int:
