@@ -20,10 +20,10 @@ dht:
     weight: 1.0
 
     # The rack of this node, a failure domain within its zone. Replicas of a key go to different racks if there are
-    # enough. Empty: the node's host counts as its rack. (up to 64 letters, digits, '.', '_' and '-', or empty)
+    # enough. Empty: the node's host counts as its rack. (up to 253 letters, digits, '.', '_' and '-', or empty)
     rack: ""
 
-    # The zone of this node, a failure domain. Replicas of a key go to different zones first. (up to 64 letters,
+    # The zone of this node, a failure domain. Replicas of a key go to different zones first. (up to 253 letters,
     # digits, '.', '_' and '-', or empty)
     zone: ""
 

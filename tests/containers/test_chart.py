@@ -1,5 +1,5 @@
 """Validates the Helm chart with Helm and the Kubernetes schemas, and runs its pods as containers with the same
-environment, user, read-only root and volumes. Scheduling, probes, Services and updates need Kubernetes and are
+environment, user, read-only root and volumes. tests/deployments covers scheduling. Probes, Services and updates are
 untested."""
 
 from __future__ import annotations
@@ -160,8 +160,8 @@ def pod_of(nodes: dict[str, Any], number: int) -> list[dict[str, Any]]:
     [container] = pod["spec"]["containers"]
     for key in ("ports", "startupProbe", "livenessProbe", "readinessProbe"):  # podman would publish the ports
         container.pop(key)
-    for variable in container["env"]:  # podman has no node labels, and does not expand $(NAME)
-        if "labels" in str(variable.get("valueFrom")):
+    for variable in container["env"]:  # podman has no machines or their labels, and does not expand $(NAME)
+        if variable["name"] in ("DHT_NODE_ZONE", "DHT_NODE_RACK"):
             del variable["valueFrom"]
             variable["value"] = ""
         elif "value" in variable:

@@ -410,7 +410,7 @@ def test_errors_name_the_command_line() -> None:
         ("dht.node.id", ["two words", "n\n1", "é", "x" * 129]),
         ("dht.node.advertise", ["host", "host:0", "::1:7000", "host:65536"]),
         ("dht.node.weight", ["0", "-1", "nan", "inf", "101", "x"]),
-        ("dht.node.rack", ["a b", "x" * 65]),
+        ("dht.node.rack", ["a b", "x" * 254]),
         ("dht.node.numa", ["-1", "auto", "0,1"]),
         ("dht.cluster.name", ["a b", "x" * 65]),
         ("dht.cluster.bootstrap_nodes", ["host", "host:70000", "a:1,b", "::1"]),
