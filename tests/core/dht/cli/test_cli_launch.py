@@ -196,6 +196,52 @@ def test_warnings_reach_the_program_and_stop_nothing(helpers: Any, tmp_path: Pat
     assert (launched.returncode, said, len(notes.splitlines())) == (0, "b'v'\n", 1), notes
 
 
+@pytest.mark.long
+def test_nodes_outlast_the_signals_that_end_a_job(helpers: Any, tmp_path: Path) -> None:
+    remote = ("--hosts", os.uname().nodename, "--rsh", """sh -c '"$@"; exit $?'""", "--network", "127.0.0.0/8")
+    with start(helpers, tmp_path, *remote, "--per-host", "2", "--open") as launched:
+        assert launched.stdout is not None
+        connect = launched.stdout.readline().strip().partition("=")[2]
+        others = descendants(launched.pid)
+        try:
+            for process in others:
+                os.kill(process, signal.SIGTERM)
+                os.kill(process, signal.SIGINT)
+            assert helpers.process(connect, "put", "k", "v").code == 0 and descendants(launched.pid) == others
+        finally:
+            launched.terminate()
+        launched.communicate(timeout=WAIT_S)
+    assert launched.returncode == 0 and not any(Path(f"/proc/{each}").exists() for each in others)
+
+
+FILL = """
+import os, resource
+from agi.core.dht import StorageFull, SyncDHTClient
+print(resource.getrlimit(resource.RLIMIT_NOFILE)[0], resource.prlimit(os.getppid(), resource.RLIMIT_NOFILE)[0] > 99)
+with SyncDHTClient(timeout=50) as client:
+    client.connect()
+    try:
+        for number in range(2000):
+            client.put(f"k{number}", os.urandom(500_000))
+    except StorageFull:
+        print(len(client.get("k0")))
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("limit", "options"), [("-v 400000", ()), ("-d 400000", ()), ("-f 20000", ("--path", "data"))])
+def test_a_node_under_a_resource_limit_fills_up(
+    helpers: Any, tmp_path: Path, limit: str, options: tuple[str, ...]
+) -> None:
+    remote = ("--hosts", os.uname().nodename, "--rsh", f"""sh -c 'ulimit {limit}; exec "$@"'""", "--network", "lo")
+    launch = helpers.command("launch", "--open", *remote, *options, "--", sys.executable, "-c", FILL)
+    command = ["sh", "-c", 'ulimit -Sn 99; exec "$@"', "sh", *launch]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=helpers.unmeasured(""), capture_output=True, text=True, timeout=WAIT_S
+    )
+    assert done.stdout == "99 True\n500000\n", done.stderr
+
+
 WITH_A_WORKER = """
 import signal, subprocess, sys
 worker = subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)

@@ -10,7 +10,8 @@ import pytest
 
 from agi.core.dht.errors import ConfigError, ConnectFailed
 from agi.core.dht.launch import interfaces, member
-from agi.core.dht.launch.hosts import LaunchPlan, find_places, hosts_named, on_hosts
+from agi.core.dht.launch.host_lists import hosts_named
+from agi.core.dht.launch.hosts import LaunchPlan, find_places, on_hosts
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 from agi.core.dht.runtime import memory_limit
@@ -81,6 +82,22 @@ def test_host_files_are_read_as_editors_and_batch_systems_save_them(text: str, e
     assert hosts_named(str(tmp_path / "hosts")) == ["n1", "n2"]
 
 
+@pytest.mark.parametrize(
+    "text",
+    ["n[09-10],g1", "n[09,10],g[1]", "n09\nn10\ng1", "n09 n09 n10 g1 " * 99, "n09 4 n10 4 g1 1 ", "4*n09:n10:2*g1"],
+    ids=lambda text: text[:20],
+)
+def test_lists_are_read_as_slurm_and_lsf_write_them(text: str, tmp_path: Path) -> None:
+    (tmp_path / "hosts").write_text(text)
+    assert hosts_named(text) == hosts_named(str(tmp_path / "hosts")) == ["n09", "n10", "g1"]
+
+
+@pytest.mark.parametrize("text", ["n[3-1]", "n[1-", "n[]", "n[a-c]", "n[1-99999999999]", "n1 -oProxyCommand"])
+def test_a_malformed_list_is_refused(text: str) -> None:
+    with pytest.raises(ConfigError, match="; got '"):
+        hosts_named(text)
+
+
 def test_a_missing_host_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read .*hosts: No such file"):
         hosts_named(f"{tmp_path}/hosts")
@@ -88,16 +105,13 @@ def test_a_missing_host_file_is_named(tmp_path: Path) -> None:
 
 def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
     places = on_hosts(["n1", "n2"], LaunchCommand(port=7000), 2, "ssh -F 'my config'", {})
-    assert [command[:4] for command in places.commands] == [
-        ["ssh", "-F", "my config", host] for host in ("n1", "n1", "n2", "n2")
-    ]
+    assert [command[:4] for command in places.commands] == [["ssh", "-F", "my config", host] for host in ("n1", "n2")]
     here = socket.gethostname()
     assert [order.seat for order in places.orders] == [
         Seat(0, 0, "n1", ["n2", here]),
-        Seat(1, 1, "n1", ["n2", here]),
         Seat(2, 0, "n2", ["n1", here]),
-        Seat(3, 1, "n2", ["n1", here]),
     ]
+    assert places.count == 4 and [order.nodes for order in places.orders] == [2, 2]
 
 
 @pytest.mark.real_time

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-from waiting import HANG_S
+from waiting import HANG_S, NEVER_S
 
 from agi.core.dht.launch import member
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members
@@ -17,14 +18,17 @@ pytestmark = pytest.mark.real_time
 MEMBER = """
 import os, sys
 from agi.core.dht.launch import supervisor
-supervisor.BACKOFF_S = 0.01
+supervisor.BACKOFF_S = supervisor.POLL_S = supervisor.STOP_S = 0.01
 sys.exit(supervisor.keep_running(["sh", "-c", sys.argv[1], "sh"], ["again"] if len(sys.argv) < 3 else None, os.environ))
 """
 PLACES = [MemberPlace(0, "n1", "10.0.0.1:5000"), MemberPlace(1, "n2", "10.0.0.2:5000")]
 
 
 def run(script: str, *more: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([sys.executable, "-c", MEMBER, script, *more], capture_output=True, text=True, timeout=HANG_S)
+    source, launcher = os.pipe()
+    with os.fdopen(source) as stdin, os.fdopen(launcher, "w"):
+        command = [sys.executable, "-c", MEMBER, script, *more]
+        return subprocess.run(command, stdin=stdin, capture_output=True, text=True, timeout=HANG_S)
 
 
 def test_a_killed_node_restarts_with_extra_arguments() -> None:
@@ -39,13 +43,10 @@ def test_node_that_would_lose_its_data_on_restart_is_not_restarted() -> None:
     assert "it needs --path or a cluster of at least three nodes" in done.stderr
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_a_signal_stops_the_node_without_a_restart(number: signal.Signals) -> None:
-    script = "trap 'echo told; kill -9 $$' TERM INT; echo begun; while :; do sleep 0.01; done"
-    with subprocess.Popen([sys.executable, "-c", MEMBER, script], stdout=subprocess.PIPE, text=True) as running:
-        assert running.stdout is not None and running.stdout.readline() == "begun\n"
-        running.send_signal(number)
-        assert running.stdout.read() == "told\n"
+def test_a_node_that_hangs_after_its_launcher_is_gone_is_killed() -> None:
+    command = [sys.executable, "-c", MEMBER, f"exec sleep {NEVER_S:.0f}"]
+    done = subprocess.run(command, input="", capture_output=True, text=True, timeout=HANG_S)
+    assert done.returncode == 128 + signal.SIGKILL and "did not stop" in done.stderr and "restart" not in done.stderr
 
 
 def test_a_member_outlives_its_node_until_the_launch_ends() -> None:
@@ -56,18 +57,12 @@ from agi.core.dht.launch import supervisor
 supervisor.POLL_S = 0.01
 sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambda code: print(code, flush=True)))
 """
-    for end in ("stdin", "signal"):
-        with subprocess.Popen(
-            [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-        ) as running:
-            assert running.stdin is not None and running.stdout is not None
-            assert running.stdout.readline() == "3\n"
-            assert running.poll() is None
-            if end == "signal":
-                running.terminate()
-                assert running.wait(HANG_S) == 3
-            running.stdin.close()
-            assert running.wait(HANG_S) == 3
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as running:
+        assert running.stdin is not None and running.stdout is not None
+        assert running.stdout.readline() == b"3\n"
+        assert running.poll() is None
+        running.stdin.close()
+        assert running.wait(HANG_S) == 3
 
 
 def test_a_restarted_in_memory_node_replaces_itself() -> None:

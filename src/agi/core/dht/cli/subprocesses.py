@@ -64,9 +64,11 @@ def run(
     allowed: Callable[[], bool],
     grace_s: float,
     leader_first: Collection[int] = (),
+    prepare: Callable[[], object] | None = None,
 ) -> CommandResult:
     """Runs a command, forwarding this process's signals to the command's process group. The signals in
-    `leader_first` go to the command alone, and reach the rest of its group only when it has exited.
+    `leader_first` go to the command alone, and reach the rest of its group only when it has exited. `prepare` runs in
+    the child before its exec, and must take no lock.
 
     The call returns only once the whole group has exited. The exception is a command that succeeds without having been
     signalled, whose remaining processes are left running as daemons. See `_drain` for when the rest of a group is
@@ -78,7 +80,7 @@ def run(
     group = _ProcessGroup(leader_first)
     with group.forwarding_signals():
         # The command gets the descriptors that we inherited, such as that of `<(...)`. Our own are close-on-exec.
-        child = subprocess.Popen(command, env=environment, process_group=0, close_fds=False)
+        child = subprocess.Popen(command, env=environment, process_group=0, close_fds=False, preexec_fn=prepare)
         terminal = _Terminal(group)
         exited = False
         try:

@@ -4,5 +4,6 @@ The launcher starts the member processes, through `srun` or locally (`launch/hos
 address, reserves a port and reports both. It then receives the member list and starts its node (`launch/member.py`).
 Host names, networks and free ports therefore need not be known in advance, and all nodes are equal.
 
-Members receive the list on stdin and exit when stdin closes, so none outlives the launcher (`launch/nodes.py`).
+Members receive the list on stdin and exit when stdin closes, so none outlives the launcher (`launch/nodes.py`). They
+do not exit on the job's signals, so that the program can still save its state (`launch/signals.py`).
 """

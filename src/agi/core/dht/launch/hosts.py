@@ -3,48 +3,24 @@
 from __future__ import annotations
 
 import os
-import re
 import shlex
-import shutil
 import socket
-import subprocess
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
-from pathlib import Path
+from dataclasses import dataclass, field, replace
 
 import msgspec
 
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.launch.messages import LaunchCommand, Seat
-from agi.core.dht.runtime.byte_order_mark import without_byte_order_mark
-from agi.core.dht.runtime.working_directory import module_command
+from agi.core.dht.launch import slurm
+from agi.core.dht.launch.messages import MEMBER, LaunchCommand, Seat
+from agi.core.dht.launch.placement import balanced_zones, choose_hosts
+from agi.core.dht.launch.stored import StoredCluster
 
-MEMBER = tuple(module_command("agi.core.dht.launch.member"))
 REMOTE_SHELL = "ssh -o BatchMode=yes"
-SRUN = (
-    "--quiet",
-    "--job-name=agi-dht",
-    "--export=ALL",
-    # Leave the CPUs, memory and GPUs available to the program's own job steps.
-    "--overlap", "--overcommit", "--mem=0", "--gres=none", "--cpu-bind=none",
-    # Keep the other nodes running if one node or its host fails.
-    "--kill-on-bad-exit=0", "--no-kill", "--wait=0", "--mpi=none",
-    "--distribution=block",
-)  # fmt: skip
 NEIGHBOURS = 3
 """How many other hosts each node looks up a route to, in order to find its own IP address. One is not enough, because
 it may be down."""
 SHOWN = 4
-HELP_S = 5.0
-_HOST = re.compile(r"\w[\w.-]*")
-_SLOTS = re.compile(r":\d+$")
-_OPTION = re.compile(r"\s[\w-]+\s*=\s*\S*")
-_SRUN_OPTIONS = re.compile(
-    r"SRUN_\w+|SLURMD_DEBUG|SLURM_(?!(CLUSTER|CONF|HET|JOB|JWT|NNODES|NODE|PACK|SACK|SPANK|WORKING_CLUSTER))\w+"
-)
-"""Matches the environment variables that pass options to `srun`, such as SLURM_LABELIO. They are meant for the user's
-program, and would break the launcher's pipes to its nodes, so they are removed. Variables that identify the job do not
-match."""
 _TASKS = {"SLURM_STEP_NUM_TASKS": "srun", "PMI_SIZE": "mpiexec", "OMPI_COMM_WORLD_SIZE": "mpiexec"}
 """Variables that hold the number of tasks started by a parallel launcher."""
 
@@ -59,6 +35,7 @@ class LaunchPlan:
         commands: the command lines. Each starts one or more nodes, whose supervisor processes all receive its stdin.
         orders: the node configuration to write to each command's stdin.
         count: the total number of nodes.
+        zones: the zone of each host, if a new cluster is to have zones.
     """
 
     where: str
@@ -67,38 +44,51 @@ class LaunchPlan:
     orders: list[LaunchCommand]
     environment: dict[str, str]
     count: int
+    zones: dict[str, str] = field(default_factory=dict)
 
 
-def find_places(order: LaunchCommand, per_host: int, environ: Mapping[str, str] = os.environ) -> LaunchPlan:
-    """Returns the commands that start `per_host` nodes on each host of the current Slurm job, or on this host outside a
-    job. Raises ConfigError if `srun` is missing, or this process is one of several parallel tasks."""
-    for variable, launcher in _TASKS.items():
-        if int(environ.get(variable) or 1) > 1:
-            raise ConfigError(f"{launcher} has started this command several times: run it once, without {launcher}")
+def find_places(
+    order: LaunchCommand,
+    per_host: int,
+    environ: Mapping[str, str] = os.environ,
+    *,
+    max_hosts: int | None = None,
+    replicas: int = 3,
+) -> LaunchPlan:
+    """Returns the commands that start `per_host` nodes on up to `max_hosts` hosts of the current Slurm job, or on this
+    host outside a job. Raises ConfigError if `srun` is missing, or this process is one of several parallel tasks."""
+    _check_started_once(environ)
     number = environ.get("SLURM_JOB_ID")
     if not number:
         places = on_hosts([socket.gethostname()], order, per_host, "", environ)
         return replace(places, where="on this host (no Slurm job)")
-    srun = shutil.which("srun", path=environ.get("PATH"))
-    if srun is None:
-        raise ConfigError(f"`srun` was not found in Slurm job {number}: list the job's hosts with --hosts")
-    hosts = int(environ.get("SLURM_JOB_NUM_NODES") or environ.get("SLURM_NNODES") or 1)
-    count = hosts * per_host
-    command = [srun, *SRUN, f"--nodes={hosts}", f"--ntasks={count}", f"--ntasks-per-node={per_host}", *MEMBER]
-    if "--oom-kill-step" in _help(srun):  # Some sites kill a whole step if one task runs out of memory.
-        command.insert(1, "--oom-kill-step=0")
-    cleaned = {name: value for name, value in environ.items() if not _SRUN_OPTIONS.fullmatch(name)}
-    return LaunchPlan(f"in Slurm job {number}", f"job-{number}", [command], [order], cleaned, count)
+    srun, parts, switches = slurm.srun_command(environ), slurm.components(environ), slurm.switches(environ)
+    if len(parts) > 1 and not max_hosts and StoredCluster(order.path).node_count == parts[0].size * per_host:
+        parts = parts[:1]  # Versions before 0.12.0 used only the first component, and their stores keep that size.
+    chosen = set(choose_hosts([host for part in parts for host in part.hosts], max_hosts, switches))
+    left = set(chosen)  # Components may share a host.
+    commands, orders, count = [], [], 0
+    for part in parts:
+        hosts = [host for host in part.hosts if host in left]
+        left.difference_update(hosts)
+        if size := min(len(hosts) if part.hosts else max_hosts or part.size, part.size):
+            layout = [f"--nodes={size}", f"--ntasks={size * per_host}", f"--ntasks-per-node={per_host}"]
+            layout += [f"--nodelist={','.join(hosts[:size])}"] if hosts != part.hosts else []
+            commands.append([*srun, *part.options, *layout, *MEMBER])
+            orders.append(msgspec.structs.replace(order, first_rank=count, environment=order.environment | part.memory))
+            count += size * per_host
+    environment, zones = slurm.srun_environment(environ), balanced_zones(chosen, switches, replicas)
+    return LaunchPlan(f"in Slurm job {number}", f"job-{number}", commands, orders, environment, count, zones)
 
 
-def _help(srun: str) -> str:
-    """Returns `srun --help`, to detect supported options: older versions reject unknown ones."""
-    try:
-        return subprocess.run(
-            [srun, "--help"], stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=HELP_S, check=False
-        ).stdout
-    except (OSError, subprocess.TimeoutExpired):
-        return ""
+def _check_started_once(environ: Mapping[str, str]) -> None:
+    shell_variables = []
+    if slurm.is_in_interactive_shell(environ):  # Slurm's own PMI plugin sets PMI_JOBID, and PMI_SIZE for the shell.
+        is_slurms = "PMI_JOBID" in environ and environ.get("PMI_RANK") == "0"
+        shell_variables = ["SLURM_STEP_NUM_TASKS", *(["PMI_SIZE"] if is_slurms else [])]
+    for variable, launcher in _TASKS.items():
+        if variable not in shell_variables and int(environ.get(variable) or 1) > 1:
+            raise ConfigError(f"{launcher} has started this command several times: run it once, without {launcher}")
 
 
 def on_hosts(
@@ -116,37 +106,14 @@ def on_hosts(
         raise ConfigError(f"--rsh must be a command; got {remote_shell!r}: {error}") from None
     here = socket.gethostname()
     commands, orders = [], []
+    per_command = per_host if shell else 1
     for place, host in enumerate(hosts):
         others = [*hosts[place + 1 :], *hosts[:place]][:NEIGHBOURS]
         others += [here] if shell and here not in hosts else []  # The program runs here and must reach the nodes.
-        for local in range(per_host):
+        for local in range(0, per_host, per_command):
             # A remote shell re-parses its arguments, so quote them.
             commands.append([*shell, host, *map(shlex.quote, MEMBER)] if shell else list(MEMBER))
             seat = Seat(place * per_host + local, local, host, others)
-            orders.append(msgspec.structs.replace(command, seat=seat))
+            orders.append(msgspec.structs.replace(command, seat=seat, nodes=per_command))
     where = f"on {', '.join(hosts)}" if len(hosts) <= SHOWN else f"on {len(hosts)} hosts"
-    return LaunchPlan(where, f"{here[:40]}-{os.getpid()}", commands, orders, dict(environ), len(orders))
-
-
-def hosts_named(text: str) -> list[str]:
-    """Parses a comma-separated host list, or an `mpirun`-style host file. Raises ConfigError."""
-    try:
-        lines = without_byte_order_mark(Path(text).read_bytes()).splitlines()
-        names = [name for line in lines for name in _hosts_in(line.partition(b"#")[0].decode(errors="replace"))]
-    except OSError as error:
-        if "/" in text or isinstance(error, PermissionError):
-            raise ConfigError(f"--hosts: cannot read {text}: {error.strerror}") from None
-        names = [name.strip() for name in text.split(",")]
-    for name in names:
-        if not _HOST.fullmatch(name):
-            raise ConfigError(f"--hosts must be comma-separated host names or a host file; got {name!r}")
-    if not names:
-        raise ConfigError(f"--hosts: {text} lists no hosts")
-    return list(dict.fromkeys(names))
-
-
-def _hosts_in(line: str) -> list[str]:
-    """Returns the hosts on one line of a host file, without their slot counts and options."""
-    words = _OPTION.sub("", line).replace(",", " ").split()
-    is_row = len(words) > 1 and words[1].isdigit()  # Grid Engine writes the host, its slots, the queue and more.
-    return [_SLOTS.sub("", word) for word in (words[:1] if is_row else words)]
+    return LaunchPlan(where, f"{here[:40]}-{os.getpid()}", commands, orders, dict(environ), len(hosts) * per_host)

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 import msgspec
 
+from agi.core.dht.runtime.working_directory import module_command
 from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX
+
+MEMBER = tuple(module_command("agi.core.dht.launch.member"))
+"""The command that starts a member."""
 
 
 class Seat(msgspec.Struct):
@@ -37,6 +41,8 @@ class LaunchCommand(msgspec.Struct):
         environment: settings from the launcher's environment, and the job's memory limit.
         seat: the node's index and host, or None if they come from Slurm's environment variables.
         lock_wait_ms: how long a node waits for a node of an earlier job to release its data directory.
+        nodes: how many nodes the receiver starts, in `seat` and the seats that follow it.
+        first_rank: without `seat`, the index of the node that the first task of this `srun` starts.
     """
 
     network: str = ""
@@ -50,6 +56,8 @@ class LaunchCommand(msgspec.Struct):
     environment: dict[str, str] = {}
     seat: Seat | None = None
     lock_wait_ms: int = 0
+    nodes: int = 1
+    first_rank: int = 0
 
 
 def node_id(rank: int) -> str:
@@ -77,11 +85,13 @@ class Members(msgspec.Struct):
 
     Attributes:
         certificates: the contents of the certificate files by name, if they were generated just for this launch.
+        zones: the zones of the nodes that have one, by node id.
     """
 
     cluster: str
     places: list[MemberPlace]
     certificates: dict[str, str] = {}
+    zones: dict[str, str] = {}
 
 
 class NodeFailed(msgspec.Struct, tag="failed"):

@@ -25,17 +25,18 @@ from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch.hosts import LaunchPlan
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, NodeFailed, node_id
+from agi.core.dht.launch.signals import shielding_children
 from agi.core.dht.launch.stored import StoredCluster, cluster_name
+from agi.core.dht.launch.supervisor import STOP_S
 from agi.core.dht.local import wait_ready
 from agi.core.dht.runtime.decoders import json_decoder
-from agi.core.dht.runtime.signals import ignoring_warning_signals
 from agi.core.dht.runtime.tasks import first_of
 from agi.core.dht.security.authority import open_authority
 from agi.core.dht.security.job_certificates import ADDRESSES, IDENTITY, JobDirectory, forget, set_plaintext_nodes
 from agi.core.dht.types import parse_address
 
-END_S = 30.0
-"""How long the nodes may take to exit. They first drain their requests, for up to `network.drain_timeout_ms`."""
+END_S = STOP_S + 5.0
+"""How long the commands that started the nodes may take to exit."""
 STOPPED_S = 5.0
 POLL_S = 0.5
 """How often to check whether a command that starts nodes, such as `srun` or `ssh`, has exited without output."""
@@ -104,9 +105,9 @@ class LaunchedNodes:
             self._check()
             if warning := self._stored.check_hosts(self.members):
                 sys.stderr.write(f"{warning}\n")
-            certificates = self._certificates()
+            certificates, zones = self._certificates(), self._stored.zones(self.members, self._places.zones)
             for starter in self._starters:
-                _send(starter, Members(self.cluster, self.members, certificates))
+                _send(starter, Members(self.cluster, self.members, certificates, zones))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
             set_plaintext_nodes(self.connect if self._is_open else "")
@@ -228,10 +229,10 @@ def _start(command: list[str], stdout: int, environment: dict[str, str]) -> subp
     """Runs a command that starts nodes. Raises ConfigError.
 
     The command runs in its own session, because Ctrl-C would make `srun` kill the nodes. It ignores a batch system's
-    warning signals, which would make `ssh` exit.
+    signals, which would make `ssh` exit.
     """
     try:
-        with ignoring_warning_signals():
+        with shielding_children():
             return subprocess.Popen(
                 command, stdin=subprocess.PIPE, stdout=stdout, env=environment, start_new_session=True
             )

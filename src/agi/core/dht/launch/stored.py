@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from functools import partial
 from operator import attrgetter
 from pathlib import Path
@@ -44,6 +45,25 @@ class StoredCluster:
             if len(topologies) == DIRECTORIES_TO_READ:
                 break
         self._topology = max(topologies, key=attrgetter("order"), default=None)
+
+    @property
+    def node_count(self) -> int:
+        return 0 if self._topology is None else len(self._topology.members)
+
+    def zones(self, places: Sequence[MemberPlace], proposed: Mapping[str, str]) -> dict[str, str]:
+        """Returns the nodes' zones, by node id. Only a new cluster gets those that are `proposed` for its hosts. A
+        stored one keeps its own, and an additional host joins the smallest, because a new zone would draw too much
+        data."""
+        if self._topology is None:
+            return {each.node_id: proposed[each.host] for each in places if each.host in proposed}
+        zones = {each.node_id: each.zone for each in self._topology.members}
+        sizes = Counter(zones.values())
+        by_host = {each.host: zones[each.node_id] for each in places if each.node_id in zones}
+        for each in places:
+            if each.node_id not in zones:
+                zones[each.node_id] = by_host.setdefault(each.host, min(sizes, key=sizes.__getitem__))
+                sizes[zones[each.node_id]] += 1
+        return {name: zone for name, zone in zones.items() if zone}
 
     def check_node_count(self, count: int) -> str:
         """Raises FolderMismatch if `count` nodes cannot serve all of the data. Returns a warning if they can, but are

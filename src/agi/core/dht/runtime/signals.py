@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import threading
-from collections.abc import Iterator
 
 from agi.core.dht import system
 
@@ -32,18 +30,6 @@ def ignore_warning_signals() -> None:
     """
     for number in system.BATCH_WARNING_SIGNALS:
         signal.signal(number, signal.SIG_IGN)
-
-
-@contextlib.contextmanager
-def ignoring_warning_signals() -> Iterator[None]:
-    """Like `ignore_warning_signals`, for this block and for the whole life of the processes that it starts."""
-    is_main = threading.current_thread() is threading.main_thread()
-    before = {number: signal.signal(number, signal.SIG_IGN) for number in system.BATCH_WARNING_SIGNALS if is_main}
-    try:
-        yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
 
 
 def report_warning_signals() -> None:
