@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
 
 help:  ## show this list
@@ -137,6 +137,13 @@ test-rdma: $(STAMP)  ## the native protocol over RDMA, in an emulated machine wi
 
 test-containers: $(STAMP)  ## the image, the compose file and the Kubernetes chart in a private container engine; needs root on Debian
 	@ENGINE=$(ENGINE) timeout --signal INT --kill-after 60 1800 $(BIN)/python -m pytest -n 0 -rs --timeout 1200 --durations 5 tests/containers
+
+dist/kubernetes/bin/kube-scheduler:
+	@micromamba create -qy -p $(abspath dist/kubernetes) -c conda-forge kubernetes-helm kubernetes-server etcd
+
+test-deployments: $(STAMP) dist/kubernetes/bin/kube-scheduler  ## real Slurm, sshd, Kubernetes scheduler and host-local locks, in private namespaces; needs root on Debian, and micromamba: ONLY=batch
+	@scripts/system_packages deployments
+	@PATH="$(abspath $(BIN)):$$PATH:$(abspath dist/kubernetes/bin)" $(PYTEST) -n 0 -rs --timeout 300 tests/deployments $(if $(ONLY),-k "$(ONLY)")
 
 format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.root
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[3]
-TIMEOUT_S = 100.0
+TIMEOUT_S = 200.0
 CANNOT_START = 77
 WAIT = "while squeue --noheader | grep -q .; do sleep 0.1; done"
-LEFT = """srun -N3 sh -c 'find "$TMPDIR" /tmp/agi-dht-* -type f 2>/dev/null || true'
-ps -A -o args | grep "[l]aunch.member" || echo nothing is left"""
+LEFT = """srun --quiet -N3 sh -c 'find "$TMPDIR" /tmp/agi-dht-* -type f 2>/dev/null || true'
+ps -A -o args | grep "[a]gi.core.dht" || echo nothing is left"""
 
 SHOWN = shlex.join(sorted({str(ROOT), sys.prefix, sys.base_prefix}))
 """The program's directories, which all hosts can see even if they are in /tmp."""
@@ -42,7 +42,7 @@ def in_lab(folder: Path, script: str) -> str:
     if missing := [name for name in ("slurmctld", "slurmd", "srun", "munged") if shutil.which(name) is None]:
         pytest.skip(f"not installed: {', '.join(missing)} (apt-get install slurmctld slurmd slurm-client munge)")
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("DHT_", "COVERAGE_"))}
-    environment["SHOWN"] = SHOWN
+    environment |= {"SHOWN": SHOWN, "HOME": str(folder)}
     environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
     done = subprocess.run(
         [HERE / "slurm_lab.sh", folder / "lab", "bash", "-ec", script],

@@ -1,0 +1,65 @@
+"""Where the real Kubernetes scheduler puts the chart's pods."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from private import run_privately
+
+HERE = Path(__file__).parent
+
+
+def pod_template(*options: str) -> dict[str, Any]:
+    chart = subprocess.check_output(["helm", "template", "dht", HERE.parents[1] / "deploy/helm/agi-dht", *options])
+    return next(each for each in yaml.safe_load_all(chart) if each["kind"] == "StatefulSet")["spec"]["template"]
+
+
+@pytest.mark.parametrize(
+    ("zones", "count"), [("---", 3), ("---", 6), ("-", 3), ("aaa", 3), ("aa-", 3), ("abcccc", 3), ("aabbcccc", 6)]
+)
+def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, count: int) -> None:
+    machines = {f"m{index}": zone.strip("-") for index, zone in enumerate(zones)}
+    given = json.dumps({"machines": machines, "pod": pod_template(), "count": count})
+    chosen = run_privately(tmp_path, sys.executable, HERE / "scheduler_lab.py", stdin=given).split()
+    assert max(Counter(chosen).values()) == max(1, count // len(machines)), chosen
+    if "-" not in zones:
+        assert {*Counter(map(machines.get, chosen)).values()} == {count // len({*zones})}, chosen
+
+
+def test_the_machine_is_the_rack_unless_one_is_set() -> None:
+    def racks(*options: str) -> list[object]:
+        variables = pod_template(*options)["spec"]["containers"][0]["env"]
+        return [each.get("value") or each["valueFrom"] for each in variables if each["name"] == "DHT_NODE_RACK"]
+
+    assert racks() == racks("--set", "settings=null") == [{"fieldRef": {"fieldPath": "spec.nodeName"}}]
+    assert racks("--set", "settings.DHT_NODE_RACK=r1") == ["r1"]
+
+
+UPGRADE = """
+ip link set lo up
+export DHT_PEERS=127.0.2.1:7000,127.0.2.2:7000,127.0.2.3:7000 AGI_DHT_CONNECT=127.0.2.1:7000
+for racks; do
+  pod=0
+  for rack in $racks; do
+    pod=$((pod + 1))
+    DHT_NODE_RACK=${rack#-} agi-dht serve --host 127.0.2.$pod --node-id dht-$pod >&2 &
+  done
+  until [ "$(agi-dht ring | grep -c '^dht-')" = $pod ] && agi-dht wait-healthy >&2; do sleep 0.2; done
+  agi-dht ring --json
+  kill $(jobs -p); wait
+done
+"""
+
+
+def test_racks_move_no_data_of_an_existing_cluster(tmp_path: Path) -> None:
+    """The nodes get the environment of the earlier chart, then that of today's, and then a fifth pod joins."""
+    said = run_privately(tmp_path, "bash", "-ec", UPGRADE, "bash", "- - - -", "a a b c", f"a a b c {'d' * 253}")
+    before, after, grown = ([each["replica_share"] for each in json.loads(ring)["nodes"]] for ring in said.splitlines())
+    assert before == after and max(grown) < 1.3 * min(grown)
