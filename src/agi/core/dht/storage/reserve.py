@@ -190,7 +190,7 @@ def _grow_file(handle: int, size: int, more: int) -> bool:
             system.sync_file(handle)
     except OSError as error:
         os.ftruncate(handle, size)
-        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
             raise
         return False
     return True
