@@ -641,7 +641,7 @@ def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
 
 def test_listings_transfer_no_contents(fs):
     fs.pipe({f"d/{n % 2}/{n}": LARGE[: 100_000 + n] for n in range(8)})
-    traffic = fs._store._dht._core.session.connections._wire.traffic
+    traffic = fs._store._dht._core.session.connections._dialer.wire.traffic
     before = traffic.bytes_received
     assert fs.du("d") == 800_028 and fs.info("d/1/7")["size"] == 100_007 and fs.isfile("d/0/0") and fs.modified("d/0/0")
     assert len(fs.ls("d/0")) == len(fs.glob("d/1/*", detail=True)) == 4 and len(list(fs.walk("d"))) == 3
