@@ -79,7 +79,7 @@ MODES = {
     "topology": [""],
     "topology recover": ["--lost n0", "--lost n0 --confirm dht"],
     "bench": ["", "--nodes 1", "--connect {address}", "--workload batch"],
-    "launch": ["", "--open", "--hosts a"],
+    "launch": ["", "--open", "--hosts a,c"],
     "config check": [""],
     "config show": [""],
     "wait-healthy": [""],
@@ -121,6 +121,7 @@ VALUES = {
     "--redis-socket": "redis.sock", "--cancel": "7" * 24, "--job": "7" * 24, "--state": "done",
     "--text": "tea", "--keyword-weight": "0.7", "--text-field": "f", "--language": "english", "--retry": "7" * 24,
     "--under": "z", "--update": "a", "--value-bytes": "7", "--value-field": "id", "--vector": "vector.json",
+    "--max-hosts": "1",
     "--wait": "7", "--weight": "7", "--where": '{"f": 7}', "--workload": "c", "--write": "x", "--zone": "z",
 }  # fmt: skip
 """A value for each option that differs from its default."""
