@@ -15,6 +15,7 @@ from waiting import until
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.api.chunk_store import ChunkStore
 from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.node import chunk_gc
 from agi.core.dht.node.orphan_gc import OrphanCollector
@@ -75,7 +76,7 @@ def test_unfinished_large_value_never_takes_effect_after_gc(collector: str) -> N
         await client.put_large("k", b"old")
         node, other = await crash_during(cluster, "k", client.put_large("k", bytes(3000)))
         chunks = await parts(other)
-        await (sweep(cluster) if collector == "nodes" else other.put_large("unrelated", bytes(2000)))
+        await (sweep(cluster) if collector == "nodes" else ChunkStore(other).delete_orphans("k"))
         assert len(chunks) == 3 and not chunks & await parts(other)
         assert await (await restart(cluster, node)).get("k", consistency="ALL") == b"old"
 
