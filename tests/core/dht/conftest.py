@@ -9,6 +9,8 @@ import pytest
 from cluster import ThreadedCluster
 from still_time import REAL_TIME, StillLoop
 
+import agi.core.dht.node.grpc  # noqa: F401  # It configures gRPC, which tests import before they start a node.
+
 WHOLE_PROGRAMS = {"benchmarks", "cli", "end_to_end", "integrations", "local_mode", "upgrades"}
 """The directories whose tests run beside real processes, and so use the ordinary event loop."""
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from cluster import ThreadedCluster
+from waiting import HANG_S
 
 pytestmark = pytest.mark.real_time
 
@@ -47,9 +48,27 @@ with SyncDHTClient.open(sys.argv[1]) as client:
         client.put("k", b"%d" % number)
         assert client.get("k") and client.incr("n") and [*client.iterate("k")]
     asyncio.run(use_asyncio(sys.argv[1]))
+    if os.path.isdir(sys.argv[1]):
+        with SyncDHTClient.open(sys.argv[1], read_only=True) as reader:
+            assert reader.get("k") == b"49"
     after = state()
 print([name for name in after if (name in before or name[0] == "$") and before.get(name) != after[name]])
 """
+NODE = """
+import os, sys
+
+def report(event, arguments):
+    if event == "import" and arguments[0] == "grpc":
+        print(*sorted(name for name in os.environ if name.startswith("GRPC_")), flush=True)
+        os._exit(0)
+
+sys.addaudithook(report)
+import agi.core.dht.server
+"""
+
+
+def _environment() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
 
 
 @pytest.mark.parametrize("is_local", [False, True], ids=["cluster", "local mode"])
@@ -57,8 +76,13 @@ def test_importing_connecting_reading_and_writing_change_nothing(is_local: bool,
     nodes = ThreadedCluster(1)
     try:
         command = [sys.executable, "-c", PROGRAM, tmp_path if is_local else nodes.cluster.addresses[0]]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("GRPC_")}
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60)
+        done = subprocess.run(command, env=_environment(), capture_output=True, text=True, timeout=60)
     finally:
         nodes.stop()
     assert done.stdout == "[]\n", done.stderr
+
+
+def test_a_node_configures_grpc_before_importing_it() -> None:
+    command = [sys.executable, "-c", NODE]
+    printed = subprocess.check_output(command, env=_environment(), text=True, timeout=HANG_S)
+    assert printed.split() == ["GRPC_ENABLE_FORK_SUPPORT", "GRPC_VERBOSITY"]

@@ -82,7 +82,7 @@ def library_logging() -> Iterator[None]:
         structlog.configure(
             processors=_AS_LIBRARY,
             wrapper_class=structlog.stdlib.BoundLogger,
-            logger_factory=structlog.stdlib.LoggerFactory(),
+            logger_factory=logging.getLogger,  # structlog's own factory replaces the application's logger class.
         )
     _libraries += 1
     try:
