@@ -38,7 +38,7 @@ def train() -> None:
     step = 0
     with SyncDHTClient() as client:
         client.connect()  # Connects to the cluster in AGI_DHT_CONNECT.
-        if saved := client.get_large(name):
+        if saved := client.get(name, consistency="LINEARIZABLE"):  # All ranks must read the same checkpoint.
             step, weight.data = torch.load(io.BytesIO(saved), weights_only=True)
         print(f"rank {rank} of {world} begins at step {step}", flush=True)
         while step < STEPS:
@@ -50,7 +50,7 @@ def train() -> None:
             step += 1
             if rank == 0 and step % SAVE_EVERY == 0:
                 torch.save((step, weight.data), data := io.BytesIO())
-                client.put_large(name, data.getvalue())
+                client.put(name, data.getvalue(), consistency="LINEARIZABLE")
                 print(f"saved step {step}", flush=True)
     print(f"rank {rank} finished with weight {weight.item():.2f}", flush=True)
     dist.destroy_process_group()
