@@ -8,12 +8,14 @@ import threading
 import time
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import ThreadedCluster, press_ctrl_c
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
+from agi.core.dht.client.batching.direct_puts import DirectPuts
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.client.sync import fast_path
 from agi.core.dht.client.sync.bridge import runner_of
@@ -199,6 +201,28 @@ def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> No
             assert 0.5 < time.monotonic() - started < HANG_S
         finally:
             _deafen(nodes, {0: False, 1: False, 2: False})
+
+
+def test_the_event_loop_inherits_the_deadline_of_a_put(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_fast_path(client), "_stored", lambda put: False)
+    take_over, allowed_s = DirectPuts.take_over, []
+
+    def record(puts: DirectPuts, batch: Any, nodes: Any, sent: float, replies: Any) -> None:
+        allowed_s.append(batch.deadline - sent)
+        take_over(puts, batch, nodes, sent, replies)
+
+    monkeypatch.setattr(DirectPuts, "take_over", record)
+    blocking_until(lambda: client.put("k", b"1") and allowed_s)
+    assert allowed_s == [pytest.approx(client._core.timeout_s)]
+
+
+def test_the_event_loop_gets_the_remaining_time_of_a_read(
+    client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_fast_path(client)._wires, "receive", lambda timeout_ms: [])
+    with mock.patch.object(client._inner, "get", mock.AsyncMock(return_value=b"1")) as get:
+        left_s = blocking_until(lambda: client.get("k") and get.call_args.kwargs["timeout"])
+    assert left_s == pytest.approx(client._core.timeout_s - 0.1)
 
 
 def test_reads_survive_an_unresponsive_node(nodes: ThreadedCluster, client: SyncDHTClient) -> None:

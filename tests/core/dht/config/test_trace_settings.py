@@ -9,6 +9,7 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from effects import effect_of
@@ -140,7 +141,9 @@ async def test_stopping_node_waits_briefly_to_export_its_first_spans(
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_TIMEOUT", str(NEVER_S))
     export = SpanExport("n0", "dht")
     export(SPAN)
-    assert STOP_S * 0.9 < await _stop_s(export) < HANG_S
+    with mock.patch.object(asyncio, "timeout", wraps=asyncio.timeout) as timeout:
+        assert STOP_S * 0.9 < await _stop_s(export) < HANG_S
+    timeout.assert_called_once_with(1.0)
 
 
 async def test_shutdown_does_not_wait_for_an_unreachable_collector(

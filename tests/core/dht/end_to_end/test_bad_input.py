@@ -29,11 +29,14 @@ from agi.core.dht.errors import (
     ProtocolMismatch,
 )
 from agi.core.dht.protocol.wire.messages import Get, Hello, Put
+from agi.core.dht.server import DHTServer, DHTServerConfig
+from agi.core.dht.transport import listener, native
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S
 from agi.core.dht.transport.codec import MAGIC, encode
 from agi.core.dht.transport.handshake import greet
+from agi.core.dht.transport.keepalive import Keepalive, KeepaliveAction
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, Consistency
+from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, Consistency, parse_address
 
 
 async def serves(running: NodeProcess, keys: int = 0) -> None:
@@ -294,6 +297,25 @@ async def test_link_stalled_in_mid_frame_is_closed(tmp_path: Path) -> None:
         await asyncio.gather(hung_up(early), hung_up(late))
         assert time.monotonic() - started > IDLE_TIMEOUT_S / 2  # These connections timed out.
         await serves(running)  # The unfinished messages were not written.
+
+
+async def test_stalled_links_delay_no_other_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """They never time out here, so a node that waited for them would hang."""
+    for module in (listener, native):
+        monkeypatch.setattr(module, "HELLO_TIMEOUT_S", NEVER_S)
+    monkeypatch.setattr(Keepalive, "judge", lambda *_, **__: KeepaliveAction.FINE)
+    server = DHTServer(DHTServerConfig("n1", "127.0.0.1", 0, str(tmp_path)))
+    async with AsyncExitStack() as stack:
+        await server.start()
+        stack.push_async_callback(server.stop)
+        half_put = HELLO + encode(Put(1, 1, 1000, [b"k"], [b"v" * 1000]))[:100]
+        for sent in (b"", HELLO[:1], HELLO[: len(HELLO) // 2], half_put):
+            _, writer = await asyncio.open_connection(*parse_address(server.address))
+            stack.callback(writer.close)
+            writer.write(sent)
+        async with DHTClient(timeout=HANG_S, unix=False) as client:
+            await client.connect(server.address, timeout=HANG_S)
+            assert await client.incr("n") == 1
 
 
 async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

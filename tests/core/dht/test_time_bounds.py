@@ -1,0 +1,195 @@
+"""The time bounds of the manual, in virtual time and with the default settings.
+
+The tests of a component derive their waits from its constants, so they still pass when a constant grows. Here the
+numbers are those of the manual.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import pkgutil
+import time
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+from cluster import CLOCK, LOST, Cluster
+from waiting import until
+
+from agi.core.dht import MemberStatus
+from agi.core.dht.node.lifecycle.process import ShutdownRequests
+from agi.core.dht.protocol.access import ADMIN, NODE, USER, Principal
+from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from agi.core.dht.redis.engine.endpoints import PortAddress, PortDirectory
+from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.security.admissions import Admission, Admissions
+from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
+from agi.core.dht.testing.network import SimIdentity
+from agi.core.dht.transport.shm_table import STALE_NS
+from lab.healthy import client_on, healthy_scenario
+
+DOCS = Path(__file__).parents[3] / "docs"
+STATED = {
+    "client.api.semaphores:TOGETHER_S": "that arrive within {ms} ms",
+    "client.api.semaphores:WAITER_LOCK_LEASE_MS": "semaphore's line by up to {s} s",
+    "client.cluster.liveness:SILENT_S": "on a version, fails over after {s} s",
+    "client.core.topology:REFRESH_S": "Clients report their calls every {s} s",
+    "client.queues.queue:GRACE_S": "`grace` seconds ({s} by default)",
+    "coordinator.locks:WAKE_S": "A frozen waiter delays the next by {s} s",
+    "integrations.base:RECONNECT_S": "only one call every {s} s tries the cluster",
+    "integrations.keyspace:RETRY_FOR_S": "Reads and writes are retried for {s} s",
+    "local_mode.standby:STANDBY_S": "stays on standby for {s} s",
+    "membership.agreement:FINISH_S": "the outcome of its vote after {s} s",
+    "membership.epochs:JOINERS_BRIEFLY_S": "need the joiner, the limit is {s} s",
+    "membership.joins:QUIET_S": "ask to join within {s} s",
+    "node.grpc.receipts:RECEIPT_TTL_MS": "any node, within {minutes} minutes",
+    "node.handlers.watch_relay:NO_QUORUM_TIMEOUT_S": "ends its watches after {s} seconds without a quorum",
+    "node.lifecycle.local_mode:CLIENT_EXIT_GRACE_S": "it gives its clients {s} s",
+    "node.stall:STALL_S": "its writes have not stalled for {s} s",
+    "protocol.laggards:AVOID_S": "scans avoid it for {s} s",
+    "protocol.registers.consensus:LOOK_WITHIN_S": "only within {s} s of when it was sent",
+    "protocol.registers.consensus:MOVE_AFTER_S": "Any other operation fails over after {s} s",
+    "protocol.registers.transactions:HEARTBEAT_TIMEOUT_MAX_S": "its longest so far (at most {s} s)",
+    "replica.acceptor:ABANDONED_S": "complete its round after {s} s",
+    "replica.chores:FINISH_S": "`close()` waits up to {s} s",
+    "replica.identity:TIME_KEPT_S": "the downtime plus up to {s} s",
+    "storage.host_lease:SILENT_S": "frozen or cut off for {s} s",
+    "transport.ucx_links:AWAITED_S": "fails to deliver a message within {s} s",
+    "watch.reconcile:SETTLE_S": "confirms a report within {s} s",
+    "watch.reconcile:UNCONFIRMED_REREAD_S": "the client reads again every {s} s",
+    "watch.reconcile:VERIFY_INTERVAL_S": "read at ALL, tried every {s} s",
+}
+"""The words in which the manual states each constant. docs/limits.md is generated, so it needs no entries."""
+
+
+def test_the_manual_states_the_durations_that_the_code_uses() -> None:
+    manual = " ".join(word for page in DOCS.glob("*.md") for word in page.read_text("utf-8").split())
+    missing = {}
+    for name, words in STATED.items():
+        seconds = pkgutil.resolve_name(f"agi.core.dht.{name}") / (1000 if name.endswith("_MS") else 1)
+        stated = words.format(s=f"{seconds:g}", ms=f"{seconds * 1000:g}", minutes=f"{seconds / 60:g}")
+        if stated not in manual:
+            missing[name] = stated
+    assert not missing, "change the constant, the manual and STATED together"
+
+
+def test_a_shared_memory_cache_goes_stale_within_half_a_second() -> None:
+    assert STALE_NS <= 0.5e9
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True], ids=["connected", "cut off from the admin's node"])
+@pytest.mark.parametrize(
+    "command", [RoleCommand("revoke", "ann"), RoleCommand("set", "agent", Role(read=("",)))], ids=lambda c: c.what
+)
+def test_a_role_change_reaches_every_open_connection_within_two_seconds(
+    command: RoleCommand, is_cut_off: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not is_cut_off:  # Gossip alone is too slow for a large cluster, but would hide a missing push in this one.
+        monkeypatch.setattr("agi.core.dht.node.auth.role_table.EXCHANGE_S", 3600)
+
+    async def main(sim: Any) -> None:
+        cluster = SimCluster(sim, healthy_scenario(sim.seed, 3 if is_cut_off else 8))
+        principals = cluster.network.principals
+        principals.update({name: Principal("dht", NODE, name) for name in cluster.scenario.nodes})
+        assert await cluster.wait_converged() is None
+
+        async def connect(name: str, role: str) -> Any:
+            principals[name] = Principal("dht", USER, name, (role,))
+            host = cluster.client_host(name)
+            host.boot(asyncio.Event().wait)
+            return host, await host.spawn(client_on(cluster, host))
+
+        def writable_nodes() -> set[str]:
+            return {
+                name
+                for name, node in cluster.running.items()
+                for session in node.sessions
+                if session.principal == principals["ann"] and session.permissions.writes(b"k")
+            }
+
+        host, admin = await connect("admin", ADMIN)
+        query = admin._core.live().query
+        await host.spawn(query("n1", "access", pack(RoleCommand("set", "agent", Role(("",), ("",))))))
+        await asyncio.sleep(10)
+        anns_host, ann = await connect("ann", "agent")
+        await anns_host.spawn(ann.status())  # It opens a link to every node.
+        assert writable_nodes() == cluster.running.keys()
+        if is_cut_off:
+            cluster.network.block([("n1", "n3"), ("n3", "n1")])
+            await asyncio.sleep(30)
+        change = host.spawn(query("n1", "access", pack(command)))
+        await until(lambda: not writable_nodes(), timeout_s=2)
+        await change
+        await host.spawn(admin.close())
+        await anns_host.spawn(ann.close())
+
+    with quiet_logs():
+        run_simulation(main, seed=1)
+
+
+async def test_a_connection_ends_within_a_second_after_its_certificate_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", CLOCK.monotonic)
+    admissions, ended = Admissions(SimIdentity(Principal("dht", NODE, "n0"))), []
+    expiry = time.time() + 0.1
+    admissions.add(Admission(lambda _: ended.append(time.time()), Principal("dht", USER, "ann", until=expiry)))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(admissions.keep(), 1.1)
+    assert ended and ended[0] > expiry
+
+
+@pytest.mark.parametrize("breaks_links", [True, False], ids=["killed", "power loss"])
+async def test_nodes_learn_of_a_death_within_ten_seconds_and_clients_one_poll_later(breaks_links: bool) -> None:
+    async with Cluster(8) as cluster:
+        heard: dict[str, MemberStatus] = {}
+        (await cluster.client()).on_member_status(heard.__setitem__)
+        await asyncio.sleep(3)
+        async with asyncio.timeout(10):
+            await cluster.down(7, noticed=breaks_links)
+            await until(lambda: {node.detector.status("n7") for node in cluster.living()} == {MemberStatus.DEAD})
+        await until(lambda: heard.get("n7") is MemberStatus.DEAD, timeout_s=3)
+
+
+@pytest.mark.parametrize("leaves", [False, True])
+async def test_a_signal_ends_a_start_immediately(leaves: bool) -> None:
+    shutdown = ShutdownRequests(leaves)
+    asyncio.get_running_loop().call_later(1, shutdown.signalled)
+    async with asyncio.timeout(1.1):
+        assert await shutdown.unless_ended(asyncio.Event().wait()) is None
+
+
+async def test_a_node_that_waits_for_its_peers_stops_immediately() -> None:
+    cluster = Cluster(2, formed=False)
+    cluster.rule(lambda src, dst, message: LOST)
+    async with cluster:
+        await asyncio.sleep(1)
+        node, began = cluster.node(0), CLOCK.monotonic()
+        assert not node.formed.is_set()
+        await node.stop(drain_s=30)
+        assert CLOCK.monotonic() - began < 0.1
+
+
+async def test_a_redis_port_that_is_cut_off_goes_down_within_twenty_seconds() -> None:
+    async with Cluster(3) as cluster:
+        client, down = await cluster.client(), asyncio.Event()
+        ports = PortDirectory("n0", PortAddress("n0", 6379), mock.AsyncMock(return_value=client))
+        advertising = asyncio.create_task(ports.advertise(down.set))
+        await asyncio.sleep(0.2)  # The worst moment is just after an announcement.
+        cluster.rule(lambda src, dst, message: LOST)
+        try:
+            await asyncio.wait_for(down.wait(), 20)
+        finally:
+            await cancel_all([advertising])
+
+
+@pytest.mark.parametrize("idle_s", [1, 4, 7, 10])
+async def test_a_committed_job_of_a_crashed_client_starts_within_twenty_seconds(idle_s: int) -> None:
+    async with Cluster(3) as cluster:
+        client, worker = await cluster.client(), await cluster.client()
+        queue = client.queue("jobs")
+        taking = asyncio.create_task(worker.queue("jobs").take(timeout=idle_s + 20))
+        await asyncio.sleep(idle_s)
+        with mock.patch.object(queue._adding, "relay", mock.AsyncMock()):
+            await client.transact(lambda _: queue.add(b"job"))
+            await client.close()
+        assert await taking is not None
