@@ -146,7 +146,7 @@ async def _connect(port: int) -> AsyncIterator[Calls]:
     import redis.asyncio as client_library
 
     async with client_library.RedisCluster(host=HOST, port=port, socket_timeout=CALL_TIMEOUT_S) as client:
-        yield Calls(get=client.get, put=client.set)
+        yield _standalone_calls(client, script="")  # Separate clients only get and put.
 
 
 def _pipelined(client: Any, plain: Calls, *, wait: bool = False) -> Calls:
