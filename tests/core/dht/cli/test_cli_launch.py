@@ -56,6 +56,18 @@ def start(helpers: Any, folder: Path, *arguments: str, **variables: str) -> subp
 
 
 @pytest.mark.heavy
+@pytest.mark.parametrize(
+    ("options", "variables", "seconds"),
+    [((), {}, 30), (("--set", "network.timeout_ms=2000"), {}, 2), ((), {"AGI_DHT_TIMEOUT": "7"}, 7)],
+)
+def test_tasks_get_a_longer_timeout_unless_the_user_chose_one(helpers, tmp_path, options, variables, seconds):
+    program = "from agi.core.dht import SyncDHTClient as C\nwith C.open() as client: print(client._core.timeout_s)"
+    launched = start(helpers, tmp_path, *options, "--", sys.executable, "-c", program, **variables)
+    said, notes = launched.communicate(timeout=WAIT_S)
+    assert launched.returncode == 0 and float(said) == seconds, notes
+
+
+@pytest.mark.heavy
 def test_program_finds_the_cluster_and_its_exit_code_is_propagated(helpers: Any, tmp_path: Path) -> None:
     launched = start(helpers, tmp_path, "--per-host", "2", "--json", "--", sys.executable, "-c", LOOK, "--port", "1")
     said, notes = launched.communicate(timeout=WAIT_S)

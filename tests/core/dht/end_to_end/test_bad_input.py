@@ -18,7 +18,6 @@ from process_harness import ANY_PORTS, NodeProcess, asking, held_ports, node, re
 from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.cluster import connections
 from agi.core.dht.errors import (
     ClonedNode,
     ConfigError,
@@ -335,7 +334,7 @@ async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: py
         assert str(caught.value) == said
         await until(lambda: running.events("hello_refused"), "it is logged")
         assert [line["error"] for line in running.events("hello_refused")] == [said]
-        monkeypatch.setattr(connections, "PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
+        monkeypatch.setattr("agi.core.dht.client.cluster.dialer.PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
         client = DHTClient()
         started = time.monotonic()
         with pytest.raises(ProtocolMismatch, match=f"speaks {PROTOCOL_VERSION}$"):

@@ -94,6 +94,7 @@ def test_documented_programs_run_in_order_twice(
     address = cluster.addresses[0]
     if page.name == "security.md":
         address = request.getfixturevalue("secured")
+    monkeypatch.setenv("AGI_DHT_CONNECT", address)
     for _ in range(2):
         paste(programs(page), address, f"localhost:{cluster.node(0).announced['redis_port']}")
 

@@ -33,7 +33,7 @@ from weakref import WeakValueDictionary
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.arguments import addresses_of
+from agi.core.dht.client.arguments import addresses_of, connect_timeout_s
 from agi.core.dht.client.cluster.local_mode import store_identity
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CHUNK, next_of, runner_of, unwrap
@@ -111,7 +111,9 @@ class SharedClient:
                     raise FolderUnusable(f"{directory_of(first)} was deleted, moved or replaced since it was opened")
                 client = SyncDHTClient(identity=identity)
                 try:
-                    client.connect(addresses, timeout=RECONNECT_TIMEOUT_S if self._failed else CONNECT_S)
+                    client.connect(
+                        addresses, timeout=RECONNECT_TIMEOUT_S if self._failed else connect_timeout_s(CONNECT_S)
+                    )
                 except BaseException as error:
                     client.close()
                     if isinstance(error, DHTError):

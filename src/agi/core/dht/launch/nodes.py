@@ -40,8 +40,9 @@ END_S = STOP_S + 5.0
 STOPPED_S = 5.0
 POLL_S = 0.5
 """How often to check whether a command that starts nodes, such as `srun` or `ssh`, has exited without output."""
-CONNECT_MAX = 16
-"""The maximum number of node addresses in AGI_DHT_CONNECT. Clients discover the other nodes from these."""
+CONNECT_MAX = 256
+"""The maximum number of node addresses in AGI_DHT_CONNECT. Every task connects to one of them first, so they
+share that load."""
 LINE_BYTES_MAX = 1 << 20
 
 

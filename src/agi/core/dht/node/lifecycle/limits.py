@@ -7,7 +7,7 @@ import os
 
 from agi.core.dht import system
 
-OPEN_FILES = 65_536
+OPEN_FILES = 1_048_576
 
 
 def open_files() -> int:
