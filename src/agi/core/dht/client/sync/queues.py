@@ -165,15 +165,16 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
         """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client. That
         thread takes inputs and yields results in turns, so that neither waits for all of the other."""
-        call, encoded = (
-            in_this_process(self._call),
-            (checked_job_body(self._codecs.encode_body(each)) for each in bodies),
-        )
+        call = in_this_process(self._call)
+        encoded = (checked_job_body(self._codecs.encode_body(each)) for each in bodies)
         try:
             while not window.is_finished:
                 until = time.monotonic() + SLICE_S
                 while window.wants_input and not (window.has_result and time.monotonic() > until):
-                    call(window.put(next(encoded, None)))
+                    if (body := next(encoded, None)) is None:
+                        call(window.end_input())
+                    elif window.add(body):
+                        call(window.submit())
                 until = time.monotonic() + SLICE_S
                 while not window.is_finished:
                     yield self._codecs.decode_result(call(window.next_result()))
