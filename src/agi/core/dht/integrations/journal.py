@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
@@ -34,6 +35,8 @@ more than this many groups of records (segments) that can be merged."""
 KEPT_SEGMENTS = 8
 """Compaction leaves this many of the newest groups of records (segments) unchanged, so that recent records stay cheap
 to read. It leaves fewer if they would fill half of the manifest."""
+COMPACT_EVERY = 32
+"""While a contended journal waits for its compaction, one in this many writers starts another, in case it failed."""
 CHUNK_BYTES = 1024 * 1024
 CHUNKS_PER_COMPACTION = 2
 """Compaction also starts when the mergeable segments would fill this many chunks, and merges at most that much."""
@@ -90,14 +93,19 @@ class Journal:
         else:
             runs = await self._store(records)
 
+        attempts = 0
+
         def added(head: JournalHead) -> None:
+            nonlocal attempts
+            attempts += 1
             head.runs += runs
             head.note = note(head.note) if note else head.note
 
         head = await self._change(added)
         try:
             if spans := _spans_to_compact(head.runs):
-                await self._compact(head, spans)
+                if attempts == 1 or _is_turn_to_compact(head.runs):
+                    await self._compact(head, spans)
             elif span := _span_to_index(head.runs):
                 await self._index(head, span)
         except DHTError as error:  # Do not raise: the records are stored, so a retry would append them twice.
@@ -370,6 +378,13 @@ def _span_to_index(runs: Sequence[RecordRun]) -> slice | None:
     while start and runs[start - 1].fits_index:
         start -= 1
     return slice(start, stop) if stop - start > UNINDEXED_SEGMENTS_MAX else None
+
+
+def _is_turn_to_compact(runs: Sequence[RecordRun]) -> bool:
+    """Returns whether the writer of the last segment should compact a contended journal. All writers that queue before
+    the compaction find it due, but only one can succeed."""
+    due_at = bisect_left(range(len(runs)), True, key=lambda count: bool(_spans_to_compact(runs[:count])))
+    return (len(runs) - due_at) % COMPACT_EVERY == 0
 
 
 def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
