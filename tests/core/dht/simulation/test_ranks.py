@@ -42,7 +42,7 @@ def test_a_backlog_of_handshakes_repeats_no_work():
 
 
 def test_without_notices_a_busy_node_is_taken_for_dead(monkeypatch):
-    monkeypatch.setattr(BusyNodes, "names", lambda self: [])
+    monkeypatch.setattr(BusyNodes, "delays", lambda self: {})
     assert simulate(CROWDED).errors["count", "OutcomeUnknown"]
 
 
@@ -121,3 +121,26 @@ def test_failover_takes_no_longer_than_documented(fault, is_linked):
         await client.close()
 
     on_cluster(8, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+def test_a_client_that_is_cut_off_from_a_busy_coordinator_fails_over(is_linked):
+    async def stay_busy(node):
+        while True:
+            node.busy.note_client(0.0)
+            node.busy.note_progress(node.clock.monotonic() - 0.1)
+            await asyncio.sleep(0.05)
+
+    async def rank(cluster, host):
+        busy = cluster.sim.hosts["n1"].spawn(stay_busy(cluster.running["n1"]))
+        async with default_client(cluster, host) as client:
+            cut = [("rank", "n1"), ("n1", "rank")]
+            cluster.network.block([] if is_linked else cut)
+            await client.connect(cluster.scenario.addresses[1])
+            cluster.network.block(cut)
+            for count in range(1, 40):
+                assert await client.incr("n") == count
+                await asyncio.sleep(0.5)
+        busy.cancel()
+
+    on_cluster(3, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))

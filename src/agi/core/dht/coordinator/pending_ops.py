@@ -6,10 +6,11 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Protocol, TypeAlias
 
 from agi.core.dht.protocol.registers.consensus import Done, Round, State
-from agi.core.dht.protocol.registers.fair_queue import WaitQueue
+from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
 from agi.core.dht.protocol.registers.transactions import Blocked
@@ -32,7 +33,7 @@ class PendingOp:
         newest_seen: the newest entry in the key's history when this operation was last found not to be in it, or None
             before the first check (`outcome` in protocol/registers/consensus.py).
         stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
-        queued_at: when it was queued behind other operations of its key, or infinity if there were none.
+        queued_at: when it entered its key's queue.
         answered: whether `answer` has been called. The operation stays in its queues, which skip it.
     """
 
@@ -154,6 +155,14 @@ class KeyRounds:
         self.backoff_timer: asyncio.TimerHandle | None = None
         self.wait_queue: WaitQueue[PendingOp] | None = None
         self.wait_queue_timer: asyncio.TimerHandle | None = None
+
+    def crowded_since(self) -> float | None:
+        """Returns when the longest-waiting operation arrived, or None if only a few are waiting."""
+        turns = self.wait_queue
+        if len(self.round_ops) + len(self.queue) < LONG_QUEUE and not (turns and turns.has_long_waits):
+            return None
+        firsts = (*self.round_ops, *islice(self.queue, 1), *islice(turns.writes() if turns else (), 1))
+        return min((pending.queued_at for pending in firsts), default=None)
 
 
 def ignore(result: OpResult) -> None:

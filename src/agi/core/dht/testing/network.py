@@ -224,10 +224,12 @@ class SimTransport(MemoryTransport):
         return found
 
     async def connect(self, address: str, handler: LinkHandler, timeout_s: float = CONNECT_TIMEOUT_S) -> Link:
+        began = self.network.now()
         await self._wait_in_backlog(address, timeout_s)
+        backlog_s = self.network.now() - began
         link = await super().connect(address, _owned(handler), timeout_s)
         assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
-        principals = self.network.principals
+        principals, link.other.backlog_s = self.network.principals, backlog_s
         link.principal, link.other.principal = principals.get(link.other._transport.host), principals.get(self.host)
         await self._yield()
         return link

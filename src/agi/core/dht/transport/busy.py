@@ -12,19 +12,24 @@ import contextlib
 import math
 from collections import deque
 
-from agi.core.dht.errors import Overloaded, TransportError
+import msgspec
+
+from agi.core.dht.errors import UNREADABLE, Overloaded, TransportError
 from agi.core.dht.protocol.access import BUSY
-from agi.core.dht.protocol.wire.messages import Query
+from agi.core.dht.protocol.wire.messages import Delays, Query
 from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peers
 
 NOTICE_EVERY_S, NOTICE_LASTS_S = 0.25, 0.75
 DELAY_S = 0.05
 """A node is busy if work waits this long for other work. The notice then precedes the first client's question."""
-BURST, BURST_S = 16, 1.0
-"""A node cannot see its listen backlog, so it also counts as busy if this many clients connect within this time."""
-_NOTICE = encode(Query(0, BUSY, 0))
+ITERATIONS = 3
+"""A handshake or a consensus round takes about this many event loop iterations."""
+BURST, BURST_S, BURST_DELAY_S = 16, 1.0, 0.1
+"""When this many clients connect within this time, a job is starting. Its ranks compete with the node and each other
+for the CPUs, so the node announces this delay before it has measured any."""
 
 
 class BusyNodes:
@@ -34,30 +39,33 @@ class BusyNodes:
         self._node_id = node_id
         self._peers = peers
         self._clock = clock
-        self._noticed_at: dict[str, float] = {}
+        self._notices: dict[str, tuple[float, Delays]] = {}
+        self._notified_at = -math.inf
+        self._longest = self._longest_before = Delays()
+        """The longest delays since the last notice, and in the interval before it."""
         self._arrivals: deque[float] = deque(maxlen=BURST)
         self._iteration_began: float | None = None
 
-    def names(self) -> list[str]:
-        """Returns the ids of the nodes that are busy now."""
+    def delays(self) -> dict[str, Delays]:
+        """Returns the nodes that are busy now, with their delays."""
         since = self._clock.monotonic() - NOTICE_LASTS_S
-        self._noticed_at = {name: at for name, at in self._noticed_at.items() if at > since}
-        return list(self._noticed_at)
+        self._notices = {name: notice for name, notice in self._notices.items() if notice[0] > since}
+        return {name: delays for name, (_, delays) in self._notices.items()}
 
-    def take_notice(self, node_id: str) -> None:
-        self._noticed_at[node_id] = self._clock.monotonic()
+    def take_notice(self, node_id: str, packed: bytes) -> None:
+        with contextlib.suppress(*UNREADABLE):  # The node then does not count as busy.
+            self._notices[node_id] = self._clock.monotonic(), msgpack_decoder(Delays)(packed)
 
     def note_progress(self, queued_at: float) -> None:
-        """Call this after finishing some work, while other work has been waiting since `queued_at`."""
-        if self._clock.monotonic() - queued_at >= DELAY_S:
-            self._notify()
+        """Call this after finishing a request, while another has been waiting since `queued_at`."""
+        self._note(0.0, self._clock.monotonic() - queued_at)
 
-    def note_client(self) -> None:
-        """Call this after a client's handshake."""
+    def note_client(self, backlog_s: float) -> None:
+        """Call this after a client's handshake, with `Link.backlog_s`."""
         self.note_messages()
         self._arrivals.append(now := self._clock.monotonic())
-        if len(self._arrivals) == BURST and now - self._arrivals[0] < BURST_S:
-            self._notify()
+        is_burst = len(self._arrivals) == BURST and now - self._arrivals[0] < BURST_S
+        self._note(max(backlog_s, BURST_DELAY_S * is_burst), BURST_DELAY_S * is_burst)
 
     def note_messages(self) -> None:
         """Call this every few messages. One event loop iteration reads all links, and no timer fires meanwhile."""
@@ -65,17 +73,37 @@ class BusyNodes:
             self._iteration_began = self._clock.monotonic()
             asyncio.get_running_loop().call_soon(self._end_iteration, self._iteration_began)
         else:
-            self.note_progress(self._iteration_began)
+            self._note_iteration(self._iteration_began)
 
     def _end_iteration(self, began: float) -> None:
         self._iteration_began = None
-        self.note_progress(began)
+        self._note_iteration(began)
 
-    def _notify(self) -> None:
-        if self._clock.monotonic() < self._noticed_at.get(self._node_id, -math.inf) + NOTICE_EVERY_S:
+    def _note_iteration(self, began: float) -> None:
+        took_s = self._clock.monotonic() - began
+        if took_s >= DELAY_S:
+            self._note(ITERATIONS * took_s, ITERATIONS * took_s)
+
+    def _note(self, link_s: float, reply_s: float) -> None:
+        if link_s < DELAY_S and reply_s < DELAY_S:
             return
-        self.take_notice(self._node_id)
+        quiet_s = self._clock.monotonic() - self._notified_at
+        if quiet_s > NOTICE_LASTS_S:
+            self._longest = self._longest_before = Delays()
+        self._longest = _longer(self._longest, Delays(link_s, reply_s))
+        if quiet_s >= NOTICE_EVERY_S:
+            self._notify(_longer(self._longest, self._longest_before))
+            self._longest_before, self._longest = self._longest, Delays()
+
+    def _notify(self, delays: Delays) -> None:
+        self._notified_at = self._clock.monotonic()
+        self._notices[self._node_id] = self._notified_at, delays
+        frame = encode(Query(0, BUSY, 0, msgspec.msgpack.encode(delays)))
         for peer in self._peers.connected.values():
             if peer.hello is not None and peer.hello.knows_busy_nodes:
                 with contextlib.suppress(TransportError, Overloaded):
-                    peer.send(_NOTICE)
+                    peer.send(frame)
+
+
+def _longer(one: Delays, other: Delays) -> Delays:
+    return Delays(max(one.link_s, other.link_s), max(one.reply_s, other.reply_s))

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from agi.core.dht.client.batching.batch import Batch
-from agi.core.dht.client.cluster.liveness import SILENT_S
+from agi.core.dht.client.cluster.liveness import SILENT_S, Liveness
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.errors import TimedOut
@@ -19,14 +19,16 @@ later, it might end with an unknown outcome."""
 class _LinkWait(NamedTuple):
     node_id: str
     avoid: Collection[str]
+    since: float
     until: float
 
 
 class LinkWaits:
     """The batches of one client that wait for a link. `connect` starts the handshakes that `cluster` needs."""
 
-    def __init__(self, cluster: ClusterView, connect: Callable[[], object]) -> None:
+    def __init__(self, cluster: ClusterView, liveness: Liveness, connect: Callable[[], object]) -> None:
         self._cluster = cluster
+        self._liveness = liveness
         self._connect = connect
         self.batches: dict[Batch, _LinkWait] = {}
 
@@ -47,7 +49,7 @@ class LinkWaits:
         parts = {name: batch if len(places) == 1 else batch.part(found) for name, found in places.items()}
         for name, part in parts.items():
             if name is not None:
-                self.batches[part] = _LinkWait(name, avoid, batch.deadline - min(REPLY_S, left_s / 4))
+                self.batches[part] = _LinkWait(name, avoid, now, batch.deadline - min(REPLY_S, left_s / 4))
         return parts.get(None)
 
     def release(self, now: float) -> list[tuple[Batch, Collection[str]]]:
@@ -56,7 +58,12 @@ class LinkWaits:
         for batch, wait in list(self.batches.items()):
             if wait.node_id not in self._cluster.linking:
                 released.append((batch, self.batches.pop(batch).avoid))
+            elif 2 * now >= wait.since + batch.deadline and self._is_unexplained(wait):  # Half of its time has passed.
+                released.append((batch, (*self.batches.pop(batch).avoid, wait.node_id)))
             elif now >= (batch.deadline if batch.prolonged else wait.until):
                 del self.batches[batch]
                 batch.fail(TimedOut(f"timed out waiting for the key's coordinator, {wait.node_id}, to accept a link"))
         return released
+
+    def _is_unexplained(self, wait: _LinkWait) -> bool:
+        return self._liveness.is_unexplained(self._cluster.nodes[wait.node_id], wait.since)

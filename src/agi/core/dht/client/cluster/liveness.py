@@ -6,8 +6,8 @@ announced that they are busy (transport/busy.py), much like an indirect probe in
 
 | the witness | the silent node |
 |---|---|
-| lists it | is busy. The client waits as long again as it has waited, and then asks again. |
-| does not list it | is gone: dead, hung or cut off. The question has cost no time. |
+| lists it, with a delay that explains the silence | is busy. The client waits, and asks again ever more rarely. |
+| does not | is gone: dead, hung or cut off. The question has cost no time. |
 | is silent too | is no worse than the others. The client waits, and asks more nodes. |
 """
 
@@ -23,7 +23,7 @@ from agi.core.dht.client.cluster.view import KEPT, ClusterView
 from agi.core.dht.client.ticker import Ticker
 from agi.core.dht.errors import Overloaded, TransportError
 from agi.core.dht.protocol.access import BUSY
-from agi.core.dht.protocol.wire.messages import Query, QueryReply
+from agi.core.dht.protocol.wire.messages import Delays, Query, QueryReply
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
 
@@ -31,6 +31,10 @@ SILENT_S, SILENT_WRITES = 0.25, 4
 """A node is gone after SILENT_S at the earliest, or SILENT_WRITES times the latency of a write or of the witness."""
 BUSY_S_MAX = 4.0
 """The longest that one answer of a witness is trusted."""
+DELAY_FACTOR = 3
+"""A silence this many times longer than the node's delays has another cause, such as a firewall or a partition."""
+STALLS_S_MAX = 2.0
+"""How long the client's own stalls can postpone a witness's verdict."""
 ANSWER_S_MAX = 10.0
 _heard = attrgetter("heard")
 
@@ -60,7 +64,7 @@ class Liveness:
         """Returns whether to give up on a node that has owed a reply or a handshake since `since`. Call it on every
         tick, because it also sends the questions."""
         half_s = self.silent_s / 2
-        quiet_since = max(since, node.heard, self._ticks.stalled_at)
+        quiet_since = max(since, node.heard)
         doubt_since = max(quiet_since + half_s, node.busy_until)
         if now < doubt_since:
             return False
@@ -68,15 +72,22 @@ class Liveness:
         witnesses = [other for other in others if other.hello.knows_busy_nodes]
         if not witnesses:
             expects_witness = not others and not self._cluster.linking <= {node.node_id}
-            return now >= doubt_since + half_s and not expects_witness
+            return now >= max(doubt_since, self._ticks.stalled_at + half_s) + half_s and not expects_witness
         self._doubted_at = now
-        self._quiet_since.setdefault(node.node_id, quiet_since)
+        self._quiet_since[node.node_id] = min(quiet_since, self._quiet_since.get(node.node_id, math.inf))
         # Questions become rarer, unless there is a new witness to ask in place of silent ones.
         has_new_witness = bool(self._questions) and max(witnesses, key=_heard) not in self._witnesses
         pause_s = half_s if has_new_witness else max(half_s, self._asked_at - doubt_since)
         if self._asked_at < doubt_since or now - self._asked_at >= pause_s:
             self._ask(witnesses, now)
-        return self._known_at >= doubt_since and now >= doubt_since + max(half_s, SILENT_WRITES * self._answer_s)
+        if self._known_at < doubt_since:
+            return False
+        awake_since = min(self._ticks.stalled_at + half_s, doubt_since + STALLS_S_MAX)
+        return now >= max(doubt_since, awake_since) + max(half_s, SILENT_WRITES * self._answer_s)
+
+    def is_unexplained(self, node: Remote, since: float) -> bool:
+        """Returns whether a witness has said since then that a node is not busy. It may be too early for `is_gone`."""
+        return self._known_at >= max(since, node.busy_until)
 
     def without_witness_s(self, now: float) -> float:
         """Returns how long a verdict has been pending because no witness answers."""
@@ -99,10 +110,14 @@ class Liveness:
             return False
         self._questions = {number: at for number, at in self._questions.items() if at > asked_at}
         self._known_at, self._answer_s = asked_at, now - asked_at
-        for name in msgpack_decoder(list[str])(reply.body) if reply.error is None else ():
-            if (node := self._cluster.nodes.get(name)) is not None:
-                waited_s = now - max(node.heard, self._quiet_since.get(name, now))
-                node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s)))
+        busy = msgpack_decoder(dict[str, Delays])(reply.body) if reply.error is None else {}
+        for name, delays in busy.items():
+            if (node := self._cluster.nodes.get(name)) is None or (node.silent and name not in self._quiet_since):
+                continue
+            waited_s = asked_at - max(node.heard, self._quiet_since.get(name, asked_at))
+            delay_s = delays.reply_s if node.links else delays.link_s
+            if delay_s and waited_s < SILENT_S + DELAY_FACTOR * (delay_s + self._answer_s):
+                node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s / 2)))
                 self._cluster.mark_heard(node)
         self._quiet_since.clear()
         for node, since in self._witnesses.items():  # Calls must not fail over to a node that is gone too.

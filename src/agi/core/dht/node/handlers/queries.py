@@ -103,11 +103,11 @@ class Queries:
             self._pubsub.publish(session, link, request)
             return
         if request.what == BUSY and session.kind == "node":
-            self._node.busy.take_notice(session.name)
+            self._node.busy.take_notice(session.name, request.key)
             return
         # Every client sends these two, so they take no task and do not count towards the limit.
         if request.what == BUSY or (request.what == "topology" and self._node.topology is not None):
-            answer = self._node.busy.names() if request.what == BUSY else self._poll(session, request)
+            answer = self._node.busy.delays() if request.what == BUSY else self._poll(session, request)
             if request.id:
                 session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(answer)))
             return
