@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 if TYPE_CHECKING:
     import asyncio
 
+    import uvloop
+
 _T = TypeVar("_T")
 ROCKSDB_HINT = ""
 """What else to tell a user whose rocksdict is installed but does not load."""
@@ -61,17 +63,28 @@ def _sigaction() -> tuple[Callable[..., int], Callable[[], object]]:
     return ctypes.PyDLL(None).sigaction, ctypes.c_uint64 * 64
 
 
-def new_event_loop() -> asyncio.AbstractEventLoop:
+def new_event_loop() -> uvloop.Loop:
     import uvloop
 
-    return uvloop.new_event_loop()
+    loop = uvloop.new_event_loop()
+    loop.set_exception_handler(_log_unless_abandoned_handshake)
+    return loop
+
+
+def _log_unless_abandoned_handshake(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """Logs the loop's unhandled errors, except that of a TLS handshake whose connect was cancelled. uvloop leaves it in
+    a private future, which no caller can retrieve."""
+    error = context.get("exception")
+    trace = error.__traceback__ if isinstance(error, OSError) and "future" in context else None
+    if trace is None or not trace.tb_frame.f_code.co_name.endswith("SSLProtocol._on_handshake_complete"):
+        loop.default_exception_handler(context)
 
 
 def run(work: Coroutine[Any, Any, _T]) -> _T:
     """Like `asyncio.run`, with the system's best event loop."""
     import uvloop
 
-    return uvloop.run(work)
+    return uvloop.run(work, loop_factory=new_event_loop)
 
 
 def on_signal(loop: asyncio.AbstractEventLoop, number: int, handler: Callable[[], object]) -> None:
