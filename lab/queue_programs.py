@@ -39,7 +39,7 @@ FEATURES = (
     *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
     *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
 )
-RARE_FEATURES = ("burst", "many schedules", "sparse")
+RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit")
 """These are chosen less often, because they take longer to simulate or leave few calls."""
 PROGRAM_S, CHECK_S = 30.0, 0.05
 TRIES = 2
@@ -157,6 +157,13 @@ class QueueProgram:
         until, waiting_max = self._sim.now + PROGRAM_S, rng.choice((1, 5, 50))
         if "burst" in self._features and rng.random() < 0.5:  # Each of its calls then finds that the queue is new.
             await self._submit_burst(queue)
+        if "late limit" in self._features:  # A job that has started without a ticket must count.
+            await self._send(queue, [PlannedJob("", 2.5)], 0)
+            await asyncio.sleep(START_S)
+            await self._limit(queue, 1, None)
+            await asyncio.sleep(2 * SLACK_S)
+            await self._send(queue, [PlannedJob("", 0) for _ in range(3)], 0)
+            await asyncio.sleep(START_S)
         while self._sim.now < until:
             if chosen and rng.random() < 0.5:
                 await rng.choice(chosen)(queue)
@@ -257,6 +264,9 @@ class QueueProgram:
     async def _set_limits(self, queue: Queue) -> None:
         running = self._rng.choice((None, 1, 1, 2, 5)) if "running" in self._features else None
         rate = self._rng.choice((None, 1 / 3600, 0.5, 0.5, 5, 100)) if "rate" in self._features else None
+        await self._limit(queue, running, rate)
+
+    async def _limit(self, queue: Queue, running: int | None, rate: float | None) -> None:
         self._note(f"set_limits(running={running}, per_second={rate})")
         self._reference.changing(self._sim.now, running=running or math.inf, interval_s=1 / (rate or math.inf))
         await queue.set_limits(running=running, per_second=rate)

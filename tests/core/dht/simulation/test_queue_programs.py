@@ -48,7 +48,7 @@ MUTANTS = {
         "counts_stray_thread",
         lambda *_: False,
     ),
-    "earlier-jobs-do-not-count": ("running", "running", Admission, "_taken", lambda _: {}),
+    "earlier-jobs-do-not-count": ("late limit", "running", Admission, "_taken", lambda _: {}),
     "rate-is-ignored": ("rate", "rate", Tickets, "next_start_ms", lambda _, limits, now_ms: now_ms),
     "changes-are-not-published": ("rate,pause", "stalled", Lanes, "publish", mock.AsyncMock()),
     "one-worker-is-woken": ("block,sparse", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
@@ -63,5 +63,5 @@ MUTANTS = {
 def test_a_queue_that_breaks_a_rule_is_caught(name: str) -> None:
     features, kind, owner, attribute, mutant = MUTANTS[name]
     with mock.patch.object(owner, attribute, mutant):
-        reports = (run_program(seed, features.split(",")) for seed in range(1, 20))
+        reports = (run_program(seed, features.split(",")) for seed in range(1, 50))
         assert any(finding.check == kind for report in reports for finding in report.findings)
