@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import random
 from typing import Any
 
 import pytest
@@ -22,6 +23,7 @@ from agi.core.dht.node.lifecycle.leave import leave_on_request
 from agi.core.dht.observability.cluster_state import ClusterState, remedies, summarize, verdict_of
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreVote
 from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 
@@ -101,6 +103,28 @@ def test_a_cluster_that_forms_with_an_older_node_has_no_labels() -> None:
 def test_a_restored_cluster_has_the_labels_of_its_backup(racks: list[str]) -> None:
     members = [Member(f"n{i}", f"old{i}", f"old:{i + 1}", rack=rack) for i, rack in enumerate(racks)]
     assert first_vote(1, Topology.first("dht", 3, 8, "xxh3", members)) == racks
+
+
+@pytest.mark.parametrize("labels", [{}, {"dht.node.rack": "old", "dht.node.zone": "old"}])
+async def test_restored_nodes_ignore_their_configured_racks_and_zones(labels: dict[str, str]) -> None:
+    async with Cluster(4, formed=False, settings=labels) as cluster:
+        await cluster.connected()
+        await (await filled(cluster)).close()
+        before = cluster.node(0).known_topology
+        for i in range(4):
+            await cluster.down(i)
+            await cluster.stores[i].open()
+            await Ledger(cluster.stores[i]).restore(random.Random(i))
+        cluster._per_node = {i: {"dht.node.rack": f"machine{i}", "dht.node.zone": "new"} for i in range(4)}
+        with capture_logs() as logs:
+            for i in range(4):
+                await cluster.up(i, wait=False)
+            await until(lambda: all(node.topology for node in cluster.living()))
+        await cluster.connected()
+        after = cluster.node(0).known_topology
+        assert [(m.rack, m.zone) for m in after.members] == [(m.rack, m.zone) for m in before.members]
+        assert [line["setting"] for line in logs if line["event"] == "label_ignored"] == ["node.rack", "node.zone"] * 4
+        assert after.origin != before.origin and await readable(await cluster.client())
 
 
 async def test_nodes_that_arrive_together_join_in_one_transition_despite_a_bad_one() -> None:

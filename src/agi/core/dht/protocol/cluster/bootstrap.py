@@ -225,9 +225,9 @@ class Bootstrap:
             members.append(Member(hello.name, hello.disk_id, hello.address, hello.weight, hello.rack, hello.zone))
         if self._restored is None:
             return members
-        # Restored data is placed by the backup's host labels, wherever the nodes run now.
-        labels = {member.node_id: member.rack for member in self._restored.members if member.has_host_label}
-        return [msgspec.structs.replace(m, rack=m.rack or labels.get(m.node_id, "")) for m in members]
+        # Restored data is placed by the backup's racks and zones, wherever the nodes run now.
+        pairs = ((member, self._restored.by_id.get(member.node_id, member)) for member in members)
+        return [msgspec.structs.replace(now, rack=before.rack, zone=before.zone) for now, before in pairs]
 
     def _founders(self) -> list[Member]:
         """Returns the members of the first topology. They get host labels (T15) unless an older node takes part, which
@@ -310,10 +310,7 @@ class Bootstrap:
         """Returns how the discovered nodes differ from the backup's members in anything that affects key placement, or
         None if they match."""
         lost = self._lost(before)
-        wanted, found = (
-            {(m.node_id, m.weight, m.rack, m.zone) for m in each}
-            for each in (before.members, [*self._members(), *lost])
-        )
+        wanted, found = ({(m.node_id, m.weight) for m in each} for each in (before.members, [*self._members(), *lost]))
         if missing := sorted(before.by_id.keys() - {name for name, *_ in found}):
             return NotYet(
                 f"waiting for {_listed(missing)}, whose data belongs to the backup too. If the copy of {missing[0]} is "
@@ -324,7 +321,7 @@ class Bootstrap:
             other = sorted({name for name, *_ in wanted ^ found})
             return _refused(
                 f"{_listed(other)}: not as in the backup. A restored cluster must start with exactly the backup's "
-                "nodes, with the same weights, racks and zones; add other nodes afterwards"
+                "nodes, with the same weights; add other nodes afterwards"
             )
         left = before.by_id.keys() - {member.node_id for member in lost}
         if lost and (least_spare(before.ring(), frozenset(left)) < 0 or not has_quorum(before.voters, left)):
