@@ -10,7 +10,9 @@ import pytest
 from waiting import NEVER_S, blocking_until
 
 from agi.core.dht import system
-from agi.core.dht.errors import FolderUnusable
+from agi.core.dht.errors import ConnectFailed, FolderUnusable
+from agi.core.dht.local_mode.autostart import find_or_start_node
+from agi.core.dht.local_mode.lock_files import is_read_only, record_holder, starting
 from agi.core.dht.storage import host_lease
 from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.host_lease import SILENT_S, VALID_S, HostLease
@@ -74,6 +76,20 @@ def test_a_crash_on_this_host_costs_no_wait(site: Site) -> None:
     site.acquire("shared")
     Engine(site.shared, MIB).close()
     assert site.now == 0 and not site.files()
+
+
+def test_a_reader_does_not_wait_for_a_lease(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    Engine(site.shared, MIB).close()
+    site.acquire("crashed")
+    record_holder(str(site.shared), address="127.0.0.1:1")
+    monkeypatch.setattr(system, "may_write", lambda _: False)
+    assert is_read_only(str(site.shared)) and site.now == 0
+
+
+def test_a_start_that_times_out_names_the_lease(site: Site) -> None:
+    site.acquire("crashed")
+    with starting(str(site.shared), 0), pytest.raises(ConnectFailed, match=r"lease dht\.lease\.1, which takes 10 s"):
+        find_or_start_node(str(site.shared), 0)
 
 
 def test_a_silent_host_is_displaced_after_ten_seconds(site: Site) -> None:

@@ -33,7 +33,7 @@ from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage import retire
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
-from agi.core.dht.storage.host_lease import has_foreign_lease
+from agi.core.dht.storage.host_lease import has_foreign_lease, lease_note
 
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
@@ -56,6 +56,7 @@ def find_or_start_node(directory: str, timeout_s: float = START_S, *, again: boo
     if again and not has_store(directory):
         raise FolderUnusable(f"{directory} was deleted or moved while it was in use")
     until = system.boottime() + timeout_s  # freezegun fakes `time.monotonic`, but only for some callers.
+    note = lease_note(Path(directory))
     try:
         with _restore_on_error(directory) as before, starting(directory, timeout_s) as first:
             if listener(directory) is not None:  # Another client started it first.
@@ -68,6 +69,8 @@ def find_or_start_node(directory: str, timeout_s: float = START_S, *, again: boo
             if addresses != _socket(directory):  # The directory belongs to a cluster, so no local node was started.
                 _remove_new_files(directory, (LOG, LOCK), before)
             return addresses
+    except ConnectFailed as error:
+        raise ConnectFailed(error.message + note) from None
     except OSError as error:
         message = f"cannot open {directory}: {error.strerror or error}"
         if error.errno in (errno.ENOSPC, errno.EDQUOT):

@@ -18,7 +18,7 @@ from typing import Any
 
 from agi.core.dht import system
 from agi.core.dht.local_mode.sharing import share
-from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.dir_lock import is_locked
 from agi.core.dht.storage.files import is_database_file, is_system_file
 
 SOCKET = "dht.sock"
@@ -98,7 +98,8 @@ def is_read_only(directory: str) -> bool:
     if not os.access(Path(directory, "CURRENT"), os.R_OK) or listener(directory) is not None:
         return False
     # A node that is starting may be about to share its files, and one with an address can be reached there.
-    return not ((writable or "address" in holder_of(directory)) and in_use(Path(directory)))
+    # A reader cannot damage the store, so it does not wait for another host's lease.
+    return not ((writable or "address" in holder_of(directory)) and is_locked(Path(directory)))
 
 
 @contextlib.contextmanager

@@ -13,11 +13,15 @@ from agi.core.dht.storage.host_lease import is_held_elsewhere
 def in_use(directory: Path) -> bool:
     """Whether another process, on this host or another, has the store open. If the lock is free but another host has
     left a lease, this blocks until that is renewed or expires (storage/host_lease.py)."""
-    with contextlib.suppress(OSError):  # Either there is no store yet, or opening it will report the error.
-        if system.is_locked(directory / "LOCK"):
-            return True
     with contextlib.suppress(OSError):
-        return is_held_elsewhere(directory)
+        return is_locked(directory) or is_held_elsewhere(directory)
+    return False
+
+
+def is_locked(directory: Path) -> bool:
+    """Whether another process holds the store's lock. Never waits, but may miss a process on another host."""
+    with contextlib.suppress(OSError):  # Either there is no store yet, or opening it will report the error.
+        return system.is_locked(directory / "LOCK")
     return False
 
 

@@ -101,6 +101,16 @@ def has_foreign_lease(directory: Path) -> bool:
         return False
 
 
+def lease_note(directory: Path) -> str:
+    """Returns a suffix for timeout errors that names another host's lease, if any. Call it before opening the
+    directory, because the wait outlasts the lease file."""
+    with contextlib.suppress(OSError):
+        if lease := max(_foreign_leases(directory), default=None):
+            name, wait_s = _path(directory, lease.number).name, SILENT_S + VALID_S
+            return f" ({lease.holder} left the lease {name}, which takes {wait_s:g} s to expire)"
+    return ""
+
+
 class HostLease:
     """This process's lease on a directory, which a thread renews until it is released. Any thread may use it.
 
