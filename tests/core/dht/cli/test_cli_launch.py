@@ -61,7 +61,7 @@ def start(helpers: Any, folder: Path, *arguments: str, **variables: str) -> subp
     [((), {}, 30), (("--set", "network.timeout_ms=2000"), {}, 2), ((), {"AGI_DHT_TIMEOUT": "7"}, 7)],
 )
 def test_tasks_get_a_longer_timeout_unless_the_user_chose_one(helpers, tmp_path, options, variables, seconds):
-    program = "from agi.core.dht import SyncDHTClient as C\nwith C.open() as client: print(client._core.timeout_s)"
+    program = "from agi.core.dht import SyncDHTClient as C\nwith C() as c: c.connect(); print(c._core.timeout_s)"
     launched = start(helpers, tmp_path, *options, "--", sys.executable, "-c", program, **variables)
     said, notes = launched.communicate(timeout=WAIT_S)
     assert launched.returncode == 0 and float(said) == seconds, notes
@@ -366,3 +366,15 @@ def test_invalid_arguments_are_refused_before_a_node_starts(run_cli: Any, monkey
     ):
         refused = run_cli("launch", *arguments)
         assert refused.code == code and refused.err.startswith(f"error: {error}"), refused
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("has_home", [True, False])
+def test_hosts_without_a_node_get_the_identity_in_the_home_directory(helpers, tmp_path, has_home):
+    home = tmp_path / "home"
+    (home.mkdir if has_home else home.touch)()
+    script = f"echo $AGI_DHT_IDENTITY; HOME={tmp_path} {shlex.join(helpers.command('put', 'k', 'v'))}"
+    launched = start(helpers, tmp_path, "--max-hosts", "1", "--", "sh", "-c", script, HOME=str(home))
+    out, err = launched.communicate(timeout=WAIT_S)
+    assert launched.returncode == 0 and out.startswith(str(home)) == has_home, err
+    assert ("hosts without a node cannot connect" in err) != has_home
