@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import select
 import time
+from unittest import mock
 
 import pytest
 from waiting import HANG_S, NEVER_S
@@ -87,6 +89,22 @@ def test_members_that_do_not_exit_are_stopped(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(nodes, "END_S", 0.1)
     monkeypatch.setattr(nodes, "STOPPED_S", 0.1)
     began = time.monotonic()
-    with start(f"exec sleep {NEVER_S:.0f}", "trap '' TERM; while :; do sleep 0.01; done"):
-        pass
+    with start(f"exec sleep {NEVER_S:.0f}", "trap '' TERM; while :; do sleep 0.01; done") as members:
+        members._has_started_nodes = True
     assert time.monotonic() - began < HANG_S
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_hung_login_is_killed_with_its_children(interrupted: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(nodes, "END_S", NEVER_S)
+    members = start(f"sleep {2 * HANG_S:.0f} & echo; wait")
+    with os.fdopen(os.dup(members._read_fd), "rb", buffering=0) as pipe:
+        pipe.readline()
+        if interrupted:
+            monkeypatch.setattr(members, "_all_ended", mock.Mock(side_effect=[KeyboardInterrupt, True]))
+            with pytest.raises(KeyboardInterrupt):
+                members.end()
+        else:
+            members.end()
+        assert members._starters[0].wait(HANG_S) < 0
+        assert select.select([pipe], [], [], HANG_S)[0] and pipe.read() == b""

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import os
 import shlex
+import signal
 import subprocess
 import sys
 import time
@@ -21,6 +22,7 @@ from typing import Self
 
 import msgspec
 
+from agi.core.dht import system
 from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch.hosts import LaunchPlan
@@ -57,6 +59,7 @@ class LaunchedNodes:
     def __init__(self, places: LaunchPlan, order: LaunchCommand) -> None:
         self.members: list[MemberPlace] = []
         self._places = places
+        self._has_started_nodes = False
         self._logs, self._is_open = order.logs, order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
@@ -107,6 +110,7 @@ class LaunchedNodes:
             if warning := self._stored.check_hosts(self.members):
                 sys.stderr.write(f"{warning}\n")
             certificates, zones = self._certificates(), self._stored.zones(self.members, self._places.zones)
+            self._has_started_nodes = True
             for starter in self._starters:
                 _send(starter, Members(self.cluster, self.members, certificates, zones))
             names = [place.node_id for place in self.members]
@@ -151,23 +155,33 @@ class LaunchedNodes:
                     left.discard(json_decoder(NodeFailed)(line).rank)
 
     def end(self) -> None:
-        """Stops all nodes and waits for them to exit."""
+        """Stops all nodes and waits for them to exit. If it is interrupted, it kills the commands that started them."""
+        # Without nodes there is nothing to save, and the commands only need to pass on their last errors.
+        end_s, stopped_s = (END_S, STOPPED_S) if self._has_started_nodes else (POLL_S, POLL_S)
+        try:
+            for starter in self._starters:
+                assert starter.stdin is not None
+                with contextlib.suppress(OSError):  # The starter may have exited already.
+                    starter.stdin.close()
+            if not self._all_ended(end_s):
+                for starter in self._starters:
+                    starter.terminate()  # `srun` then cancels its step.
+                self._all_ended(stopped_s)
+        finally:
+            self._kill_starters()
+            if self._read_fd >= 0:
+                os.close(self._read_fd)
+                self._read_fd = -1
+                if self._directory is not None:
+                    self._directory.close()
+
+    def _kill_starters(self) -> None:
+        """Kills whole process groups, because children such as ssh's ProxyCommand ignore SIGTERM too."""
         for starter in self._starters:
-            assert starter.stdin is not None
-            with contextlib.suppress(OSError):  # The starter may have exited already.
-                starter.stdin.close()
-        if not self._all_ended(END_S):
-            for starter in self._starters:
-                starter.terminate()
-        if not self._all_ended(STOPPED_S):
-            for starter in self._starters:
-                starter.kill()
-                starter.wait()
-        if self._read_fd >= 0:
-            os.close(self._read_fd)
-            self._read_fd = -1
-            if self._directory is not None:
-                self._directory.close()
+            if starter.poll() is None:
+                with contextlib.suppress(OSError):  # It has just exited.
+                    system.signal_group(starter.pid, signal.SIGKILL)
+        self._all_ended(STOPPED_S)
 
     def _all_ended(self, within_s: float) -> bool:
         deadline = time.monotonic() + within_s
