@@ -98,6 +98,19 @@ def test_a_malformed_list_is_refused(text: str) -> None:
         hosts_named(text)
 
 
+@pytest.mark.parametrize("text", ["n1:4:ib0", "n1:ib0", "fe80:abcd", "n1 2 n2", "n1 n2 2", "n1 4 q@n1 0\nn2 4 q@n2 0"])
+def test_no_host_is_invented_or_dropped(text: str) -> None:
+    with pytest.raises(ConfigError, match="; got '"):
+        hosts_named(text)
+
+
+@pytest.mark.parametrize("row", ["n1 2 n2", "n1 4 all.q 0", "n1 4 all.q@n1 1"])
+def test_unknown_columns_of_a_host_file_get_a_warning(row: str, tmp_path: Path, capsys) -> None:
+    (tmp_path / "hosts").write_text(row)
+    assert hosts_named(str(tmp_path / "hosts")) == ["n1"]
+    assert ("using only the host n1" in capsys.readouterr().err) == ("@" not in row)
+
+
 def test_a_missing_host_file_is_named(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"cannot read .*hosts: No such file"):
         hosts_named(f"{tmp_path}/hosts")

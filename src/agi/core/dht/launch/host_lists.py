@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import re
+import sys
 from pathlib import Path
 
 from agi.core.dht.errors import ConfigError
@@ -12,6 +13,7 @@ from agi.core.dht.runtime.byte_order_mark import without_byte_order_mark
 
 _HOST = re.compile(r"\w[\w.-]*")
 _SLOTS = re.compile(r"^\d+\*|:\d+$")
+_SLOT_COUNT = re.compile(r"[1-9]\d*")
 _OPTION = re.compile(r"\s[\w-]+\s*=\s*\S*")
 _COMMA = re.compile(r",(?![^\[]*\])")
 """A comma outside of brackets."""
@@ -22,7 +24,7 @@ def hosts_named(text: str) -> list[str]:
     """Parses the value of --hosts, which is a list or the path of a host file. Raises ConfigError."""
     try:
         lines = without_byte_order_mark(Path(text).read_bytes()).splitlines()
-        names = [name for line in lines for name in _hosts_in(line.partition(b"#")[0].decode(errors="replace"))]
+        names = [name for line in lines for name in _hosts_in_row(line.partition(b"#")[0].decode(errors="replace"))]
     except OSError as error:
         if "/" in text or isinstance(error, PermissionError):
             raise ConfigError(f"--hosts: cannot read {text}: {error.strerror}") from None
@@ -59,12 +61,33 @@ def _expand_pattern(pattern: str) -> list[str]:
     return ["".join(each) for each in itertools.product(*choices)]
 
 
-def _hosts_in(line: str) -> list[str]:
-    """Returns the hosts on one line, without their slot counts and options."""
-    words = _COMMA.sub(" ", _OPTION.sub("", line)).split()
-    if len(words) > 1 and words[1].isdigit():
-        # LSF alternates hosts and their slots. Grid Engine writes one host, its slots, the queue and more.
-        alternates = len(words) % 2 == 0 and all(map(str.isdigit, words[1::2])) and "@" not in line
-        words = [words[0], *(word for word in words[2::2] if alternates and not word.isdigit())]
-    entries = [entry for word in words for entry in re.split(r":(?=\d+\*|[A-Za-z])", word)]  # `bjobs`: 4*n1:4*n2
+def _hosts_in_row(line: str) -> list[str]:
+    """Returns the hosts on one line of a file. Grid Engine writes one host, its slots, QUEUE@HOST and more."""
+    words = _words(line)
+    if len(words) > 1 and words[1].isdigit() and not _alternates(words):
+        if len(words) > 2 and "@" not in words[2]:
+            sys.stderr.write(f"warning: --hosts: using only the host {words[0]} from the line {line.strip()!r}\n")
+        return _hosts_in(words[0])
+    return _hosts_in(line)
+
+
+def _hosts_in(text: str) -> list[str]:
+    """Returns the hosts in a list, without their slot counts and options. Raises ConfigError."""
+    words = _words(text)
+    if _alternates(words):
+        words = words[::2]
+    elif any(map(str.isdigit, words[1:])):
+        raise ConfigError(f"--hosts must give a slot count for every host or for none; got {text.strip()!r}")
+    # Colons separate hosts only in the form of `bjobs`, 4*n1:n2. Elsewhere they may precede an interface.
+    entries = [entry for word in words for entry in (re.split(r":(?!\d+(?::|$))", word) if "*" in word else [word])]
     return [name for entry in entries for name in _expand_pattern(_SLOTS.sub("", entry))]
+
+
+def _words(text: str) -> list[str]:
+    return _COMMA.sub(" ", _OPTION.sub("", text)).split()
+
+
+def _alternates(words: list[str]) -> bool:
+    """Whether every host is followed by its slot count, as LSF writes them."""
+    are_hosts = not any(word.isdigit() or "@" in word for word in words[::2])
+    return len(words) % 2 == 0 and are_hosts and all(map(_SLOT_COUNT.fullmatch, words[1::2]))
