@@ -197,7 +197,7 @@ def test_a_store_without_write_permission_opens_read_only(
         return real(path, mode) and not (denied and mode & os.W_OK)
 
     monkeypatch.setattr(os, "access", access)
-    monkeypatch.setattr(lock_files, "in_use", lambda _: protected == "directory in use")
+    monkeypatch.setattr(lock_files, "is_locked", lambda _: protected == "directory in use")
     with SyncDHTClient.open(store) as client:
         assert client.get("k:plain") == b"1"
         with pytest.raises(ReadOnly, match="may not write"):
