@@ -74,7 +74,7 @@ MUTANTS = (
         Profile.CHAOS,
         seed=16,
     ),
-    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=56),
+    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=31),
     Mutant(
         "superseded-counts",
         "V2: superseded is not an acknowledgement",
