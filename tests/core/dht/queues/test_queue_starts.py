@@ -101,3 +101,13 @@ async def test_pausing_a_queue_that_does_not_exist_says_so(caplog: pytest.LogCap
         for name in ("jobs", "typo"):
             await client.queue(name).pause()
             assert await client.queue(name).is_paused() and ("does not exist" in caplog.text) == (name == "typo")
+
+
+@in_virtual_time()
+async def test_tasks_that_lose_a_race_do_not_overtake_the_due_jobs_of_that_lane(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs")
+    await queue.submit_many([b"low"] * 3, priority="low")
+    await queue.submit_many([b"high"] * 3, priority="high", delay=1)
+    await queue.submit(b"high", priority="high")
+    await asyncio.sleep(2)
+    assert [job.body for job in await asyncio.gather(*(queue.take() for _ in range(4)))] == [b"high"] * 4
