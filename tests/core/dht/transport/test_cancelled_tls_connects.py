@@ -18,14 +18,17 @@ from agi.core.dht.transport.native import NativeTransport
 pytestmark = [pytest.mark.real_time, pytest.mark.posix]
 
 
-async def cancel_connect(wire: NativeTransport, turns: int) -> None:
+async def cancel_connect(wire: NativeTransport, turns: int, resets: bool) -> None:
     with socket.create_server(("127.0.0.1", 0)) as server, contextlib.ExitStack() as accepted:
         server.setblocking(False)
         task = asyncio.create_task(wire.connect(f"127.0.0.1:{server.getsockname()[1]}", NullLinkHandler()))
-        for _ in range(turns):
+        for turn in range(turns):
             await asyncio.sleep(0)
             with contextlib.suppress(OSError):
-                accepted.enter_context(server.accept()[0]).shutdown(socket.SHUT_WR)
+                if not resets:
+                    accepted.enter_context(server.accept()[0]).shutdown(socket.SHUT_WR)
+                elif turn == turns // 2:
+                    server.close()
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
 
@@ -34,7 +37,8 @@ def test_only_the_errors_of_other_futures_are_logged(tmp_path: Path, caplog: pyt
     async def main() -> None:
         wire = NativeTransport(identity=Certificates(tmp_path).user("client"))
         for turns in range(10):
-            await cancel_connect(wire, turns)
+            for resets in (False, True):
+                await cancel_connect(wire, turns, resets)
         gc.collect()
         asyncio.get_running_loop().create_future().set_exception(ConnectionResetError("another"))
 

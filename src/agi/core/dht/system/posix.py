@@ -75,9 +75,13 @@ def _log_unless_abandoned_handshake(loop: asyncio.AbstractEventLoop, context: di
     """Logs the loop's unhandled errors, except that of a TLS handshake whose connect was cancelled. uvloop leaves it in
     a private future, which no caller can retrieve."""
     error = context.get("exception")
-    trace = error.__traceback__ if isinstance(error, OSError) and "future" in context else None
-    if trace is None or not trace.tb_frame.f_code.co_name.endswith("SSLProtocol._on_handshake_complete"):
-        loop.default_exception_handler(context)
+    if isinstance(error, OSError) and "future" in context:
+        if (trace := error.__traceback__) is None:  # No Python code has raised it.
+            if error.errno in (errno.ECONNRESET, errno.EPIPE):
+                return
+        elif trace.tb_frame.f_code.co_name.endswith("SSLProtocol._on_handshake_complete"):
+            return
+    loop.default_exception_handler(context)
 
 
 def run(work: Coroutine[Any, Any, _T]) -> _T:
