@@ -144,3 +144,14 @@ def test_a_client_that_is_cut_off_from_a_busy_coordinator_fails_over(is_linked):
         busy.cancel()
 
     on_cluster(3, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+
+
+def test_scans_that_busy_replicas_refuse_are_retried_until_the_deadline(monkeypatch):
+    async def rank(cluster, host):
+        async with default_client(cluster, host, 30) as client:
+            await client.connect(list(cluster.scenario.addresses))
+            monkeypatch.setattr("agi.core.dht.node.handlers.replica_requests.REPLICA_SCANS_MAX", 0)
+            asyncio.get_running_loop().call_later(10, monkeypatch.undo)
+            assert await client.scan() == [] and cluster.sim.now > 10
+
+    on_cluster(4, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))

@@ -89,6 +89,10 @@ class Liveness:
         """Returns whether a witness has said since then that a node is not busy. It may be too early for `is_gone`."""
         return self._known_at >= max(since, node.busy_until)
 
+    def suspects_outage(self, now: float) -> bool:
+        """Returns whether a linked node is gone, or is silent together with all witnesses."""
+        return self._cluster.answering < len(self._cluster.up) or self.without_witness_s(now) > self.silent_s
+
     def without_witness_s(self, now: float) -> float:
         """Returns how long a verdict has been pending because no witness answers."""
         return now - min(self._questions.values(), default=now) if now < self._doubted_at + SILENT_S else 0.0
