@@ -185,7 +185,8 @@ dht:
     timeout_ms: 2000
 
     # How many times a client retries after a retryable error, within its timeout. A put with an unknown outcome is
-    # retried only if the caller opts in. (integer, 0 to 10) [retries]
+    # retried only if the caller opts in. Unless this is 0, Overloaded is retried until the timeout. (integer, 0 to
+    # 10) [retries]
     retry_count: 3
 
     # The number of connections to each peer. The first carries small messages, and values of 128 KiB or more use the
