@@ -151,3 +151,12 @@ def test_a_process_that_exits_cancels_the_jobs_of_its_map(main: str, tmp_path: P
         worker.join()
         assert (ended.returncode, ended.stderr.decode()) == (0, "")
         assert {job.state for job in queue.jobs()} == {"cancelled"}
+
+
+@in_virtual_time()
+async def test_the_loop_may_change_the_container_that_map_was_given(cluster: Cluster) -> None:
+    async with working(queue := (await cluster.client()).queue("jobs", codec=Json())):
+        for todo in (list(range(20)), set(range(20))):
+            async for result in queue.map(todo, buffersize=4):
+                todo.remove(result)
+            assert not todo

@@ -13,7 +13,7 @@ from typing import Any
 
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.job import hand_back
-from agi.core.dht.client.queues.mapping import SLICE_S, MapWindow
+from agi.core.dht.client.queues.mapping import SLICE_S, MapWindow, inputs_of
 from agi.core.dht.client.queues.queue import (
     GRACE_S,
     MAP_BUFFER_SIZE,
@@ -152,7 +152,8 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
         example with JobFailed or because the client closes or the process exits, the outstanding jobs are cancelled.
-        Each job is deleted once its result has been read. With `DHTClient`, `bodies` may also be an async iterable.
+        Each result is deleted once it has been read, or when the iteration ends. A list, set or dict is copied, whereas
+        an iterator is read during the loop. With `DHTClient`, `bodies` may also be an async iterable.
 
         Args:
             buffersize: the most jobs that are submitted and whose results are not yet yielded.
@@ -160,7 +161,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
             timeout: raises TimedOut if the whole iteration takes longer than this many seconds. With None, it waits
                 forever, also through outages.
         """
-        return self._results(map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), iter(bodies))
+        return self._results(
+            map_window(self._inner, bodies, buffersize, priority, result_ttl, timeout), inputs_of(bodies)
+        )
 
     def _results(self, window: MapWindow, bodies: Iterator[Any]) -> Iterator[Any]:
         """Like `MapWindow.results`, but consumes `bodies` in the calling thread, where it may use the client. That
