@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import FenceRejected, InvalidRequest, LockHeld, LockLost
+from agi.core.dht.client.api import semaphore_slots
 from agi.core.dht.client.api.semaphores import Semaphore
 
 
@@ -107,6 +109,41 @@ async def test_n_can_change_only_while_no_living_holder_has_another(cluster: Clu
     await first.close()
     await asyncio.sleep(3)
     assert (await second.semaphore("s", 2).acquire()).slot == 0
+
+
+@in_virtual_time(4)
+async def test_a_holder_beyond_unused_slots_is_found_for_as_long_as_it_holds(cluster: Cluster) -> None:
+    client = await cluster.client()
+    with mock.patch.multiple(semaphore_slots, REACH_TTL_S=4, REACH_RENEWAL_S=1):
+        await (await client.semaphore("s", 2).acquire()).release()
+        with mock.patch.object(Semaphore, "_candidates", return_value=[40]):
+            permit = await client.semaphore("s", 64).acquire()
+        for n in (2, 1000):
+            with pytest.raises(InvalidRequest, match="held with n=64"):
+                await client.semaphore("s", n).acquire()
+            await asyncio.sleep(5)
+            assert await client.get("lock:s:reach")
+        await permit.release()
+        await asyncio.sleep(5)
+        assert await client.get("lock:s:reach") is None
+
+
+@in_virtual_time(4)
+async def test_a_holder_that_stored_no_reach_is_found(cluster: Cluster) -> None:
+    client = await cluster.client()
+    older = client.semaphore("s", 64)
+    first, _ = await older._try_slot(0), await older._try_slot(40)
+    await first.release()
+    with pytest.raises(InvalidRequest, match="held with n=64"):
+        await client.semaphore("s", 2).acquire()
+
+
+@in_virtual_time(4)
+async def test_unused_slots_are_not_read(cluster: Cluster) -> None:
+    client = await cluster.client()
+    with mock.patch.object(client, "get_entries", wraps=client.get_entries) as read:
+        await client.semaphore("s", 1000).acquire()
+    assert [len(call.args[0]) for call in read.call_args_list] == [9, 9]
 
 
 @in_virtual_time()
