@@ -163,3 +163,21 @@ def test_status_reports_missing_data_after_a_forced_leave(
         assert run_cli("wait-healthy", "--json").json == {"healthy": True, "unchecked": [], "too_few": [too_few]}
         told = run_cli("status")
         assert told.code == 0 and told.text.splitlines()[-2:] == ["replication is not whole:", too_few]
+
+
+@pytest.mark.heavy
+def test_remove_takes_several_nodes(
+    run_cli: Any, helpers: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with helpers.local_cluster(5, tmp_path) as started:
+        monkeypatch.setenv("AGI_DHT_CONNECT", ",".join(started.cluster.addresses[:3]))
+        command = "remove", "n3", started.cluster.addresses[4]
+        for number in (3, 4):
+            started.run(started.cluster.kill(number))
+        helpers.until(lambda: run_cli(*command, "--lose-data", "--dry-run").code == 0)
+        assert run_cli(*command, "n9").code == 10
+        # The node that answers may not yet have declared both dead.
+        helpers.until(lambda: "--lose-data" in run_cli(*command).err)
+        helpers.until(lambda: run_cli(*command, "--lose-data").code == 0)
+        helpers.until(lambda: run_cli("topology", "--json").json["epoch"] == 3)
+        assert [member["node_id"] for member in run_cli("topology", "--json").json["members"]] == ["n0", "n1", "n2"]

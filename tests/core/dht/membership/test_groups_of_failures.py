@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+import random
+from collections import Counter
 
 import pytest
 from cluster import Cluster
@@ -14,6 +17,7 @@ from agi.core.dht.coordinator import scan
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode, Unavailable
 from agi.core.dht.node.handlers import queries
 from agi.core.dht.protocol.wire.messages import Scan
+from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import lock_key
 
 ITEMS = {f"k{number:03}": b"%d" % number for number in range(200)}
@@ -49,9 +53,62 @@ async def test_a_group_that_holds_a_majority_of_some_keys_needs_lose_data() -> N
         for number in (5, 6):
             await cluster.down(number)
         await asyncio.sleep(5)
-        with pytest.raises(ChangeRefused, match="too few replicas"):
+        with pytest.raises(ChangeRefused, match=r"too few replicas.*--lose-data"):
             await client.remove(["n5", "n6"])
         assert len((await client.remove(["n5", "n6"], lose_data=True))["members"]) == 5
+
+
+async def test_a_rack_that_once_had_most_voters_can_be_removed() -> None:
+    racks = {number: {"dht.node.rack": rack} for number, rack in enumerate("abcaab")}
+    async with Cluster(5, formed=False, per_node=racks) as cluster:
+        await cluster.settled()
+        await cluster.add()
+        client = await cluster.client()
+        for number in (0, 3, 4):
+            await cluster.down(number)
+        await asyncio.sleep(5)
+        assert len((await client.remove(["n0", "n3", "n4"]))["members"]) == 3
+
+
+def test_only_a_completed_change_moves_votes_and_only_to_end_a_majority() -> None:
+    def majorities(topology: Topology, names: tuple[str, ...]) -> list[bool]:
+        places = [(topology.by_id[name].zone, topology.by_id[name].rack) for name in names]
+        return [2 * max(Counter(place[:depth] for place in places).values()) > len(names) for depth in (1, 2)]
+
+    for rng in map(random.Random, range(300)):
+        zones, count = rng.choice(["x", "xxy", "xxyz"]), rng.randint(1, 8)
+        members = [Member(f"n{i}", f"d{i}", f"h{i}:1", 1, rng.choice("aabc"), rng.choice(zones)) for i in range(count)]
+        base = Topology.first("c", 3, 1, "xxhash", members[:5]).next(members, "", 0)
+        best = min(majorities(base, names) for names in itertools.combinations(base.by_id, len(base.voters)))
+        after = base.finished(0).voters
+        assert majorities(base, after) == best and len({*after}) == len(base.voters)
+        assert (after == base.voters) == (majorities(base, base.voters) == best)
+        assert base.undone(0).voters == base.voters
+
+
+async def test_the_error_for_a_lost_majority_of_voters_names_the_remedy() -> None:
+    async with Cluster(7) as cluster:
+        client = await cluster.client()
+        for number in (1, 2, 3):
+            await cluster.down(number)
+        await asyncio.sleep(5)
+        with pytest.raises(Unavailable, match="agi-dht topology recover"):
+            await client.remove(["n1", "n2", "n3"], lose_data=True)
+
+
+@pytest.mark.parametrize("lost", ["slot:2", "reach"])
+async def test_a_semaphore_does_not_wait_for_a_key_that_it_can_do_without(lost: str) -> None:
+    async with Cluster(7) as cluster:
+        client, now = await cluster.client(), asyncio.get_running_loop().time
+        for number in (5, 6):
+            await cluster.down(number)
+        await asyncio.sleep(30)
+        keys = "gate", "reach", "slot:0", "slot:1", "slot:2"
+        name = next(name for name in ITEMS if [k for k in keys if not has_quorum(cluster, f"{name}:{k}")] == [lost])
+        began = now()
+        for _ in range(2):
+            await (await client.semaphore(name, 2).acquire()).release()
+        assert now() - began < 0.1
 
 
 async def test_a_join_that_waits_for_a_dead_node_names_the_remedy() -> None:

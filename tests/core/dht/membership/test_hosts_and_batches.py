@@ -57,6 +57,20 @@ async def readable(client: DHTClient) -> bool:
     return await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
 
 
+async def test_several_hosts_are_removed_in_one_transition() -> None:
+    async with Cluster(10, factor=5, formed=False, settings=HASTY) as cluster:
+        await cluster.connected()
+        client = await filled(cluster)
+        await kill(cluster, 0, 1, 2, 3)
+        with pytest.raises(InvalidRequest, match="there is no host 'h9'"):
+            await client.remove(["h0", "h9"], host=True)
+        with pytest.raises(ChangeRefused, match="3 hosts for 5 replicas"):
+            await client.remove(["h0", "h1"], host=True)
+        after = await client.remove(["h0", "n3", "n1"], host=True, force=True)
+        assert after["epoch"] == 3 and [member["node_id"] for member in after["members"]] == cluster.names[4:]
+        assert await readable(client)
+
+
 async def test_a_new_cluster_survives_the_loss_of_a_host() -> None:
     async with Cluster(6, formed=False) as cluster:
         await cluster.connected()
