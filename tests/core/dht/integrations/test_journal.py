@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 import random
+from unittest import mock
 
 import msgspec
 import pytest
@@ -251,3 +252,12 @@ async def test_a_failed_compaction_does_not_fail_the_append(tiny: None, monkeypa
             assert [await held.append([b"a"]) for _ in range(10)] == [*range(1, 11)]
         await held.append([b"a"])
         assert await held.newest() == [b"a"] * 11 and await client.scan("journal:")
+
+
+async def test_few_of_many_concurrent_writers_compact(tiny: None) -> None:
+    async with Cluster(3) as cluster:
+        journals = [Journal(await cluster.client(), "j") for _ in range(40)]
+        with mock.patch.object(Journal, "_compact", autospec=True, side_effect=Journal._compact) as compact:
+            await asyncio.gather(*(each.append([b"%d" % number]) for number, each in enumerate(journals)))
+        assert 1 <= compact.call_count <= 4
+        assert sorted(map(int, await journals[0].since(0))) == list(range(40))

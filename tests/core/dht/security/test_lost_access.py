@@ -202,6 +202,7 @@ async def test_running_grpc_calls_end(
 ) -> None:
     site.certificates.make("ann", "agent", days=0.5)
     await site.admin.put("big", bytes(8 << 20))
+    await until(lambda: site.cluster.node(0).links == 2)  # The link for large values is an admission too.
     stub = (await site.served()).stub
     await stub.AcquireLock(pb.AcquireLockRequest(lock="l", holder="a" * 16))
     before = len(site.guard.admissions._open)

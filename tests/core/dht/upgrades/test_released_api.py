@@ -25,10 +25,12 @@ MEANT = {
     "dht.network.host: default: was '127.0.0.1', is 'auto'",
     "agi.core.dht.testing: SimStore: votes_later is gone",
     "subscriber_not_judged is gone",
+    "agi.core.dht: DHTClient: connect: timeout was 10.0 unless told, is None",
+    "agi.core.dht: SyncDHTClient: connect: timeout was 10.0 unless told, is None",
 }
 """No user of the released version notices these differences. `auto` is 127.0.0.1 wherever such a node could start at
 all. `votes_later` was always False in a simulation. `subscriber_not_judged` was a debug message about a check that can
-no longer fail."""
+no longer fail. A connect timeout of None is 10 s, unless AGI_DHT_TIMEOUT is longer."""
 
 
 @pytest.mark.parametrize("part", describe.STILL)

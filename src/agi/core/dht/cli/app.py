@@ -92,7 +92,7 @@ GROUPS = {
         "check-downgrade": CommandEntry("cli.commands.downgrade", "Confirm that the nodes can go back to a version."),
         "plan": CommandEntry("cli.commands.membership", "Preview the data movement for adding a node."),
         "leave": CommandEntry("cli.commands.membership", "Decommission a running node."),
-        "remove": CommandEntry("cli.commands.membership", "Remove a dead node from the cluster."),
+        "remove": CommandEntry("cli.commands.membership", "Remove dead nodes from the cluster."),
         "replace": CommandEntry(
             "cli.commands.membership", "Show how to replace a dead node, or wait for its replacement."
         ),

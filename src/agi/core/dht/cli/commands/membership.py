@@ -98,7 +98,7 @@ def remove(
 ) -> None:
     """Remove dead nodes from the cluster.
 
-    The remaining replicas stream its data to other nodes. The command is refused while the node is alive. If the node
+    The remaining replicas stream their data to other nodes. The command is refused while one is alive. If a node
     is restarted later, it retires its old data and joins as a new member. If it was only partitioned, and the removal
     has completed, it exits when it reconnects. Exit codes are the same as for `leave`.
 
