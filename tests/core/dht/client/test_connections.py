@@ -14,7 +14,7 @@ from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.cluster.view import KEPT, LINK_AFTER_CALLS, by_key
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.sockets import own_hosts
-from agi.core.dht.types import Node
+from agi.core.dht.types import BULK_VALUE_BYTES, Node
 
 NODES = 8
 
@@ -148,3 +148,25 @@ async def write_two_keys(name, tx) -> None:
 def test_all_other_keys_share_a_coordinator_if_every_node_has_them(connected: str, coordinator: str) -> None:
     keys = [b"%d" % number for number in range(50)]
     assert by_key(keys, [*connected], None, [*"abc"]) == {coordinator: [*range(50)]}
+
+
+@pytest.mark.parametrize("second_link", ["joins the pool", "is discarded"])
+async def test_no_large_reply_is_lost_on_a_new_link(second_link: str) -> None:
+    """Messages arrive in bursts, so a reply can come in the same read as the handshake."""
+    value, step_s = bytes(BULK_VALUE_BYTES), 1 / 64
+    async with Cluster(1) as cluster:
+        await (await cluster.client()).put("k", value)
+        client = await cluster.client(fresh=True, connection_pool_size=2 if second_link == "joins the pool" else 1)
+        session, now = client._core.live(), asyncio.get_running_loop().time
+        cluster.rule(lambda src, dst, message: [step_s - now() % step_s])
+        if second_link == "is discarded":
+            await session.dialer.link_to_seed(cluster.addresses[0], 1)
+            asyncio.get_running_loop().call_later(5 * step_s, session.dialer.drop_seeds)
+
+        async def scan_after(steps: int) -> None:
+            await asyncio.sleep(steps * step_s)
+            assert await client.scan() == [("k", value)]
+
+        await asyncio.gather(*map(scan_after, range(20)))
+        links = session.cluster.up[0].links
+        assert len(links) == (2 if second_link == "joins the pool" else 1) and links[-1].has_carried_bulk

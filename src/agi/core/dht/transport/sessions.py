@@ -37,6 +37,7 @@ class PeerSession:
 
     __slots__ = (
         "author",
+        "bulk_links",
         "counted",
         "kind",
         "links",
@@ -71,6 +72,8 @@ class PeerSession:
         self.reads_linked_records = False
         """Whether the process can decode the linked records of a one-round commit (X25)."""
         self.links: list[Link] = []
+        self.bulk_links: list[Link] = []
+        """The links that take large replies, so that these do not delay the small ones on the first link."""
         self.refused: dict[int, None] = {}
         self.counted = 0
         """The sequence number of the last usage statistics that this client sent to the node."""
@@ -109,8 +112,8 @@ class PeerSession:
     def send(self, link: Link, message: Message) -> None:
         """Replies on the request's link, or on another link of the pool for a large frame. Raises TransportError."""
         frame = encode(message)
-        if len(frame) >= BULK_VALUE_BYTES and len(self.links) > 1:
-            link = self.links[-1] if link is self.links[0] else link
+        if len(frame) >= BULK_VALUE_BYTES and self.bulk_links and link is self.links[0]:
+            link = self.bulk_links[-1]
         link.send_frame(frame)
 
     def answer(self, link: Link, reply: Message) -> None:
@@ -176,11 +179,15 @@ class PeerSessions:
         if session is None:
             session = self._by_key[fresh.pool] = fresh
         session.links.append(link)
+        if hello.takes_large_replies:
+            session.bulk_links.append(link)
         return session
 
     def forget(self, session: PeerSession, link: Link) -> None:
         """Removes a closed link, and drops the session with its last link."""
         session.links.remove(link)
+        if link in session.bulk_links:
+            session.bulk_links.remove(link)
         if not session.links and self._by_key.get(session.pool) is session:
             del self._by_key[session.pool]
 

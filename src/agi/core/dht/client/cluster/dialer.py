@@ -10,6 +10,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 
 from agi.core.dht.client.cluster.local_mode import LocalModeConnector
+from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.errors import ConnectFailed, DHTError
 from agi.core.dht.local_mode.address import SCHEME
@@ -77,15 +78,26 @@ class Dialer:
         self._links: dict[Link, None] = {}
         self._no_links = asyncio.Event()
 
-    def hello(self) -> Hello:
+    def hello(self, *, takes_large_replies: bool = False) -> Hello:
         identity = self.wire.identity
         principal = identity.principal.uri_with_expiry if identity is not None else ""
         hello = Hello(PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id)
         hello.principal, hello.reads_linked_records = principal, True
+        hello.takes_large_replies = takes_large_replies
         return hello
 
-    async def greet(self, address: str, timeout_s: float) -> Greeted:
-        """Performs the Hello handshake with the node at this address, which may be a local-mode directory."""
+    async def greet(self, address: str, timeout_s: float, pool_of: Remote | None = None) -> Greeted:
+        """Performs the Hello handshake with the node at this address, which may be a local-mode directory.
+
+        Args:
+            pool_of: the connected node whose pool the link joins. Its replies may arrive before this returns.
+        """
+
+        def receive_from_pool(link: Link, message: msgspec.Struct) -> None:
+            link.context = pool_of
+            self._handler.message(link, message)
+
+        handler = self._handler if pool_of is None else _Handler(receive_from_pool, self._link_closed)
 
         async def greet_at(place: str) -> tuple[Link, Hello]:
             if place == NOWHERE:
@@ -94,7 +106,7 @@ class Dialer:
             if reader is None and self.wire.identity is not None:
                 self.wire.identity.check()  # Reload it first, because on a Unix socket the Hello states the roles.
             wire = self.wire if reader is None else reader.wire
-            return await greet(wire, place, self.hello(), self._handler, timeout_s)
+            return await greet(wire, place, self.hello(takes_large_replies=pool_of is not None), handler, timeout_s)
 
         if address.startswith(SCHEME):
             link, hello = await self.local_mode.greet(address, greet_at)
