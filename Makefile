@@ -280,8 +280,8 @@ profile: $(STAMP)  ## CPU profile of an operation, with py-spy: STORAGE, SECONDS
 	  $(if $(JSON),--json $(JSON))
 
 sim-scale: $(STAMP)  ## NODES=256 whole nodes lose a rack; then failure detection and the ring at 10 to 5000 members: SIZES, PRESET, JOBS, RESULT=file, PLOTS=folder
-	@$(BIN)/python -m lab.scale_cluster $(if $(NODES),--nodes $(NODES))
-	@$(BIN)/python -m lab.scale $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(PRESET),--preset $(PRESET)) \
+	@$(BIN)/python -m lab.scale.rack_loss $(if $(NODES),--nodes $(NODES))
+	@$(BIN)/python -m lab.scale.run $(if $(SIZES),--sizes $(call list,$(SIZES))) $(if $(PRESET),--preset $(PRESET)) \
 	  $(if $(JOBS),--jobs $(JOBS)) $(if $(RESULT),--result $(RESULT)) $(if $(PLOTS),--plots $(PLOTS))
 
 ##@ Maintain

@@ -10,9 +10,10 @@ from bench import pages
 from bench.machine import provenance
 
 from agi.core.dht.config import load_config
-from lab import scale_members, scale_ring
-from lab.scale_members import measure_detection
-from lab.scale_ring import Shape, measure_ring
+from lab.scale import members as scale_members
+from lab.scale import ring as scale_ring
+from lab.scale.members import measure_detection
+from lab.scale.ring import Shape, measure_ring
 
 
 # Large clusters get fewer repetitions than in `make sim-scale`, to fit into `make figures`.

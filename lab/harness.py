@@ -22,7 +22,7 @@ from agi.core.dht.testing.loop import SimulationError
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation, free_clients, quiet_logs, run_simulation
 from lab.report import Report
-from lab.workload import connected
+from lab.workloads.plain_keys import connected
 
 STEPS_MAX = 2_000_000
 """Maximum number of callbacks per seed: 50 times what the busiest seed needs, so an infinite loop is caught quickly."""

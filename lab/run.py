@@ -6,10 +6,8 @@
     python -m lab.run --profile churn --turn lag  only clusters of one kind
     python -m lab.run --swarm --seeds 200         only the swarm, or the workload of another such option
 
-Each seed runs ten clusters: the main workload (lab/seed.py), a bootstrap (lab/formation.py), transactions
-(lab/transactions.py), one-round commits (lab/one_round.py), a job queue (lab/queues.py), submitted jobs
-(lab/submitted_jobs.py), a queue program beside its specification (lab/queue_programs.py), vector search
-(lab/search.py), snapshots (lab/snapshots.py), and the swarm (lab/swarm/run.py).
+Each seed runs ten clusters: the swarm (lab/swarm/), and from lab/workloads/ the main workload, a bootstrap,
+transactions, one-round commits, a job queue, submitted jobs, a queue program, searches and snapshots.
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
@@ -25,18 +23,18 @@ from functools import partial
 from pathlib import Path
 
 from agi.core.dht.testing.scenario import Profile, Turn
-from lab.formation import run_formation
-from lab.one_round import run_commits
-from lab.queue_programs import run_program
-from lab.queues import run_queues
 from lab.report import MUST_HAPPEN, RARE, Report
-from lab.search import run_searches
-from lab.seed import run_seed
-from lab.snapshots import run_snapshots
-from lab.submitted_jobs import run_submitted
 from lab.swarm.run import run_swarm, shrink
-from lab.transactions import run_transactions
 from lab.workers import in_processes
+from lab.workloads.formation import run_formation
+from lab.workloads.one_round import run_commits
+from lab.workloads.queue_programs import run_program
+from lab.workloads.queues import run_queues
+from lab.workloads.search import run_searches
+from lab.workloads.seed import run_seed
+from lab.workloads.snapshots import run_snapshots
+from lab.workloads.submitted_jobs import run_submitted
+from lab.workloads.transactions import run_transactions
 
 WORKER_SEEDS = 100
 """Each worker process is replaced after this many seeds."""

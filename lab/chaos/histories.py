@@ -28,7 +28,7 @@ from lab.chaos.holder import guarded
 from lab.chaos.holders import Holders
 from lab.chaos.load import HUNG_S, TIMEOUT_S
 from lab.chaos.report import RunJournal
-from lab.conditional import ConditionalWork
+from lab.workloads.conditional import ConditionalWork
 
 WORKERS, HOLDERS = 4, 3
 REGISTERS, COUNTERS = 3, 2

@@ -24,7 +24,7 @@ from lab.chaos.auditor import PromiseChecker, PromiseKind, WriteOutcome
 from lab.chaos.load import TIMEOUT_S, nothing_written
 from lab.chaos.nodes import guard
 from lab.chaos.report import RunJournal
-from lab.job_locations import describe_missing
+from lab.workloads.job_locations import describe_missing
 
 WORKERS = 2
 LEASE_S = 2.0

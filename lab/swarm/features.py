@@ -346,7 +346,7 @@ async def repair(caller: Caller) -> None:
 
 
 async def snapshot(caller: Caller) -> None:
-    """Pauses the writes of all other calls. lab/snapshots.py checks the contents of snapshots."""
+    """Pauses the writes of all other calls. lab/workloads/snapshots.py checks the contents of snapshots."""
     caller.may_be_denied()
     damage = [errors.StorageCorrupt] if caller.world.damaged else []
     with contextlib.suppress(errors.Unavailable, *damage):  # Other callers take snapshots and change the members too.

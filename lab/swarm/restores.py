@@ -19,7 +19,7 @@ from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.disk import SimDisk
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import address_of
-from lab.snapshots import RecordsInMemory
+from lab.workloads.snapshots import RecordsInMemory
 
 NAME = "20260101T000000Z-00000000"
 MISTAKE_S = 3.0

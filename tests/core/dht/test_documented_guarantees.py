@@ -31,7 +31,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.testing import SimDisk
-from lab.snapshots import merged_values
+from lab.workloads.snapshots import merged_values
 
 Call = Callable[[DHTClient], Awaitable[Any]]
 LEVELS = ("ONE", "QUORUM", "ALL", "LINEARIZABLE")

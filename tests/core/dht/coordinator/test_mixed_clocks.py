@@ -19,7 +19,7 @@ from agi.core.dht.protocol.registers.consensus import is_register
 from agi.core.dht.testing.history import Completion, Function, OpenOperation, OperationHistory
 from agi.core.dht.testing.linearizability import Verdict, check
 from agi.core.dht.types import Consistency
-from lab.conditional import record_failure
+from lab.workloads.conditional import record_failure
 
 AHEAD_MS = 300_000
 WORKERS = 6

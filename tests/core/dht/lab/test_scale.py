@@ -20,10 +20,13 @@ import pytest
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX
 from agi.core.dht.protocol.swim.detector import Pace
 from agi.core.dht.protocol.swim.suspicion import bounds
-from lab import scale, scale_members, scale_plots, scale_ring
-from lab.scale_members import STALLS_S, Detection, Stalls
-from lab.scale_results import Scale, ScaleResult
-from lab.scale_ring import RingResults, Shape, measure_ring
+from lab.scale import members as scale_members
+from lab.scale import plots as scale_plots
+from lab.scale import ring as scale_ring
+from lab.scale import run as scale
+from lab.scale.members import STALLS_S, Detection, Stalls
+from lab.scale.results import Scale, ScaleResult
+from lab.scale.ring import RingResults, Shape, measure_ring
 
 SIZES = [10, 40]
 DOCS = Path(__file__).parents[4] / "docs"

@@ -19,7 +19,7 @@ from agi.core.dht.protocol.swim.suspicion import bounds
 from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, IndirectProbe, Probe, ProbeAck, ProbeNack, ViewState
 from agi.core.dht.types import MemberStatus
-from lab.membership import MemberNet
+from lab.scale.detector import MemberNet
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus
 GOLDEN = Path(__file__).parent / "golden"

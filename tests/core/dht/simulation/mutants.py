@@ -19,10 +19,10 @@ import mutants_core as bugs
 import mutants_watches as watches
 
 from agi.core.dht.testing.scenario import Profile, Turn
-from lab.formation import run_formation
 from lab.report import Report
-from lab.seed import run_seed
 from lab.workers import in_processes
+from lab.workloads.formation import run_formation
+from lab.workloads.seed import run_seed
 
 SEEDS_MAX = 200
 """Each mutant must be caught within this many seeds of `make sim`."""

@@ -19,7 +19,7 @@ from agi.core.dht.protocol.registers.consensus import Round, State
 from agi.core.dht.replica import acceptor
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.transport.peers import Peer
-from lab import commit_model
+from lab.models import commit_model
 
 
 def accepted_in_part() -> AbstractContextManager[Any]:

@@ -45,7 +45,7 @@ from agi.core.dht.queues import backup, leases, outbox
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
 from agi.core.dht.transactions.attempt import ReadValue
-from lab.queues import BURSTS_EVERY, run_queues
+from lab.workloads.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]
 Catch = Callable[[int], None]

@@ -16,7 +16,7 @@ from agi.core.dht.protocol.formats.record import HELD, pack
 from agi.core.dht.protocol.registers.transactions import INTENTS_RESOLVED_PER_S
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.replica.acceptor import ABANDONED_S
-from lab import costs
+from lab.scale import costs
 
 
 def count_messages(cluster: Cluster) -> Counter[str]:

@@ -25,7 +25,7 @@ from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.replica.replica import FETCHED_REPAIR, Replica
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.tasks import answered
-from lab import full_replicas
+from lab.workloads import full_replicas
 
 pytestmark = pytest.mark.usefixtures("hurried")
 SETTINGS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0, "dht.hints.bytes_max_mb": 0}

@@ -6,11 +6,11 @@ import pytest
 
 from agi.core.dht.testing.scenario import Profile
 from agi.core.dht.transport import greeter
-from lab import scale_costs
-from lab.formation import run_formation
-from lab.scale_cluster import run_rack_loss
+from lab.scale import growth as scale_costs
+from lab.scale.rack_loss import run_rack_loss
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.run import Calm, run_swarm
+from lab.workloads.formation import run_formation
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 

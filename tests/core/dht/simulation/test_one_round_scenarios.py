@@ -33,7 +33,7 @@ from agi.core.dht.protocol.registers.linked import with_link
 from agi.core.dht.protocol.wire.messages import REPAIR, Op, RegisterAccept, RegisterAccepted, RegisterPrepare
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transactions.attempt import Attempt, NewValue
-from lab.snapshots import merged_values
+from lab.workloads.snapshots import merged_values
 
 NAME = b"t" * 16
 

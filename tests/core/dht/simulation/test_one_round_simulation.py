@@ -7,8 +7,8 @@ from typing import Any
 import mutants_one_round as mutants
 import pytest
 
-from lab.commit_model import TWO_TRANSFERS, Model, Transfer, Violation
-from lab.one_round import run_commits
+from lab.models.commit_model import TWO_TRANSFERS, Model, Transfer, Violation
+from lab.workloads.one_round import run_commits
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 
@@ -20,7 +20,7 @@ MODELS = {
     "two transfers": (2, TWO_TRANSFERS, False, 0),
     "three keys": (3, [Transfer(b"1", (0, 1, 2))], False, 0),
 }
-"""The keys, transactions, single write and faults of each. `python -m lab.commit_model` combines them."""
+"""The keys, transactions, single write and faults of each. `python -m lab.models.commit_model` combines them."""
 
 
 def explore(name: str) -> int:

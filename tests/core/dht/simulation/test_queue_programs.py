@@ -14,7 +14,7 @@ from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.submitted import JobRecords, LaneSteps
 from agi.core.dht.queues.tickets import Tickets
-from lab.queue_programs import run_program
+from lab.workloads.queue_programs import run_program
 
 pytestmark = pytest.mark.heavy
 

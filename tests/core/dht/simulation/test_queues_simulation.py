@@ -6,8 +6,8 @@ from __future__ import annotations
 import pytest
 from mutants_queues import PLANTED, simulated
 
-from lab.queues import run_queues
-from lab.submitted_jobs import run_submitted
+from lab.workloads.queues import run_queues
+from lab.workloads.submitted_jobs import run_submitted
 
 SLOW = ("named-before-stored", "lease-only-expires", "nobody-told-of-delay", "keeper-is-ignored", "suspects-never-part")
 SEEDS_MAX = 20

@@ -15,7 +15,7 @@ from mutants_search import (
 )
 from search import test_index_manager as direct
 
-from lab.search import run_searches
+from lab.workloads.search import run_searches
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 

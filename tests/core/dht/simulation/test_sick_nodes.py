@@ -7,7 +7,7 @@ import functools
 import pytest
 
 from agi.core.dht.protocol import laggards
-from lab.sick_nodes import COORDINATOR, FAULTS, OTHER, mean_latencies
+from lab.workloads.sick_nodes import COORDINATOR, FAULTS, OTHER, mean_latencies
 
 pytestmark = pytest.mark.heavy
 

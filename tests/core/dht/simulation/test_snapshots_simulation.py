@@ -22,7 +22,7 @@ from agi.core.dht.protocol.registers.consensus import register_of, state_of
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.replica.replica import OwnWrite, Replica
 from agi.core.dht.testing import SimDisk
-from lab.snapshots import merged_values, run_snapshots
+from lab.workloads.snapshots import merged_values, run_snapshots
 
 pytestmark = pytest.mark.timeout(600)
 

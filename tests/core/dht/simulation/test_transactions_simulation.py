@@ -6,8 +6,8 @@ import pytest
 from mutants_transactions import PLANTED
 
 from agi.core.dht.testing.checks import Outcome
-from lab.serializability import Txn, check
-from lab.transactions import run_transactions
+from lab.models.serializability import Txn, check
+from lab.workloads.transactions import run_transactions
 
 pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 

@@ -69,10 +69,10 @@ __all__ = [
 ]
 
 _IN_THE_LAB = {
-    "MemberNet": "lab.membership",
+    "MemberNet": "lab.scale.detector",
     "Report": "lab.report",
-    "run_formation": "lab.formation",
-    "run_seed": "lab.seed",
+    "run_formation": "lab.workloads.formation",
+    "run_seed": "lab.workloads.seed",
 }
 """Maps names that earlier versions exported to their modules in the repository's lab/ directory. They test this package
 itself, so they are no longer installed with it."""

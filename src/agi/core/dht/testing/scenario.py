@@ -222,7 +222,7 @@ class Scenario:
         joiners: nodes that start only after the cluster has formed. They are not in the other nodes' peer lists.
         changes_every_s: mean time between leave, remove or cancel commands, each at a random node; 0 for none.
         churn: the parameters for continuous membership changes instead of occasional commands, or None.
-        watched: whether clients watch the keys (lab/watches.py).
+        watched: whether clients watch the keys (lab/workloads/watches.py).
         racks: the rack label of each node that has one.
         read_last: whether the final reads wait until the replicas have converged on their own. Otherwise they come
             first, to see what repair would hide. With churn they always come first, and this limits them to half of the

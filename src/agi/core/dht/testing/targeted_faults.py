@@ -15,7 +15,7 @@ _STOP_EVERY_S, _SET_EVERY_S = 0.8, 1.5
 READERS = ("reader1", "reader2")
 """The names of the simulated hosts whose clients read through a cache, in scenarios that test client-side caching."""
 SOWER, WATCHERS = "sower", ("watcher0", "watcher1")
-"""The host that writes each key once, and the hosts that watch the keys (lab/watches.py)."""
+"""The host that writes each key once, and the hosts that watch the keys (lab/workloads/watches.py)."""
 
 
 # --- all nodes

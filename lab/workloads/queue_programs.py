@@ -1,9 +1,9 @@
-"""Runs generated programs on a real job queue and on its specification (lab/reference_queue.py), in virtual time.
+"""Runs generated programs on a real job queue and its specification (lab/models/reference_queue.py), in virtual time.
 
 Each seed chooses some of FEATURES, so that a rare combination is not drowned by the others. A producer whose clock is
 wrong enqueues, cancels and retries jobs, and changes the limits. Workers wait, poll, block, exceed their time limit or
-die. The cluster itself stays healthy: lab/submitted_jobs.py has the faults. At the end the queue is drained, and only
-its head records and keys that expire may remain.
+die. The cluster itself stays healthy: lab/workloads/submitted_jobs.py has the faults. At the end the queue is drained,
+and only its head records and keys that expire may remain.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.simulation import Simulation
 from lab.harness import guarded
 from lab.healthy import client_on, healthy_cluster
-from lab.reference_queue import POLL_S, SLACK_S, START_S, Periodic, ReferenceQueue, Running, Violation
+from lab.models.reference_queue import POLL_S, SLACK_S, START_S, Periodic, ReferenceQueue, Running, Violation
 from lab.report import Report
 
 FEATURES = (

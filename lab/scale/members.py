@@ -14,7 +14,7 @@ from agi.core.dht.protocol.latency import quantile
 from agi.core.dht.protocol.swim.detector import Pace, StatusChange
 from agi.core.dht.protocol.swim.suspicion import bounds
 from agi.core.dht.types import MemberStatus
-from lab.membership import MemberNet
+from lab.scale.detector import MemberNet
 
 WARM_S, PEACE_S, DETECT_S_MAX, NEWS_S_MAX = 5.0, 30.0, 120.0, 60.0
 """In virtual seconds: the warm-up, the steady-state measurement, and the timeouts for detection and for gossip."""

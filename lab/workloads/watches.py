@@ -37,8 +37,8 @@ from agi.core.dht.watch.feeds import INLINE_BYTES, FeedPace
 from agi.core.dht.watch.inbox import WatchEvent
 from agi.core.dht.watch.reader import LiveCopy
 from agi.core.dht.watch.subscriptions import WatchIntervals, WatchManager
-from lab.caches import CacheReader
-from lab.workload import HostProgram, Recorder
+from lab.workloads.caches import CacheReader
+from lab.workloads.plain_keys import HostProgram, Recorder
 
 SOWN = "sown:"
 SOW_TIMEOUT_S = 0.5

@@ -1,12 +1,12 @@
-"""The results of lab/scale.py, which its table and its plots show."""
+"""The results of lab/scale/run.py, which its table and its plots show."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from agi.core.dht.protocol.swim.detector import Pace
-from lab.scale_members import Detection, Stalls
-from lab.scale_ring import RingResults, Shape
+from lab.scale.members import Detection, Stalls
+from lab.scale.ring import RingResults, Shape
 
 
 @dataclass(slots=True)

@@ -1,6 +1,6 @@
 """Explores every interleaving of a small model of the one-round commit (X19 to X23).
 
-    python -m lab.commit_model [FAULTS]
+    python -m lab.models.commit_model [FAULTS]
 
 The keys' states change through the real rules in protocol/registers/. The model replaces the drivers and Paxos:
 

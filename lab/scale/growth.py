@@ -1,6 +1,6 @@
 """Counts how the cost of each call, and of forming, idling and joining, grows with the number of nodes.
 
-    python -m lab.scale_costs [SIZE ...]
+    python -m lab.scale.growth [SIZE ...]
 
 Whole nodes run with the default settings in virtual time. A call's counts are totals over the cluster, without the
 background traffic. Rows marked "per node" are means. Keepalives are not counted.
@@ -26,8 +26,8 @@ from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
 from agi.core.dht.transport.codec import encode
-from lab.costs import OPERATIONS
 from lab.healthy import client_on, healthy_scenario
+from lab.scale.costs import OPERATIONS
 
 SIZES = (9, 18, 36)
 CONSTANT, LINEAR = 0, 1

@@ -23,8 +23,8 @@ from agi.core.dht.testing.history import Completion, Function, OpenOperation, Op
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.workload import Locking
 from agi.core.dht.types import Fence, lock_key
-from lab.conditional import record_failure
-from lab.workload import HostProgram, connected
+from lab.workloads.conditional import record_failure
+from lab.workloads.plain_keys import HostProgram, connected
 
 SKEW_MS_MAX = 3_600_000
 DRIFT = 0.045

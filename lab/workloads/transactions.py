@@ -1,9 +1,9 @@
 """Simulates transactions under a seed's faults, including client crashes and pauses.
 
-Some transactions append to lists, whose history is checked for strict serializability (lab/serializability.py). Others
-transfer money between accounts, whose total must stay constant; an empty account is deleted. Single-key calls use the
-same lists: `get`, `update` and conditional puts. In some runs, transactions also write the same value to a pair of
-keys, sometimes with a short TTL, or run under a lock's fence (lab/fences.py).
+Some transactions append to lists, whose history is checked for strict serializability (lab/models/serializability.py).
+Others transfer money between accounts, whose total must stay constant; an empty account is deleted. Single-key calls
+use the same lists: `get`, `update` and conditional puts. In some runs, transactions also write the same value to a pair
+of keys, sometimes with a short TTL, or run under a lock's fence (lab/workloads/fences.py).
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from agi.core.dht.testing.process import context_of
 from agi.core.dht.testing.scenario import Profile, Scenario
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.transactions.attempt import BULK_WINDOW
-from lab.fences import FencedHolders
 from lab.harness import ProgramsRun
+from lab.models.serializability import Txn, check
 from lab.report import Report
-from lab.serializability import Txn, check
+from lab.workloads.fences import FencedHolders
 
 T = TypeVar("T")
 

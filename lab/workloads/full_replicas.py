@@ -1,6 +1,6 @@
 """The main simulation workload, made dense in full disks, deletes, garbage collection and late repairs (G5 to G7).
 
-python -m lab.full_replicas FIRST COUNT
+python -m lab.workloads.full_replicas FIRST COUNT
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ from agi.core.dht.testing.network import LinkFaults
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.testing.workload import Operation
-from lab import conditional, seed
 from lab.report import Report
+from lab.workloads import conditional, seed
 
 MIX = FaultMix(
     every_s={FaultKind.CRASH: 3.0, FaultKind.DEAF: 1.0, FaultKind.CLOG: 6.0},

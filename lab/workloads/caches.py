@@ -25,7 +25,7 @@ from agi.core.dht.testing.targeted_faults import READERS
 from agi.core.dht.testing.workload import PREFIX
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.feeds import FeedPace
-from lab.workload import HostProgram, Recorder
+from lab.workloads.plain_keys import HostProgram, Recorder
 
 WORKERS = 4
 THINK_S = 0.02

@@ -1,11 +1,11 @@
 """Measures failure detection, the topology and the ring for clusters too large to run for real: 10 to 5000 members.
 
-    python -m lab.scale                                  10, 100, 1000, 5000 (`make sim-scale`)
-    python -m lab.scale --sizes 10,100 --result r.json   other sizes, with the results as JSON
-    python -m lab.scale --read r.json --plots DIR        table and plots from stored results
+    python -m lab.scale.run                                  10, 100, 1000, 5000 (`make sim-scale`)
+    python -m lab.scale.run --sizes 10,100 --result r.json   other sizes, with the results as JSON
+    python -m lab.scale.run --read r.json --plots DIR        table and plots from stored results
 
-lab/scale_members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
-results on every machine. lab/scale_ring.py measures the ring and the topology, and its timings depend on the machine.
+lab/scale/members.py measures detection time, gossip, traffic and stalls in virtual time, so a seed gives the same
+results on every machine. lab/scale/ring.py measures the ring and the topology, and its timings depend on the machine.
 docs/growth.md describes the method.
 """
 
@@ -29,10 +29,10 @@ import msgspec
 from agi.core.dht.config import load_config
 from agi.core.dht.config.schema import PRESETS
 from agi.core.dht.protocol.swim.detector import Pace
-from lab import scale_plots
-from lab.scale_members import STALLS_S, Detection, Stalls, measure_detection, measure_stalls, stalls_of
-from lab.scale_results import Scale, ScaleResult
-from lab.scale_ring import RingResults, Shape, measure_ring
+from lab.scale import plots as scale_plots
+from lab.scale.members import STALLS_S, Detection, Stalls, measure_detection, measure_stalls, stalls_of
+from lab.scale.results import Scale, ScaleResult
+from lab.scale.ring import RingResults, Shape, measure_ring
 from lab.workers import in_processes
 
 SIZES = (10, 100, 1000, 5000)
@@ -240,7 +240,7 @@ def _sizes(text: str) -> list[int]:
 
 
 def main(argv: list[str] | None = None) -> int:
-    parser = argparse.ArgumentParser(prog="python -m lab.scale", description=__doc__.split("\n")[0])
+    parser = argparse.ArgumentParser(prog="python -m lab.scale.run", description=__doc__.split("\n")[0])
     parser.add_argument(
         "--sizes", type=_sizes, default=list(SIZES), help=f"members, each {MEMBERS_MIN} to {MEMBERS_MAX}"
     )

@@ -1,6 +1,7 @@
 """The specification of a job queue: an in-memory queue that says which job may start, and when one must.
 
-lab/queue_programs.py tells it what a program does on a real queue, and it raises `Violation` if that queue disagrees.
+lab/workloads/queue_programs.py tells it what a program does on a real queue, and it raises `Violation` if that queue
+disagrees.
 
 - A job may start once it is due, unless it is cancelled or running, or the queue is paused or at a limit.
 - No job starts while one of a higher priority is waiting, or one of its own priority that was enqueued earlier. A

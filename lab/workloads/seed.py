@@ -75,13 +75,13 @@ from agi.core.dht.testing.scenario import (
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.testing.workload import Locking
 from agi.core.dht.types import Consistency, lock_key
-from lab import conditional
-from lab.caches import Caching
 from lab.harness import FORM_S, count_faults, guarded, plan_boots, plan_joins, planned_faults, settle
-from lab.locks import DRIFT, END_S, SKEW_MS_MAX, Contender, Exclusion
 from lab.report import Report
-from lab.watches import Watched
-from lab.workload import CONNECT_TIMEOUT_S, Client, Recorder, fresh_values, unfinished
+from lab.workloads import conditional
+from lab.workloads.caches import Caching
+from lab.workloads.locks import DRIFT, END_S, SKEW_MS_MAX, Contender, Exclusion
+from lab.workloads.plain_keys import CONNECT_TIMEOUT_S, Client, Recorder, fresh_values, unfinished
+from lab.workloads.watches import Watched
 
 LIMIT_S = 300.0
 READ_TIMEOUT_S = 2.0

@@ -1,6 +1,6 @@
 """Counts the messages and disk syncs of each basic operation in virtual time, where the counts repeat exactly.
 
-    python -m lab.costs
+    python -m lab.scale.costs
 
 One caller repeats an operation with a short pause, and one idle worker serves its jobs. Messages are those between all
 processes, apart from membership and repair, and syncs are those of all nodes together.

@@ -35,7 +35,7 @@ from agi.core.dht.testing.scenario import Scenario
 from agi.core.dht.testing.simulation import Simulation
 from lab.harness import ProgramsRun
 from lab.report import Report
-from lab.transactions import PROFILES
+from lab.workloads.transactions import PROFILES
 
 ACCOUNTS = [f"account:{number}" for number in range(5)]
 MONEY = 20

@@ -1,4 +1,4 @@
-"""Plots the results of lab/scale.py."""
+"""Plots the results of lab/scale/run.py."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from lab.plots import Plot, PlotsUnavailable, check
 from lab.plots import write as write_plots
-from lab.scale_members import CURVE
-from lab.scale_results import Scale
+from lab.scale.members import CURVE
+from lab.scale.results import Scale
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

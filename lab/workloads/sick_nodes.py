@@ -1,6 +1,6 @@
 """Measures the latency of calls while one of three nodes is sick, in virtual time.
 
-python -m lab.sick_nodes
+python -m lab.workloads.sick_nodes
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Simulates transactions that mostly commit in one round, and loses their messages (X19 to X24).
 
-It extends the transaction workload (lab/transactions.py), whose conflicts make most transactions lock their keys and
-commit in two phases. Here a transaction picks keys with the same replicas, and gives up after a conflict. Clients
-sometimes choose the wrong coordinator, so that proposers compete. Accepts of linked records are often lost or late, and
-an operator audits snapshots meanwhile.
+It extends the transaction workload (lab/workloads/transactions.py), whose conflicts make most transactions lock their
+keys and commit in two phases. Here a transaction picks keys with the same replicas, and gives up after a conflict.
+Clients sometimes choose the wrong coordinator, so that proposers compete. Accepts of linked records are often lost or
+late, and an operator audits snapshots meanwhile.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.transactions.attempt import Conflict, NewValue
 from lab.report import Report
-from lab.snapshots import PATIENCE_S, Policy, checkpoints_of, merged_values
-from lab.transactions import MONEY, TransactionRun, parsed, shown
+from lab.workloads.snapshots import PATIENCE_S, Policy, checkpoints_of, merged_values
+from lab.workloads.transactions import MONEY, TransactionRun, parsed, shown
 
 Change = Callable[[dict[str, bytes | None]], dict[str, bytes | None]]
 FAULTS_S, CHURN_S = 2.5, 5.0

@@ -29,10 +29,10 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from lab.harness import ProgramsRun
-from lab.job_locations import describe_missing, dumped_jobs
-from lab.queue_bursts import BurstRun
 from lab.report import Report
-from lab.transactions import TransactionRun
+from lab.workloads.job_locations import describe_missing, dumped_jobs
+from lab.workloads.queue_bursts import BurstRun
+from lab.workloads.transactions import TransactionRun
 
 LEASE_S = 2.0
 TRIES = 2
@@ -45,7 +45,7 @@ DEATHS = 0.01
 MOVED_BYTES_PER_S = 128 * 1024
 """The streaming rate to new members. A queue then takes a few seconds to move, like the few keys of other runs."""
 BURSTS_EVERY = 5
-"""Every fifth seed runs without failures instead, and requires each job to run exactly once (lab/queue_bursts.py)."""
+"""Every fifth seed has no failures, and requires each job to run exactly once (lab/workloads/queue_bursts.py)."""
 STEPS = ("change", "get", "get_chunk", "put", "delete", "scan", "replace", "remove")
 
 

@@ -1,4 +1,4 @@
-"""Simulates submitted jobs under a seed's faults, with the crashes and pauses of lab/queues.py.
+"""Simulates submitted jobs under a seed's faults, with the crashes and pauses of lab/workloads/queues.py.
 
 Producers submit jobs and wait for them, cancel some while they wait or run, and a schedule adds more. The checks:
 
@@ -30,9 +30,9 @@ from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
-from lab.queues import CLOCKS_S, LEASE_S, TRIES, QueueRun
-from lab.reference_queue import POLL_S
+from lab.models.reference_queue import POLL_S
 from lab.report import Report
+from lab.workloads.queues import CLOCKS_S, LEASE_S, TRIES, QueueRun
 
 JOBS_MAX = 150
 EVERY_S = 0.5

@@ -21,7 +21,7 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.testing.workload import PREFIX, TIMED, Operation, Workload
 from agi.core.dht.types import Consistency
-from lab.conditional import ConditionalWork
+from lab.workloads.conditional import ConditionalWork
 
 DEADLINE_SLACK_S = 2 * TICK_S
 """How far a call may overrun its deadline. The timer wheel rounds deadlines up to a tick, and checks once per tick."""

@@ -1,0 +1,1 @@
+"""Specifications and checkers that need no cluster."""
