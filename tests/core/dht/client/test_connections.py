@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
 from cluster import LOST, Cluster
 from waiting import until
 
-from agi.core.dht import DHTClient
+from agi.core.dht import DHTClient, Overloaded
 from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.cluster.view import KEPT, LINK_AFTER_CALLS, by_key
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.sockets import own_hosts
 from agi.core.dht.types import BULK_VALUE_BYTES, Node
+from agi.core.dht.watch import feeds
 
 NODES = 8
 
@@ -170,3 +172,14 @@ async def test_no_large_reply_is_lost_on_a_new_link(second_link: str) -> None:
         await asyncio.gather(*map(scan_after, range(20)))
         links = session.cluster.up[0].links
         assert len(links) == (2 if second_link == "joins the pool" else 1) and links[-1].has_carried_bulk
+
+
+async def test_the_limit_on_watches_grows_with_the_number_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(feeds, "FEEDS_MAX", 2)
+    monkeypatch.setattr(feeds, "FEEDS_PER_CLIENT", 2)
+    async with Cluster(1) as cluster, AsyncExitStack() as watches:
+        clients = [await cluster.client(fresh=True) for _ in range(5)]
+        for number, client in enumerate(2 * clients):
+            await anext(await watches.enter_async_context(client.watch(f"k{number}")))
+        with pytest.raises(Overloaded, match="10 watches are already open"):
+            await anext(await watches.enter_async_context(clients[0].watch("another")))

@@ -48,6 +48,8 @@ from agi.core.dht.watch.ranges import Range, Ranges, is_range
 from agi.core.dht.watch.reconcile import may_have_changed, stamp_of
 
 FEEDS_MAX = 16_384
+FEEDS_PER_CLIENT = 16
+"""The limit grows to this many for each watching client, because every rank of a job may watch the same keys."""
 BATCH_BYTES = 256 * 1024
 INLINE_BYTES = 4096
 """A watching client is sent only the header of a changed record that is larger than this. It reads the value separately
@@ -527,8 +529,8 @@ class Feeds:
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
         if not is_range(*span):
             raise InvalidRequest("a watch must cover exactly one key or prefix")
-        if len(self._feeds) >= FEEDS_MAX:
-            raise Overloaded(f"{FEEDS_MAX} watches are already open at this node: close some, or add nodes")
+        if len(self._feeds) >= max(FEEDS_MAX, FEEDS_PER_CLIENT * len(self._by_link)):
+            raise Overloaded(f"{len(self._feeds)} watches are already open at this node: close some, or add nodes")
         self._drop(self._feeds.get((session.key, number)))
         around = self._by_span.get(span)
         if around is None:
