@@ -15,10 +15,11 @@ from waiting import until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster.liveness import SILENT_S
 from agi.core.dht.client.cluster.remote_node import Remote
-from agi.core.dht.errors import DHTError, OutcomeUnknown, TimedOut, Unavailable, VersionConflict, from_wire
+from agi.core.dht.errors import DHTError, OutcomeUnknown, Overloaded, TimedOut, Unavailable, VersionConflict, from_wire
 from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
 from agi.core.dht.protocol.wire.messages import (
     Get,
+    GetReply,
     Message,
     Op,
     Put,
@@ -26,10 +27,11 @@ from agi.core.dht.protocol.wire.messages import (
     RegisterPrepare,
     RegisterPromises,
     ReplicaRead,
+    ReplicaReadReply,
     Update,
     UpdateReply,
 )
-from agi.core.dht.types import Consistency
+from agi.core.dht.types import VALUE_BYTES_MAX, Consistency
 
 TIMEOUT_S = 8.0
 SOON_S = 3.0
@@ -379,3 +381,24 @@ async def test_a_scan_asks_no_further_node_after_its_deadline() -> None:
         cluster.rule(lambda src, dst, message: LOST if dst == "client" else None)
         with pytest.raises(TimedOut, match=r"did not answer within 0\.0"):
             await client.scan(timeout=0.02)
+
+
+@pytest.mark.parametrize("timeout", [5, 30])
+async def test_chunk_reads_that_busy_nodes_refuse_are_retried_until_the_deadline(timeout: float) -> None:
+    value = bytes(VALUE_BYTES_MAX + 1)
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=timeout)
+        await client.put("k", value)
+        reader, began = await client.open_reader("k"), CLOCK.monotonic()
+
+        def refuse(src: str, dst: str, message: Message) -> None:
+            if isinstance(message, ReplicaReadReply | GetReply) and dst == "client" and CLOCK.monotonic() < began + 10:
+                message.records, message.error = [], Overloaded("busy").to_wire()
+
+        cluster.rule(refuse)
+        if timeout > 10:
+            assert await reader.read(0, 10) == value[:10] and CLOCK.monotonic() - began >= 10
+        else:
+            with pytest.raises(Overloaded):
+                await reader.read(0, 10)
+            assert timeout - 1 < CLOCK.monotonic() - began <= timeout
