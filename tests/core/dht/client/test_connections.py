@@ -13,9 +13,11 @@ from waiting import until
 from agi.core.dht import DHTClient, Overloaded
 from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.cluster.view import KEPT, LINK_AFTER_CALLS, by_key
+from agi.core.dht.protocol.wire.messages import Get
 from agi.core.dht.ring import Ring
+from agi.core.dht.transport.handshake import NullLinkHandler
 from agi.core.dht.transport.sockets import own_hosts
-from agi.core.dht.types import BULK_VALUE_BYTES, Node
+from agi.core.dht.types import BULK_VALUE_BYTES, Consistency, Node
 from agi.core.dht.watch import feeds
 
 NODES = 8
@@ -183,3 +185,14 @@ async def test_the_limit_on_watches_grows_with_the_number_of_clients(monkeypatch
             await anext(await watches.enter_async_context(client.watch(f"k{number}")))
         with pytest.raises(Overloaded, match="10 watches are already open"):
             await anext(await watches.enter_async_context(clients[0].watch("another")))
+
+
+async def test_no_large_reply_is_lost_on_the_link_of_a_probe() -> None:
+    value = bytes(BULK_VALUE_BYTES)
+    async with Cluster(2) as cluster:
+        client = await cluster.client()
+        await client.put("k", value)
+        probe, _ = await cluster.node(0).peers.greeter.greet(cluster.addresses[1], NullLinkHandler())
+        reply = await (await cluster.wire(0)).ask(Get(0, Consistency.ALL, 1000, [b"k"]))
+        assert reply.records[0].endswith(value) and not probe.has_carried_bulk
+        probe.close()
