@@ -64,7 +64,7 @@ def find_places(
         return replace(places, where="on this host (no Slurm job)")
     srun, parts, switches = slurm.srun_command(environ), slurm.components(environ), slurm.switches(environ)
     if len(parts) > 1 and not max_hosts and StoredCluster(order.path).node_count == parts[0].size * per_host:
-        parts = parts[:1]  # Versions before 0.11.2 used only the first component, and their stores keep that size.
+        parts = parts[:1]  # Versions before 0.12.0 used only the first component, and their stores keep that size.
     chosen = set(choose_hosts([host for part in parts for host in part.hosts], max_hosts, switches))
     left = set(chosen)  # Components may share a host.
     commands, orders, count = [], [], 0

@@ -2,7 +2,7 @@
 
 Every node greets every other, so whole lists would cost each node a quadratic number of bytes. Nearly all nodes have
 the same lists, so each side restores the other's from its own, or from an earlier handshake. If one side cannot, or is
-older than 0.11.2, the connecting side closes the link unused and repeats the handshake in full.
+older than 0.12.0, the connecting side closes the link unused and repeats the handshake in full.
 """
 
 from __future__ import annotations
