@@ -342,10 +342,9 @@ dht:
 
   # Anti-entropy repair: replicas compare Merkle trees and fix differences, even in keys that are never read.
   repair:
-    # How often two nodes compare their shared replicas, with 25 % jitter. They also compare 1 to 4 s after
-    # connecting. While a node stores more than 5,000 keys per second, they wait up to three times as long. 0: only
-    # agi-dht repair starts a repair, and wait-healthy does not check whether replicas differ. (integer, 0 to
-    # 86400000) [ms]
+    # How often two nodes compare their shared replicas, with 25 % jitter. They also compare within 2 s of connecting.
+    # While a node stores more than 5,000 keys per second, they wait up to three times as long. 0: only agi-dht repair
+    # starts a repair, and wait-healthy does not check whether replicas differ. (integer, 0 to 86400000) [ms]
     interval_ms: 20000
 
     # The rate limit for the repairs that a node starts. It applies only while clients are being served. (integer,

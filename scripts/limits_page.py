@@ -167,7 +167,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Size of a member, or of a pub/sub message | just under {size(pubsub.MESSAGE_BYTES_MAX)} | `ERR` |
 | Time to live | {executor.TTL_MS_MAX / YEAR_MS:.0f} years | it is shortened to that |
 | List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
-| Duration of `COPY` | one minute | an error |
+| Duration of `COPY` | {executor.STEP_S:g} s; {atomic.BULK_S:g} s above {size(attempt.BYTES_MAX)} | an error |
 | Stream data that one command, such as `XDEL` or `XCLAIM`, loads | {size(chunked_list.PINNED_BYTES_MAX)}, at up to {size(chunked_list.CHUNK_BYTES)} per id | `ERR`; pass fewer ids |
 | Commands of a transaction | {multi.QUEUED_MAX:,} | `ERR` |
 | Atomic transaction | {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | it commits in parts; with `WATCH` it is refused |
@@ -246,7 +246,7 @@ fill its memory, with `Overloaded`.
 | resource | limit | when exceeded |
 |---|---|---|
 | Records of the memory store and of the Redis store | `storage.memory_max_mb`, half of the memory of the machine or container; an eighth more as a reserve | `StorageFull` for [writes that add data](#a-full-store). Reads, deletes and smaller values still work. |
-| Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for [writes that add data](#a-full-store), and a node that is not ready. Reads and deletes still work. The node resumes writes automatically within 15 s of space becoming available. |
+| Disk space, disk quota and open files of the data directory | those of the system | `StorageFull` for [writes that add data](#a-full-store), and a node that is not ready. Reads and deletes still work. The node resumes writes automatically within about 15 s of space becoming available. |
 | Memory of RocksDB | `storage.cache_size_mb` ({DEFAULTS.storage.cache_size_mb} MiB), and 24 MiB of write buffers | a flush to disk |
 | Filters and indexes of RocksDB's tables outside that cache | 64 MiB, at 1 to 2 bytes a key | Those of further tables compete for the cache. |
 | Merkle trees | 2 MiB, and 1 to 3 bytes a key past 6,000,000 keys | |

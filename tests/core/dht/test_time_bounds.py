@@ -1,7 +1,7 @@
 """The time bounds of the manual, in virtual time and with the default settings.
 
 The tests of a component derive their waits from its constants, so they still pass when a constant grows. Here the
-numbers are those of the manual.
+numbers are those of the manual, as in test_time_bounds_background.py and test_time_bounds_waits.py.
 """
 
 from __future__ import annotations
@@ -31,44 +31,73 @@ from lab.healthy import client_on, healthy_scenario
 
 DOCS = Path(__file__).parents[3] / "docs"
 STATED = {
+    "cli.commands.launch:TASK_TIMEOUT_S": "`launch` raises to {s} s",
+    "client.api.collection_lease:LEASE_S": "a definition for a lease of {s} s",
     "client.api.semaphores:TOGETHER_S": "that arrive within {ms} ms",
     "client.api.semaphores:WAITER_LOCK_LEASE_MS": "semaphore's line by up to {s} s",
     "client.cluster.liveness:SILENT_S": "on a version, fails over after {s} s",
+    "client.core.base:HOLD_S": "writes waits up to {ms} ms",
     "client.core.topology:REFRESH_S": "Clients report their calls every {s} s",
+    "client.queues.failures:RETRY_S": "the job is retried after {s} s",
+    "client.queues.failures:SIGNAL_WAIT_S": "A failure waits {s} s for a signal",
+    "client.queues.isolation:ISOLATION_MAX_S": "a job that has run for {s} s",
+    "client.queues.lease_keeper:SHORT_LEASE_S": "if `lease` is below {s} s",
     "client.queues.queue:GRACE_S": "`grace` seconds ({s} by default)",
+    "client.queues.queue:RESULT_TTL_S": "`result_ttl`, {unit} by default",
+    "cognitive.plans:WAIT_S": "within `timeout` seconds ({s})",
+    "coordinator.early_prepare:HOLD_S": "an empty round after {s} s",
     "coordinator.locks:WAKE_S": "A frozen waiter delays the next by {s} s",
+    "coordinator.transactions:BULK_HEARTBEAT_TIMEOUT_S": "is spared for {s} s",
     "integrations.base:RECONNECT_S": "only one call every {s} s tries the cluster",
     "integrations.keyspace:RETRY_FOR_S": "Reads and writes are retried for {s} s",
     "local_mode.standby:STANDBY_S": "stays on standby for {s} s",
-    "membership.agreement:FINISH_S": "the outcome of its vote after {s} s",
+    "membership.agreement:FINISH_S": "the outcome of its vote after {s} to",
     "membership.epochs:JOINERS_BRIEFLY_S": "need the joiner, the limit is {s} s",
     "membership.joins:QUIET_S": "ask to join within {s} s",
+    "node.abandoned_locks:ABANDONED_MS": "record has not changed for {unit}",
     "node.grpc.receipts:RECEIPT_TTL_MS": "any node, within {minutes} minutes",
     "node.handlers.watch_relay:NO_QUORUM_TIMEOUT_S": "ends its watches after {s} seconds without a quorum",
     "node.lifecycle.local_mode:CLIENT_EXIT_GRACE_S": "it gives its clients {s} s",
     "node.stall:STALL_S": "its writes have not stalled for {s} s",
+    "observability.cluster_state:OVERDUE_AFTER_S": "is {unit} late",
     "protocol.laggards:AVOID_S": "scans avoid it for {s} s",
     "protocol.registers.consensus:LOOK_WITHIN_S": "only within {s} s of when it was sent",
     "protocol.registers.consensus:MOVE_AFTER_S": "Any other operation fails over after {s} s",
+    "protocol.registers.fences:TOKEN_RETENTION_MS": "the watermark is {unit} past",
     "protocol.registers.transactions:HEARTBEAT_TIMEOUT_MAX_S": "its longest so far (at most {s} s)",
+    "queues.leases:REDELIVERY_MARK_TTL_S": "for {days} days if the worker crashes",
+    "queues.outbox:RELAY_GRACE_S": "remain {s} s after the commit",
+    "queues.tickets:OFFER_MS": "is offered for {s} s",
     "replica.acceptor:ABANDONED_S": "complete its round after {s} s",
     "replica.chores:FINISH_S": "`close()` waits up to {s} s",
     "replica.identity:TIME_KEPT_S": "the downtime plus up to {s} s",
+    "search.faiss_index:RETRY_S": "all searches for {unit} after",
+    "search.manager:INDEX_IDLE_S": "not been searched for {unit}",
+    "security.node_certificate:RENEW_AFTER_S": "automatic, after {days} days",
     "storage.host_lease:SILENT_S": "frozen or cut off for {s} s",
+    "storage.reserve_state:QUOTA_VALID_S": "within about {s} s of space",
+    "transactions.groups:FUNCTION_S": "functions that take over {ms} ms",
+    "transport.base:PROGRESS_S": "takes over {ms} ms to arrive",
+    "transport.base:TURN_S": "one link's messages for {ms} ms",
+    "transport.busy:DELAY_S": "other work has waited {ms} ms",
     "transport.ucx_links:AWAITED_S": "fails to deliver a message within {s} s",
+    "transport.ucx_links:DISTRUST_S": "use TCP for {unit}",
     "watch.reconcile:SETTLE_S": "confirms a report within {s} s",
     "watch.reconcile:UNCONFIRMED_REREAD_S": "the client reads again every {s} s",
     "watch.reconcile:VERIFY_INTERVAL_S": "read at ALL, tried every {s} s",
 }
-"""The words in which the manual states each constant. docs/limits.md is generated, so it needs no entries."""
+"""The words in which the manual states each constant. Those from which docs/limits.md is generated need no entry."""
+UNITS = {60: "a minute", 3600: "an hour", 86_400: "a day"}
 
 
 def test_the_manual_states_the_durations_that_the_code_uses() -> None:
-    manual = " ".join(word for page in DOCS.glob("*.md") for word in page.read_text("utf-8").split())
+    pages = [*DOCS.glob("*.md"), DOCS.parent / "ARCHITECTURE.md"]
+    manual = " ".join(word for page in pages for word in page.read_text("utf-8").split())
     missing = {}
     for name, words in STATED.items():
         seconds = pkgutil.resolve_name(f"agi.core.dht.{name}") / (1000 if name.endswith("_MS") else 1)
-        stated = words.format(s=f"{seconds:g}", ms=f"{seconds * 1000:g}", minutes=f"{seconds / 60:g}")
+        counts = {"ms": seconds * 1000, "s": seconds, "minutes": seconds / 60, "days": seconds / 86_400}
+        stated = words.format(unit=UNITS.get(seconds), **{unit: f"{count:g}" for unit, count in counts.items()})
         if stated not in manual:
             missing[name] = stated
     assert not missing, "change the constant, the manual and STATED together"
