@@ -352,7 +352,7 @@ async def test_a_join_is_aborted_after_the_timeout_if_the_joiner_dies() -> None:
         await cluster.down(3)
         began = CLOCK.monotonic()
         await cluster.settled()
-        assert CLOCK.monotonic() - began > 0.9
+        assert 0.9 < CLOCK.monotonic() - began < 1.5
         assert cluster.node(0).known_topology.by_id.keys() == {"n0", "n1", "n2"}
 
 
@@ -372,7 +372,7 @@ async def test_a_dead_member_is_evicted_after_the_timeout() -> None:
             await cluster.down(3)
             if evicted:
                 await until(lambda: "n3" not in cluster.node(0).known_topology.by_id)
-                assert CLOCK.monotonic() - began > 0.5
+                assert 0.5 < CLOCK.monotonic() - began < 1.4
             else:
                 await asyncio.sleep(1.5)
                 assert "n3" in cluster.node(0).known_topology.by_id

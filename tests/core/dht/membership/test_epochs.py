@@ -129,8 +129,7 @@ async def test_a_node_that_missed_an_epoch_learns_it_from_digests(monkeypatch: p
         assert lost
 
 
-async def test_a_voter_finishes_what_a_dead_proposer_began(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(agreement, "FINISH_S", 0.05)
+async def test_a_voter_finishes_what_a_dead_proposer_began() -> None:
     async with Cluster(3) as cluster:
         accepts: list[Message] = []
 
@@ -147,7 +146,7 @@ async def test_a_voter_finishes_what_a_dead_proposer_began(monkeypatch: pytest.M
         await cluster.down(0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
-        await everywhere(cluster, 2)
+        await asyncio.wait_for(everywhere(cluster, 2), 7.5)
         assert {node.known_topology.note for node in cluster.living()} == {"orphan"}
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import resource
 import socket
+import time
 
 import numpy as np
 import pytest
@@ -71,7 +72,7 @@ def test_helper_that_fails_to_start_is_retried_later(
     if vectors._finder is not None:
         vectors._finder._process.wait(30)
         assert finds_all(vectors)
-    assert not vectors.has_process and vectors._retry_at > 0
+    assert not vectors.has_process and 0 < vectors._retry_at <= time.monotonic() + 60
     assert finds_all(vectors) and not vectors.has_process, "it waits before it tries again"
     vectors._retry_at = 0.0
     monkeypatch.setattr(faiss_index, "START_S", 60.0)

@@ -13,7 +13,7 @@ def test_each_reason_is_logged_once_and_then_rate_limited() -> None:
     assert refusals.left_out("garbage", 0.0) == 0
     assert refusals.left_out("another cluster", 0.1) == 0
     assert {refusals.left_out("garbage", 1.0) for _ in range(1000)} == {None}
-    assert refusals.left_out("garbage", RETRY_S) == 1000
+    assert refusals.left_out("garbage", 10) == 1000, "the manual says ten seconds"
     assert refusals.left_out("garbage", RETRY_S + 1) is None
 
 
