@@ -170,6 +170,7 @@ def test_stored_terms_never_change(language: str, forms: str, terms: str) -> Non
         ("english", "S3Client, base64Encode and Float32Array", "s3 client base64 encode float float32 array"),
         ("english", "OAuth2Token, parseURLs, userIDs", "token url id"),
         ("english", "UnicodeDecodeError in getHTTPServerName", "DecodeError unicodedecode HTTPServerName"),
+        ("english", "ResNet50 on an iPhone15Pro", "resnet iphone iphone15"),
         ("english", "C++17 and C# at AT&T", "c++ C# at&t"),
         ("english", "Søren from Łódź, Đà Nẵng, œuvres", "soren lodz da oeuvre"),
         ("french", "les sœurs", "soeur"),
