@@ -131,11 +131,14 @@ def test_mem0_finds_lemmas_and_knows_that_it_can(client, nodes, prefix, tmp_path
     monkeypatch.setenv("MEM0_TELEMETRY", "False")
     monkeypatch.setenv("MEM0_DIR", str(tmp_path))
     program = f"""
+import sys
+from langchain_core.vectorstores import VectorStore
 from langchain_core.embeddings import FakeEmbeddings
 from langchain_core.language_models import FakeListChatModel
-from mem0 import Memory
 from agi.core.dht.integrations.langchain import DHTVectorStore
 store = DHTVectorStore.connect({nodes!r}, embedding=FakeEmbeddings(size=1), language="english")
+assert isinstance(store, VectorStore) and "mem0" not in sys.modules
+from mem0 import Memory
 parts = dict(vector_store=dict(client=store), embedder=dict(model=store.embeddings))
 parts["llm"] = dict(model=FakeListChatModel(responses=[""]))
 Memory.from_config({{name: dict(provider="langchain", config=each) for name, each in parts.items()}})

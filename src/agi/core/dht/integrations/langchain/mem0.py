@@ -19,6 +19,7 @@ from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, OPERATORS, 
 
 ANY_VALUE = "*"
 PROVIDER_MODULE, ENTITIES_SUFFIX = "mem0.vector_stores.langchain", "_entities"
+CONFIG_MODULE = "mem0.configs.vector_stores.langchain"
 TIMESTAMP_FIELD_PREFIX = "\0instant:"
 """In a filter, this prefix selects the point in time that a field denotes, rather than its text."""
 
@@ -28,14 +29,13 @@ MetadataTest: TypeAlias = Callable[[Mapping[str, Any]], bool]
 
 
 def adapt_provider(store_type: type) -> None:
-    """Adapts mem0's `langchain` provider, if mem0 is loaded, for the stores of this type. Other stores are unaffected.
+    """Adapts mem0's `langchain` provider, if it is in use, for the stores of this type. Other stores are unaffected.
 
     A store could not make up for the provider by itself, because the provider makes identical calls for different
     purposes. mem0 always reads or adds a memory before it updates one or touches entities, so it is enough to call this
-    on those reads and additions, and on a reset. A store with a language also calls it when it is created, because a
-    new `Memory` warns if its provider has no keyword search.
+    on those reads and additions, and on a reset. A store with a language also calls it when mem0 checks its type.
     """
-    if "mem0" in sys.modules and PROVIDER_MODULE not in sys.modules:  # mem0 imports a provider only to create it.
+    if CONFIG_MODULE in sys.modules and PROVIDER_MODULE not in sys.modules:  # mem0 imports a provider only to create it.
         with suppress(ImportError):
             importlib.import_module(PROVIDER_MODULE)
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)

@@ -45,8 +45,7 @@ class DHTVectorStore(Integration, VectorStore):
     Qdrant, `eq` and `in` match a list that has such an element, and `ne` and `nin` exclude that list. A range of ISO
     8601 timestamps compares points in time, in UTC if they have no time zone. The client evaluates it, so it may read
     all memories that match the other conditions. Calls for a `collection_name` that ends in `_entities` are refused,
-    because mem0's provider would mix entities with memories. Import mem0 before you create a store with a `language`,
-    or it wrongly warns that keyword search is off.
+    because mem0's provider would mix entities with memories.
 
     Args:
         client, prefix: as for all integrations (docs/integrations.md).
@@ -68,12 +67,19 @@ class DHTVectorStore(Integration, VectorStore):
     ) -> None:
         if language:
             analyzer_of(language)
-            mem0.adapt_provider(DHTVectorStore)
         self._language = language
         super().__init__(client, prefix=prefix)
         self._embedding = embedding
         self._model = model_of(embedding) if model is None else model
         self._items = OwnCollection(self._keys)
+
+    @property  # type: ignore[misc]  # It is read-only.
+    def __class__(self) -> type[DHTVectorStore]:
+        """A new mem0 `Memory` warns if its provider has no keyword search. All that it does with the store before then
+        is an `isinstance` check, which reads this attribute."""
+        if vars(self).get("_language"):
+            mem0.adapt_provider(DHTVectorStore)
+        return type(self)
 
     @property
     def embeddings(self) -> Embeddings:
