@@ -9,20 +9,25 @@ import subprocess
 import sys
 from datetime import date
 from decimal import Decimal
+from http import HTTPMethod
 from unittest import mock
+from uuid import UUID
 
 import numpy as np
 import pytest
 from langchain_core.embeddings import DeterministicFakeEmbedding
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.vectorstores.utils import maximal_marginal_relevance
+from langgraph.store.base import PutOp
 
 from agi.core.dht.errors import BatchError, InvalidRequest
-from agi.core.dht.integrations.collection import _filter_for_nodes
-from agi.core.dht.integrations.langchain import DHTVectorStore
+from agi.core.dht.integrations import collection
+from agi.core.dht.integrations.langchain import DHTVectorStore, documents
 from agi.core.dht.integrations.langgraph import DHTStore
-from agi.core.dht.integrations.langgraph.digests import fields_with_digests, where_with_digests
+from agi.core.dht.integrations.langgraph.digests import certain_of, fields_with_digests, where_with_digests
 from agi.core.dht.integrations.langgraph.filters import fields_of, predicate_of
+from agi.core.dht.integrations.langgraph.items import opened, packed
+from agi.core.dht.protocol.formats.vectors import item_of
 from agi.core.dht.search.filters import Filter
 
 TEXTS = ["Login fails with ERR_4031", "Ada drinks tea", "Bob likes chess", "我们在北京"]
@@ -187,13 +192,13 @@ def test_another_tenant_changes_no_score(framework, nested, wanted, client, pref
     assert put_and_search(prefix, "ann", []) == before and len(before) == 2
 
 
-@pytest.mark.parametrize("is_plain", [True, False])
-def test_the_nodes_select_what_a_langgraph_filter_matches(is_plain) -> None:
-    """With unusual values they may select more, but never less."""
-    rng, names, scalars = random.Random(1), ["a", "b", "a.b"], [None, True, 0, 1, 1.0, 2.5, "", "ann", "Anna"]
-    if not is_plain:
-        names += ["#a", "b.$c"]
-        scalars += ["1", "ann" * 50, "\ud800", math.nan, math.inf, 2**70, 2**70 + 1, date(2026, 1, 1), Decimal(1)]
+NAMES, PLAIN = ["a", "b", "a.b"], [None, True, 0, 1, 1.0, 2.5, "", "ann", "Anna"]
+UNUSUAL = ["1", "ann" * 50, "\ud800", math.nan, math.inf, 2**70, 2**70 + 1, HTTPMethod.GET]
+NOT_JSON = [date(2026, 1, 1), Decimal(1), UUID(int=1), UUID(int=2), b"ann"]
+
+
+def generators(rng, names, scalars):
+    """Returns functions that make a random value and a random filter."""
 
     def value(depth=0):
         if depth and (depth > 2 or rng.random() < 0.7):
@@ -213,10 +218,78 @@ def test_the_nodes_select_what_a_langgraph_filter_matches(is_plain) -> None:
         ]
         return {rng.choice(names): rng.choice(choices)}
 
-    items = [(item := value(), fields_with_digests(item)) for _ in range(80)]
+    return value, condition
+
+
+@pytest.mark.parametrize("is_plain", [True, False])
+def test_the_nodes_select_what_a_langgraph_filter_matches(is_plain) -> None:
+    """With unusual values they may select more and count less, but never the reverse."""
+    names, scalars = (NAMES, PLAIN) if is_plain else ([*NAMES, "#a", "b.$c"], PLAIN + UNUSUAL + NOT_JSON)
+    value, condition = generators(random.Random(1), names, scalars)
+    stored = [opened(packed((), "", value(), None))[2] for _ in range(80)]
+    items = [(item, fields_with_digests(item)) for item in stored]
+    items += [] if is_plain else [(item, fields_of(item)) for item in stored]
     for _ in range(500):
         wanted = condition()
-        matches, at_nodes = predicate_of(wanted), Filter(_filter_for_nodes(where_with_digests(wanted)))
+        matches, at_nodes = predicate_of(wanted), Filter(where_with_digests(wanted))
+        certain = Filter(certain_of(wanted))
         for item, fields in items:
-            selected = at_nodes.matches(fields)
-            assert selected == matches(item) or (selected and not is_plain), (wanted, item)
+            counted, selected = certain.matches(fields), at_nodes.matches(fields)
+            assert counted <= matches(item) <= selected and (counted == selected or not is_plain), (wanted, item)
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "langgraph 0.11", "langchain"])
+def test_no_item_that_a_filter_rejects_changes_a_score(framework, client, prefix, monkeypatch) -> None:
+    monkeypatch.setattr(collection, "SAMPLE_HITS", 4)
+    if framework.endswith("0.11"):
+        monkeypatch.setattr(f"{DHTStore.__module__}.fields_with_digests", fields_of)
+    rng, is_graph = random.Random(1), framework != "langchain"
+    value, condition = generators(rng, NAMES, PLAIN + UNUSUAL + NOT_JSON * is_graph)
+    graph = DHTStore(client, prefix=prefix, language="english", index={"fields": ["text"]})
+    chain = DHTVectorStore(client, embedding=Constant(size=2), prefix=prefix, language="english")
+
+    def search(wanted, k=30):
+        if is_graph:
+            return [(hit.key, hit.score) for hit in graph.search((), query="tea chess", filter=wanted, limit=k)]
+        return [(hit.id, score) for hit, score in chain.similarity_search_with_score("tea chess", k, filter=wanted)]
+
+    too_large = {"$or": [{"a": {"$contains": each}} for each in ["ann", *range(255)]]}
+    separated = 0
+    for wanted in [too_large, *(condition() for _ in range(30))]:
+        if not is_graph and not collection.filter_for_nodes(wanted):
+            continue  # LangChain's store refuses it.
+        texts = {str(key): " ".join(rng.choices(["tea", "chess", "x", "y"], k=1 + key % 5)) for key in range(30)}
+        if is_graph:
+            graph.batch([PutOp(("n",), key, value() | {"text": text}) for key, text in texts.items()])
+            own = {item.key for item in graph.search((), filter=wanted, limit=30)}
+        else:
+            chain.add_texts(texts.values(), [value() for _ in texts], ids=[*texts])
+            own = {each.id for each in chain.get_by_filter(wanted)}
+        shared, others = search(wanted), sorted(texts.keys() - own)
+        assert {key for key in own if "e" in texts[key]} <= dict(shared).keys() <= own
+        assert search(wanted, 2) == shared[:2]
+        graph.batch([PutOp(("n",), key, None) for key in others]) if is_graph else chain.delete(others)
+        assert search(wanted) == shared, wanted
+        separated += bool(shared and others)
+    assert separated >= 5
+
+
+def test_a_tenant_beside_a_time_range_is_separate_and_ranks_rare_words_first(client, prefix) -> None:
+    store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
+    wanted = {"OR": [{"team": "ann", "at": {"gte": "2026-01-01"}}, {"public": True}]}
+    store.add_texts(["tea tea"] * 40 + ["chess club"], [{"team": "ann", "at": "2026-02-01"}] * 41)
+    alone = store._keyword_hits("tea chess", 3, wanted)
+    store.add_texts(["chess"] * 50, [{"team": "bob", "at": "2026-02-01"}] * 50)
+    assert store._keyword_hits("tea chess", 3, wanted) == alone and alone[0][0].page_content == "chess club"
+
+
+def test_the_nodes_count_only_documents_that_match() -> None:
+    value, condition = generators(random.Random(2), NAMES, PLAIN + UNUSUAL)
+    packs = [item_of(documents.pack_document("", value(), [1.0], 1)) for _ in range(80)]
+    items = [(documents.document_of("", item.value, item.fields).metadata, item.fields) for item in packs]
+    for _ in range(500):
+        wanted = Filter(collection.filter_for_nodes(condition()))
+        certain = Filter(documents.certain_of(wanted))
+        for metadata, fields in items:
+            counted, matches = certain.matches(fields), wanted.matches(metadata)
+            assert counted == matches or (matches and documents.COMPLETE not in fields), (wanted.where, metadata)

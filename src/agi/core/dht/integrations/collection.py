@@ -17,16 +17,19 @@ from agi.core.dht.client.api.collection_drop import drop
 from agi.core.dht.client.api.search import (
     check_dims,
     hidden_by_older_nodes,
+    keyword_weights,
     lease_of,
     open_collection,
     open_without_definition,
     slices_of,
     warn_nothing_indexed,
+    with_weights,
 )
 from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, REPLY_TOO_LARGE, Definition, Vector, item_of
-from agi.core.dht.search.filters import Filter
+from agi.core.dht.search.filters import AMONG, AND, NOT, Filter
+from agi.core.dht.search.queries import encode_text, encode_texts
 
 log = logging.getLogger("agi.core.dht.integrations")
 
@@ -34,6 +37,12 @@ Item = TypeVar("Item", bound=CollectionItem)
 
 MORE = 4
 """Factor by which each page is larger than the previous one, when the integration has rejected some items."""
+SAMPLE_HITS, ASSUMED_ITEMS = 32, 128
+"""Estimated keyword statistics come from this many hits, as if they were among this many items."""
+ASSUMED_LENGTH = 100
+"""The mean length by which those hits are ranked. If no item was counted, the shortest texts would otherwise win."""
+NOTHING: dict[str, Any] = {"_": {AMONG: []}}
+"""A filter that no item matches."""
 
 
 def model_of(embedding: object) -> str:
@@ -43,13 +52,13 @@ def model_of(embedding: object) -> str:
     return next((name for name in names if isinstance(name, str) and name), "")
 
 
-def _filter_for_nodes(where: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Returns the filter, or an empty one if the nodes would refuse it, for example because it exceeds a limit."""
-    try:
-        Filter(where)
-    except InvalidRequest:
-        return {}
-    return where
+def filter_for_nodes(*choices: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns the first filter that the nodes accept, or an empty one. They refuse one that exceeds a limit."""
+    for where in choices:
+        with suppress(InvalidRequest):
+            Filter(where)
+            return where
+    return {}
 
 
 class OwnCollection:
@@ -126,12 +135,21 @@ class OwnCollection:
         under: str = "",
         text: str | None = None,
         keyword_weight: float | None = None,
+        certain: Mapping[str, Any] | None = None,
+        weights: bytes = b"",
     ) -> list[Hit]:
-        """Returns the `k` best items that fit."""
-        where = _filter_for_nodes(where)
+        """Returns the `k` best items that fit.
+
+        Args:
+            certain: a filter that only fitting items match. With it, no other item affects the scores of a `text`.
+            weights: those of the text's terms, if they are already known.
+        """
+        where = filter_for_nodes(where)
+        if certain and text is not None:
+            weights = await self._own_weights(definition, text, where, certain, fits, under)
 
         async def page(size: int, last: Hit | None, client: DHTClient, timeout: float | None) -> list[Hit]:
-            collection = await self._open_to_read(definition, client, timeout, under)
+            collection = with_weights(await self._open_to_read(definition, client, timeout, under), weights)
             search = partial(collection.search, under=under, timeout=timeout, text=text, keyword_weight=keyword_weight)
             try:
                 return await search(vector, size, where=where, after=last)
@@ -144,6 +162,40 @@ class OwnCollection:
 
         return await self._collect(page, k, fits)
 
+    async def _own_weights(
+        self,
+        definition: Definition,
+        text: str,
+        where: Mapping[str, Any],
+        certain: Mapping[str, Any],
+        fits: Callable[[Hit], bool],
+        under: str,
+    ) -> bytes:
+        """Returns keyword weights that depend only on items that fit, or none if `where` already gives those (M14).
+
+        The nodes count the `certain` items. If that omits one of the best hits, the weights are estimated from these
+        hits instead, because an exact count would have to read every item that the nodes cannot decide.
+        """
+        from agi.core.dht.search.bm25 import estimated_weights, with_mean_length  # Other searches need no numpy.
+
+        undecided = filter_for_nodes({AND: [where], NOT: certain} if where else {NOT: certain})
+
+        async def count(client: DHTClient, timeout: float | None) -> bytes:
+            collection = await self._open_to_read(definition, client, timeout, under)
+            if not await collection.list_items(1, where=undecided, under=under, timeout=timeout):
+                return b""
+            return await keyword_weights(collection, text, certain, under, timeout)
+
+        if not (weights := await self._keys.call_with_retries(count)):
+            return b""
+        sampling = with_mean_length(weights, ASSUMED_LENGTH)
+        hits = await self.search(definition, None, SAMPLE_HITS, where, fits, under, text, weights=sampling)
+        if all(map(Filter(certain).matches, (hit.fields for hit in hits))):
+            return weights
+        terms = await encode_texts([text], partial(encode_text, definition, text, is_query=True))
+        sample = [item.terms for hit in hits if (item := item_of(hit.entry.value))]
+        return estimated_weights(terms, sample, ASSUMED_ITEMS)
+
     async def list_items(
         self,
         limit: float,
@@ -155,7 +207,7 @@ class OwnCollection:
 
         `where` lets the nodes filter them first.
         """
-        where = _filter_for_nodes(where)
+        where = filter_for_nodes(where)
         sampled: Definition | None = None
 
         async def page(

@@ -93,6 +93,18 @@ def weights_of(totals: Sequence[bytes]) -> bytes:
     return _HEAD.pack(length / items if length else 1, ceiling) + bytes(idf)
 
 
+def with_mean_length(weights: bytes, mean_length: float) -> bytes:
+    return _HEAD.pack(mean_length, _HEAD.unpack_from(weights)[1]) + weights[_HEAD.size :]
+
+
+def estimated_weights(terms: bytes, sample: Sequence[bytes], items: int) -> bytes:
+    """Returns the encoded weights of a query, as if the texts in `sample` were its only hits among `items` items."""
+    hashes = hashes_of(terms)
+    having = np.bincount(find_directly(hashes, np.arange(len(sample)), sample).terms, minlength=len(hashes))
+    length = items * sum(map(length_of, sample)) // len(sample)
+    return weights_of([np.array([items, length, *having], "<i8").tobytes()])
+
+
 def find_directly(terms: Array, rows: Array, texts: Sequence[bytes]) -> Matches:
     """Finds a query's terms among the encoded terms of these rows."""
     entries = np.frombuffer(b"".join(texts) if len(terms) else b"", "<u8")

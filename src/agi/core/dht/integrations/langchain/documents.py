@@ -15,10 +15,24 @@ from functools import partial
 from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.collection import NOTHING, filter_for_nodes
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.metadata import Field, field_of, from_numpy, name_of
 from agi.core.dht.protocol.formats.vectors import Vector, pack_item, vectors_of
-from agi.core.dht.search.filters import AMONG, AND, CONTAINS, EQUAL, EXISTS, NOT_AMONG, NOT_EQUAL, OR, ORDER, Filter
+from agi.core.dht.search.filters import (
+    AMONG,
+    AND,
+    CONTAINS,
+    EQUAL,
+    EXISTS,
+    LOGICAL,
+    NOT,
+    NOT_AMONG,
+    NOT_EQUAL,
+    OR,
+    ORDER,
+    Filter,
+)
 
 with needs("langchain"):
     from langchain_core.documents import Document
@@ -113,6 +127,28 @@ def where_of(wanted: Filter, *, lists: bool = True) -> dict[str, Any]:
         if not isinstance(each, dict) or each.keys() - {NOT_EQUAL, NOT_AMONG}:
             clauses.append({OR: [{name: safe.pop(name)}, incomplete | {name: {EXISTS: False}}]})
     return safe | {AND: clauses} if len(clauses) > 1 else safe | dict(*clauses)
+
+
+def certain_of(wanted: Filter) -> Mapping[str, Any]:
+    """Returns a filter for the items whose fields prove that they match."""
+    if not wanted.where:
+        return {}
+    complete = {COMPLETE: {EXISTS: True}, AND: [wanted.where]}
+    return filter_for_nodes({OR: [complete, _proven(wanted.where, outcome=True)]}, complete, NOTHING)
+
+
+def _proven(where: Mapping[str, Any], *, outcome: bool) -> dict[str, Any]:
+    """Returns a filter for the items on which `where` has this outcome, whatever metadata their fields lack."""
+    parts: list[dict[str, Any]] = []
+    for name, each in where.items():
+        if name in LOGICAL:
+            inner = outcome != (name == NOT)
+            parts.append({AND if inner == (name == AND) else OR: [_proven(part, outcome=inner) for part in each]})
+        elif "." in name:  # A field with this very name would override the nested one, and may be what is lacking.
+            parts.append(NOTHING)
+        else:
+            parts.append({name: {EXISTS: True}, AND if outcome else NOT: [{name: each}]})
+    return {AND if outcome else OR: parts} if len(parts) > 1 else parts[0]
 
 
 def _is_containment(name: str, wanted: Any) -> bool:

@@ -35,7 +35,7 @@ def adapt_provider(store_type: type) -> None:
     purposes. mem0 always reads or adds a memory before it updates one or touches entities, so it is enough to call this
     on those reads and additions, and on a reset. A store with a language also calls it when mem0 checks its type.
     """
-    if CONFIG_MODULE in sys.modules and PROVIDER_MODULE not in sys.modules:  # mem0 imports a provider only to create it.
+    if CONFIG_MODULE in sys.modules and PROVIDER_MODULE not in sys.modules:  # mem0 imports it only to create it.
         with suppress(ImportError):
             importlib.import_module(PROVIDER_MODULE)
     provider = getattr(sys.modules.get(PROVIDER_MODULE), "Langchain", None)
@@ -117,6 +117,12 @@ def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, Metad
         )
 
     return _translate_filter(plain, set()), in_range if timed else None
+
+
+def has_timed_clause(where: Mapping[str, Any] | None) -> bool:
+    """Whether a time range is part of a logical clause, whose other conditions the nodes then do not see either."""
+    clauses = {name: each for name, each in (where or {}).items() if name in (*LOGICAL, "AND", "OR", "NOT")}
+    return parse(clauses)[1] is not None
 
 
 def _translate_filter(where: Mapping[str, Any] | None, timed: set[str]) -> dict[str, Any] | None:

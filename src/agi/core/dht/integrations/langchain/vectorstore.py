@@ -11,10 +11,10 @@ from agi.core.dht.client import CollectionItem, DHTClient, Hit, SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.base import Integration, refuse_arguments
-from agi.core.dht.integrations.collection import OwnCollection, model_of
+from agi.core.dht.integrations.collection import NOTHING, OwnCollection, model_of
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.langchain import mem0
-from agi.core.dht.integrations.langchain.documents import document_of, pack_document, where_of
+from agi.core.dht.integrations.langchain.documents import certain_of, document_of, pack_document, where_of
 from agi.core.dht.protocol.formats.vectors import HITS_MAX, Definition, dims_of, item_of
 from agi.core.dht.search.analysis import analyzer_of
 from agi.core.dht.search.filters import Filter
@@ -44,8 +44,8 @@ class DHTVectorStore(Integration, VectorStore):
     For mem0, the store also supports its filter syntax, `get_all`, `delete_all`, `reset` and an atomic `update`. As in
     Qdrant, `eq` and `in` match a list that has such an element, and `ne` and `nin` exclude that list. A range of ISO
     8601 timestamps compares points in time, in UTC if they have no time zone. The client evaluates it, so it may read
-    all memories that match the other conditions. Calls for a `collection_name` that ends in `_entities` are refused,
-    because mem0's provider would mix entities with memories.
+    all memories that match the other conditions, and they all count in keyword scores. Calls for a `collection_name`
+    that ends in `_entities` are refused, because mem0's provider would mix entities with memories.
 
     Args:
         client, prefix: as for all integrations (docs/integrations.md).
@@ -321,7 +321,9 @@ class DHTVectorStore(Integration, VectorStore):
         if not self._language:
             return None
         plain, in_range = mem0.parse(filter)
-        return [(_document(hit), hit.score) for hit in self._wait(self._search(None, k, plain, {}, in_range, text))]
+        certain = NOTHING if mem0.has_timed_clause(filter) else None
+        hits = self._wait(self._search(None, k, plain, {}, in_range, text, certain))
+        return [(_document(hit), hit.score) for hit in hits]
 
     def max_marginal_relevance_search(
         self,
@@ -363,6 +365,7 @@ class DHTVectorStore(Integration, VectorStore):
         arguments: dict[str, Any],
         test: mem0.MetadataTest | None = None,
         text: str | None = None,
+        certain: Where = None,
     ) -> list[Hit]:
         weight = None if text is None else arguments.pop("keyword_weight", None)
         if weight is not None and not self._language:
@@ -375,6 +378,8 @@ class DHTVectorStore(Integration, VectorStore):
             _filter(filter, arguments, "a search"),
             self._definition(0 if vector is None else len(vector)),
         )
+        if self._language and text is not None:
+            keywords["certain"] = certain or certain_of(wanted)
         where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
         hits = await self._items.search(definition, vector, _count(k, "k"), where, _fits(wanted, test), **keywords)
         return [hit for hit in hits if threshold is None or _relevance(hit.score) >= float(threshold)]

@@ -1,23 +1,25 @@
-"""Lets the nodes evaluate a whole filter, because every item that they select counts in keyword scores (M14).
+"""Lets the nodes evaluate a whole filter, because keyword statistics count only the items that certainly match (M14).
 
 `fields_of` describes only short strings and numbers. An item with terms therefore also has one field for
 each path in its value, with a list of digests: that of the value, and those of its elements. Where that cannot decide a
-condition, as for a substring of a long text or a type that JSON lacks, the nodes select the item and the store decides.
+condition, as for a substring of a long text or a Decimal, the nodes select the item and the store decides.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from datetime import date
 from itertools import islice
 from typing import Any, NamedTuple, TypeAlias
+from uuid import UUID
 
 import xxhash
 
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.integrations.collection import NOTHING, filter_for_nodes
 from agi.core.dht.integrations.langgraph.filters import BETWEEN, NUMBER, fields_of, number_of, where_of
 from agi.core.dht.protocol.formats.metadata import Field, from_numpy
 from agi.core.dht.search import filters
-from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, NOT, OR, ORDER, Filter, Path
+from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, NOT, OR, ORDER, Path
 
 DIGESTS = 2 * NUMBER
 """The start of these fields' names, and the name of the flag that an item has them."""
@@ -48,14 +50,42 @@ def fields_with_digests(value: Mapping[str, Any]) -> dict[str, Field]:
     return fields | digests | {DIGESTS: True}
 
 
-def where_with_digests(wanted: Mapping[str, Any]) -> dict[str, Any]:
+def where_with_digests(wanted: Mapping[str, Any]) -> Mapping[str, Any]:
     """Like `where_of`, but narrower for the items that have digests."""
     rough = where_of(wanted)
     where = _join(AND, [rough or True, _join(OR, [{DIGESTS: {EXISTS: False}}, _bounds(wanted, ()).possible])])
-    try:
-        return rough if isinstance(where, bool) else Filter(where).where
-    except InvalidRequest:  # It exceeds a limit.
-        return rough
+    return filter_for_nodes(rough if isinstance(where, bool) else where, rough)
+
+
+def certain_of(wanted: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Returns a filter for the items whose fields prove that they match."""
+    by_digests, by_copies = _join(AND, [{DIGESTS: True}, _bounds(wanted, ()).certain]), _proven_by_copies(wanted, ())
+    choices = _join(OR, [by_digests, by_copies]), by_digests, by_copies
+    return filter_for_nodes(*(each for each in choices if isinstance(each, dict)), NOTHING)
+
+
+def _proven_by_copies(wanted: Any, path: Path) -> Where:
+    """Decides the most common conditions without digests, which the items of version 0.11 lack."""
+    field, parts = BETWEEN.join(path), list[Where]()
+    for name, operand in wanted.items() if isinstance(wanted, Mapping) else [(filters.EQUAL, wanted)]:
+        values = [*operand] if name == AMONG else [operand]
+        are_numbers, is_equality = all(map(_is_exact_number, values)), name in (filters.EQUAL, AMONG)
+        if name in (AND, OR):
+            parts.append(_join(name, [_proven_by_copies(each, path) for each in operand]))
+        elif is_equality and all(isinstance(each, str) for each in values):
+            parts.append({field: {AMONG: values}})
+        elif is_equality and are_numbers:  # A numeric string has both fields.
+            parts.append({NUMBER + field: {AMONG: [*map(float, values)]}, field: {EXISTS: False}})
+        elif name in ORDER and are_numbers:
+            parts.append({NUMBER + field: {name: float(operand)}})
+        else:
+            parts.append(not name.startswith(("$", NUMBER)) and _proven_by_copies(operand, (*path, name)))
+    return _join(AND, parts or [False])
+
+
+def _is_exact_number(value: Any) -> bool:
+    """Whether no other integer rounds to the same float."""
+    return isinstance(value, int | float) and abs(value) < 1 << 53
 
 
 def _digests(value: Mapping[str, Any], outer: Path, fields: Mapping[str, Field]) -> Iterator[tuple[Path, int]]:
@@ -82,11 +112,13 @@ def _digest(value: Any, role: str = "") -> int:
 
 
 def _canonical(value: Any) -> str:
-    """Returns a text that is equal for JSON values that are equal in Python. Raises TypeError for any other value."""
+    """Returns a text that is equal for values that are equal in Python. Raises TypeError for an unknown type."""
     kind = type(value)
+    if kind.__eq__ is str.__eq__:  # Also the member of a StrEnum.
+        return ascii(str.__str__(value))
     if kind in (bool, int) or (kind is float and value.is_integer()):
         return hex(int(value))
-    if value is None or (kind in (str, float) and value == value):  # NaN equals nothing.
+    if value is None or (kind in (float, UUID, date) and value == value):  # NaN equals nothing.
         return ascii(value)
     if kind is list:
         return f"[{','.join(map(_canonical, value))}]"
@@ -134,7 +166,7 @@ def _operator(name: str, operand: Any, path: Path) -> _Bounds:
         near = _Bounds(*({NUMBER + field: {name[:3] + end: number}} for end in ("", "e"))) if is_copied else _UNKNOWN
         equal = _equals_any(path, [operand])
         return _combine(OR, [near, equal]) if name.endswith("e") else _combine(AND, [near, _negate(equal)])
-    if isinstance(operand, str):
+    if type(operand) is str or (isinstance(operand, str) and name not in ORDER):  # A subclass has no order.
         text: Where = is_copied and {field: {name: operand}}
         parts.append(_Bounds(text, _join(OR, [text, _has_any(path, [UNCOPIED_TEXT]).possible, not is_copied])))
     return _combine(OR, parts) if parts else _UNKNOWN
