@@ -113,7 +113,7 @@ def _digest(value: Any, role: str = "") -> int:
 
 def _canonical(value: Any) -> str:
     """Returns a text that is equal for values that are equal in Python. Raises TypeError for an unknown type."""
-    kind = type(value)
+    kind: Any = type(value)
     if kind.__eq__ is str.__eq__:  # Also the member of a StrEnum.
         return ascii(str.__str__(value))
     if kind in (bool, int) or (kind is float and value.is_integer()):
