@@ -160,3 +160,22 @@ async def test_the_loop_may_change_the_container_that_map_was_given(cluster: Clu
             async for result in queue.map(todo, buffersize=4):
                 todo.remove(result)
             assert not todo
+
+
+@in_virtual_time()
+async def test_a_full_window_takes_its_next_input_after_the_loop_has_handled_a_result(cluster: Cluster) -> None:
+    state = b""
+    async with working(queue := (await cluster.client()).queue("jobs")):
+        async for result in queue.map((state for _ in range(4)), buffersize=1):
+            await asyncio.sleep(0.1)
+            state = result + b"x"
+    assert state == b"xxxx"
+
+
+@in_virtual_time()
+async def test_a_map_that_ends_early_keeps_the_results_that_it_has_not_yielded(cluster: Cluster) -> None:
+    async with working(queue := (await cluster.client()).queue("jobs")):
+        await anext(results := queue.map([b"read", b"unread", b"unread"]))
+        await queue.join()
+        await results.aclose()
+    assert [await queue.handle(job.id).result() async for job in queue.jobs("done")] == [b"unread"] * 2

@@ -152,7 +152,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
         example with JobFailed or because the client closes or the process exits, the outstanding jobs are cancelled.
-        Each result is deleted once it has been read, or when the iteration ends. A list, set or dict is copied, whereas
+        Each result is deleted once it has been read, and unread ones expire. A list, set or dict is copied, whereas
         an iterator is read during the loop. With `DHTClient`, `bodies` may also be an async iterable.
 
         Args:
@@ -181,6 +181,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
                 until = time.monotonic() + SLICE_S
                 while not window.is_finished:
                     yield self._codecs.decode_result(call(window.next_result()))
+                    window.make_room()
                     if not window.has_result or time.monotonic() > until:
                         break
         except ClientClosed:
