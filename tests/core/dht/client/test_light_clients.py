@@ -10,8 +10,10 @@ from cluster import CLOCK, Cluster
 from waiting import until
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidRequest, Overloaded
+from agi.core.dht.client.cluster.local_mode import LocalModeConnector
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply
 from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, MemberStatus
 
 
@@ -69,6 +71,15 @@ async def test_open_without_an_argument_uses_the_environment(monkeypatch):
         monkeypatch.setenv("AGI_DHT_CONNECT", cluster.addresses[0])
         async with DHTClient.open(data_transport=cluster._transport("client")) as client:
             assert await client.incr("n") == 1
+
+
+async def test_the_default_timeout_for_a_directory_outlasts_the_lease_of_a_crashed_host(tmp_path, monkeypatch):
+    monkeypatch.setattr(LocalModeConnector, "greet", lambda *_: asyncio.Future())
+    for place in (tmp_path, [str(tmp_path)]):
+        began = CLOCK.monotonic()
+        with pytest.raises(ConnectFailed):
+            await DHTClient(data_transport=MemoryTransport(MemoryNetwork(), "client")).connect(place)
+        assert CLOCK.monotonic() - began == pytest.approx(30, abs=0.2)
 
 
 async def test_the_environment_sets_only_the_timeouts_that_the_caller_left_open(monkeypatch):

@@ -112,7 +112,8 @@ class SharedClient:
                 client = SyncDHTClient(identity=identity)
                 try:
                     client.connect(
-                        addresses, timeout=RECONNECT_TIMEOUT_S if self._failed else connect_timeout_s(CONNECT_S)
+                        addresses,
+                        timeout=RECONNECT_TIMEOUT_S if self._failed else connect_timeout_s(addresses, CONNECT_S),
                     )
                 except BaseException as error:
                     client.close()
