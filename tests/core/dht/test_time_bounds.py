@@ -1,7 +1,7 @@
 """The time bounds of the manual, in virtual time and with the default settings.
 
 The tests of a component derive their waits from its constants, so they still pass when a constant grows. Here the
-numbers are those of the manual, as in test_time_bounds_background.py and test_time_bounds_waits.py.
+numbers are those of the manual, as in the other test_time_bounds_*.py.
 """
 
 from __future__ import annotations

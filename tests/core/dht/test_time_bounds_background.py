@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import pkgutil
+import re
 from collections.abc import Callable, Coroutine
 from typing import Any
 from unittest import mock
@@ -18,9 +20,14 @@ from agi.core.dht.node.auth.audit_witnesses import AuditWitnesses
 from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.parts.large import CHUNK_PREFIX
 from agi.core.dht.protocol.access import NODE, Principal
+from agi.core.dht.protocol.replication.group_commit import Pause
 from agi.core.dht.protocol.wire.messages import Follow
 from agi.core.dht.repair.antientropy import RepairSchedule
+from agi.core.dht.repair.pacing import BackgroundPace
+from agi.core.dht.repair.scrub import Scrubber
+from agi.core.dht.replica.committer import Committer
 from agi.core.dht.testing.network import SimIdentity
+from agi.core.dht.transport.busy import BusyNodes
 
 MINUTE, HOUR = 60, 3600
 DEFAULTS = load_config(None, {}, {})
@@ -169,3 +176,50 @@ async def test_idle_watches_of_one_range_cost_a_message_to_each_node_every_fifte
             await asyncio.sleep(45)
         for times in sent_at.values():
             assert gaps(times) == pytest.approx([15, 15], abs=0.5)
+
+
+async def test_the_scrub_rests_for_a_day_after_each_pass() -> None:
+    with mock.patch.object(Scrubber, "_scrub", return_value=None) as scrub:
+        async with Cluster(1):
+            await seconds_until(lambda: scrub.called, limit_s=HOUR)
+            assert await seconds_until(lambda: scrub.call_count > 1, limit_s=24.5 * HOUR) > 23.9 * HOUR
+
+
+async def test_background_work_pauses_as_long_as_it_ran_while_requests_arrive() -> None:
+    pace = BackgroundPace(itertools.count(1).__next__, CLOCK, 1)
+    await pace.turn()
+    asyncio.get_running_loop().take(0.005)
+    began = CLOCK.monotonic()
+    await pace.turn()
+    assert CLOCK.monotonic() - began == pytest.approx(0.005, abs=0.001)
+
+
+async def test_background_work_holds_a_saturated_loop_for_fifty_milliseconds() -> None:
+    pace, loop, others = BackgroundPace(lambda: 0, CLOCK, 1), asyncio.get_running_loop(), mock.Mock()
+    pace.share = lambda: 1
+    loop.call_soon(loop.take, 1)
+    await pace.turn()
+    loop.call_soon(others)
+    for step_s, has_yielded in ((0.049, False), (0.002, True)):
+        loop.take(step_s)
+        await pace.turn()
+        assert others.called == has_yielded
+
+
+@pytest.mark.parametrize(("sync_s", "pause_s"), [(0.0006, 0.0003), (0.1, 0.001)])
+def test_a_group_commit_pauses_for_half_a_sync_and_at_most_a_millisecond(sync_s: float, pause_s: float) -> None:
+    Committer._depart(committer := mock.Mock(_suspended=False, _sync_s=sync_s, depart=lambda _: Pause(1)))
+    committer._store.pause.assert_called_once_with(pause_s, mock.ANY)
+
+
+async def test_a_node_reports_itself_busy_once_work_has_waited_fifty_milliseconds() -> None:
+    busy = BusyNodes("n0", mock.Mock(connected={}), CLOCK)
+    for waited_s in (0.049, 0.051):
+        busy.note_progress(CLOCK.monotonic() - waited_s)
+        assert bool(busy.delays()) == (waited_s > 0.05)
+
+
+def test_the_console_asks_for_the_clusters_state_every_two_seconds() -> None:
+    script = pkgutil.get_data("agi.core.dht.node.http", "page/console.js").decode()
+    (interval,) = re.findall(r'useAnswers\("console/state", (\w+)\)', script)
+    assert re.findall(rf"\b{interval} = (\d+)[,;]", script) == ["2000"]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import AsyncIterator
 from unittest import mock
@@ -13,8 +14,11 @@ from cluster import CLOCK, LOST, Cluster
 from redis_callers import Caller, pairs
 from waiting import until
 
+from agi.core.dht.client.api.collection_definitions import definition_key
+from agi.core.dht.client.queues.lease_keeper import LeaseKeeper
 from agi.core.dht.client.queues.work_loop import WorkLoop
-from agi.core.dht.errors import DHTError, TimedOut, Unavailable, VersionConflict
+from agi.core.dht.cognitive.plans import PlanCache
+from agi.core.dht.errors import DHTError, LockHeld, NotFound, TimedOut, Unavailable, VersionConflict
 from agi.core.dht.integrations import base
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.local_mode import standby
@@ -24,14 +28,22 @@ from agi.core.dht.node.lifecycle import leave
 from agi.core.dht.node.lifecycle.local_mode import IdleTracker
 from agi.core.dht.observability import logs
 from agi.core.dht.protocol.admission import Admission
+from agi.core.dht.protocol.registers.transactions import decode_heartbeat_timeout, encode_heartbeat_timeout
+from agi.core.dht.protocol.wire.messages import Get, ReplicaRead
 from agi.core.dht.redis.engine import atomic, trees
 from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.replica.acceptor import KeyAcceptor
 from agi.core.dht.runtime.tasks import cancel_all
+from agi.core.dht.transactions.groups import GroupQueue
+from agi.core.dht.transport.grpc import SERVER_OPTIONS
 from agi.core.dht.transport.keepalive import KeepaliveAction
 from agi.core.dht.transport.native import NativeLink, NativeTransport
-from agi.core.dht.transport.ucx_links import UcxLink
+from agi.core.dht.transport.ucx_links import UcxLink, UcxTransport
+from agi.core.dht.types import Consistency
+
+DAY_MS = 86_400_000
 
 
 @contextlib.asynccontextmanager
@@ -112,7 +124,76 @@ async def test_a_node_ends_its_watches_after_five_seconds_without_a_quorum() -> 
                 await watches.changes(1, b"=k")
 
 
+def test_a_grpc_client_may_ping_every_five_seconds() -> None:
+    assert dict(SERVER_OPTIONS)["grpc.http2.min_ping_interval_without_data_ms"] == 5000
+
+
+@pytest.mark.parametrize("arriving_s", [0.024, 0.026])
+def test_a_slow_message_is_reported_after_twenty_five_milliseconds(arriving_s: float) -> None:
+    NativeLink._report_progress(link := mock.Mock(_unreported_since=1, heard_at=1 + arriving_s, hello_by=math.inf))
+    assert link.send_frame.called == (arriving_s > 0.025)
+
+
+def test_new_links_use_tcp_for_a_minute_after_ucx_fails() -> None:
+    transport, link = mock.Mock(_distrusted={}, _endpoints={}), mock.Mock(**{"loop.time.return_value": 100})
+    UcxTransport.distrust(transport, link, b"peer", "a message was lost")
+    assert transport._distrusted == {b"peer": 160}
+
+
+# --- requests
+
+
+@pytest.mark.parametrize("timeout_ms", [600, 1400])
+async def test_a_read_without_a_hedge_budget_is_hedged_at_half_its_timeout(timeout_ms: int) -> None:
+    async with Cluster(3, settings={"dht.requests.hedge_budget": 0}) as cluster:
+        wire, fates = await cluster.wire(0), iter([LOST])
+        cluster.rule(lambda src, dst, message: next(fates, None) if isinstance(message, ReplicaRead) else None)
+        async with takes(timeout_ms / 2000):
+            assert (await wire.ask(Get(0, Consistency.QUORUM, timeout_ms, [b"k"]))).error is None
+
+
+async def test_a_small_batch_waits_a_millisecond_for_the_one_in_flight() -> None:
+    async with Cluster(1) as cluster:
+        client, sent_at = await cluster.client(), []
+        client._core.live().cluster.write_s.value = 0.1  # Fast writes shorten the wait.
+        cluster.rule(lambda src, dst, message: (0.05,))
+        first = asyncio.ensure_future(client.put("a", b"v"))
+        await asyncio.sleep(0.01)
+        cluster.rule(lambda src, dst, message: sent_at.append(CLOCK.monotonic()))
+        began = CLOCK.monotonic()
+        await asyncio.gather(first, client.put("b", b"v"))
+        assert 0.001 <= sent_at[0] - began < 0.0015
+
+
+async def test_a_group_of_transactions_waits_fifty_milliseconds_for_a_function() -> None:
+    member, began = mock.Mock(writes=asyncio.Future(), called=asyncio.Event(), reads=0, read_s=0), CLOCK.monotonic()
+    await GroupQueue._give_turn(mock.Mock(_steps=CLOCK), member)
+    assert CLOCK.monotonic() - began == pytest.approx(0.05, abs=0.002)
+
+
+def test_a_transaction_may_announce_a_silence_of_up_to_a_minute() -> None:
+    assert [decode_heartbeat_timeout(encode_heartbeat_timeout(seconds)) for seconds in (59, 61)] == [59, 60]
+
+
+def test_a_promise_counts_as_abandoned_after_two_seconds() -> None:
+    acceptor = mock.Mock(_promised_at={b"k": 0}, **{"_replica.promises": {b"k"}})
+    acceptor._clock.monotonic.side_effect = [1.9, 2.1]
+    assert [KeyAcceptor.abandoned(acceptor, 1) for _ in range(2)] == [[], [b"k"]]
+
+
 # --- clients
+
+
+async def test_a_client_relies_on_a_collections_definition_for_a_quarter_of_a_second() -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        items = await client.collection("items:", dims=2)
+        await client.delete(definition_key("items:"))
+        await asyncio.sleep(0.2)
+        await items.get("k")
+        await asyncio.sleep(0.05)
+        with pytest.raises(NotFound):
+            await items.get("k")
 
 
 async def test_nodes_and_clients_tolerate_a_backlog_for_half_a_second() -> None:
@@ -187,6 +268,83 @@ async def test_a_crashed_waiter_delays_a_semaphores_line_by_up_to_five_seconds()
             waiting.cancel()
         heal()
         await asyncio.wait([waiting])
+
+
+@pytest.mark.parametrize(("apart_s", "places"), [(0.009, 1), (0.011, 2)])
+async def test_callers_share_a_place_in_a_semaphores_line_only_within_ten_milliseconds(
+    apart_s: float, places: int
+) -> None:
+    async with Cluster(1) as cluster:
+        semaphore, waiting = (await cluster.client()).semaphore("s", 1), []
+        with mock.patch.object(semaphore, "_serve", side_effect=never) as serve:
+            for _ in range(2):
+                waiting.append(asyncio.create_task(semaphore.__aenter__()))
+                await asyncio.sleep(apart_s)
+        await cancel_all(waiting)
+        assert serve.call_count == places
+
+
+async def test_a_caller_waits_ten_minutes_for_anothers_plan() -> None:
+    async with Cluster(1) as cluster:
+        plans = PlanCache(await cluster.client())
+        making = asyncio.create_task(plans.get_or_make("request", never, lease=3600))
+        await asyncio.sleep(0.1)
+        asyncio.get_running_loop().call_later(1, asyncio.get_running_loop().take, 590)
+        async with takes(600):
+            with pytest.raises(LockHeld):
+                await plans.get_or_make("request", never)
+        await cancel_all([making])
+
+
+# --- jobs
+
+
+async def test_a_failed_job_is_retried_after_a_second_and_then_two() -> None:
+    async with Cluster(1) as cluster:
+        queue, job = (await cluster.client()).queue("jobs"), mock.AsyncMock(side_effect=ValueError)
+        await queue.add(b"job")
+        working = asyncio.create_task(queue.work(job))
+        await until(lambda: job.called)
+        for failures in (1, 2):
+            async with takes(0.25 + failures):  # Each failure first waits for a signal that would excuse it.
+                await until(lambda failures=failures: job.call_count > failures)
+        await cancel_all([working])
+
+
+async def test_a_result_is_kept_for_a_day() -> None:
+    async with Cluster(1) as cluster:
+        queue = (await cluster.client()).queue("jobs")
+        handle = await queue.submit(b"job")
+        await (await queue.take()).done(b"result")
+        cluster.pass_time(DAY_MS - 60_000)
+        assert await queue.handle(handle.id).result() == b"result"
+        cluster.pass_time(120_000)
+        with pytest.raises(NotFound):
+            await queue.handle(handle.id).result()
+
+
+@pytest.mark.parametrize(("crashes", "days"), [(False, 1), (True, 30)])
+async def test_a_completion_mark_lasts_a_day_or_thirty_after_a_crash(crashes: bool, days: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.queue("jobs").add(b"job")
+        job = await client.queue("jobs").take()
+        mark = job._delivery.steps.keys.done(job._delivery.job.stored)
+        with mock.patch("agi.core.dht.client.queues.job.post_commit_actions") if crashes else contextlib.nullcontext():
+            await client.transact(lambda tx: job.done(tx=tx))
+        await asyncio.sleep(5)
+        cluster.pass_time(days * DAY_MS - 60_000)
+        assert await client.exists(mark)
+        cluster.pass_time(120_000)
+        assert not await client.exists(mark)
+
+
+@pytest.mark.parametrize("lease_s", [9.9, 10])
+async def test_a_worker_waits_for_its_lease_keeper_if_its_lease_is_below_ten_seconds(lease_s: float) -> None:
+    keeper = mock.Mock(**{"_table.header": bytes(64), "_core.clock": CLOCK, "_process.has_ended.return_value": False})
+    began = CLOCK.monotonic()
+    await LeaseKeeper.start(keeper, lease_s)
+    assert (CLOCK.monotonic() - began > 0.1) == (lease_s < 10)
 
 
 # --- membership
