@@ -123,7 +123,7 @@ dht:
     # the server's appendfsync applies. (group or interval or none)
     wal_sync: group
 
-    # The maximum time between syncs with wal_sync: interval. Otherwise it has no effect. (integer, 1 to 60000) [ms]
+    # The pause between two syncs with wal_sync: interval. Otherwise it has no effect. (integer, 1 to 60000) [ms]
     wal_sync_interval_ms: 100
 
     # The Redis server for backend: redis, which needs this setting. (a URL that begins with redis://, rediss:// or

@@ -64,7 +64,7 @@ class StorageConfig:
     wal_sync_interval_ms: int = knob(
         100,
         integer(1, 60_000),
-        "The maximum time between syncs with `wal_sync: interval`. Otherwise it has no effect.",
+        "The pause between two syncs with `wal_sync: interval`. Otherwise it has no effect.",
         unit="ms",
         more="a power loss can lose more acknowledged writes",
         less="the store syncs more often",
