@@ -1101,3 +1101,24 @@ def test_writing_a_file_needs_no_scan(size, fs, options, tmp_path):
         fs.pipe("new/f", data), fs.put_file(str(local), "new/f")
         assert not scans.called
         assert fs.ls("new") and scans.called
+
+
+def test_only_a_name_that_may_be_an_implicit_directory_needs_a_scan(fs, tmp_path):
+    (local := tmp_path / "f").write_bytes(b"new")
+    fs.pipe({"old": b"", "other": b"", "implicit/a": b""}), fs.mkdir("made")
+    with mock.patch.object(scan, "scan_page", side_effect=InvalidRequest("no scans")):  # An error that is not retried.
+        for target in ("old", "made", "slash/"):
+            fs.put(str(local), target)
+        fs.put([str(local)], ["listed"]), fs.copy("old", "other"), fs.mv("other", "made"), fs.cp_file("old", "copy")
+        fs.get("old", str(tmp_path / "back")), fs.rm("old")
+        assert fs.exists("made") and (tmp_path / "back").read_bytes() == b"new"
+        with pytest.raises(OSError, match="no scans"):
+            fs.put(str(local), "implicit")
+    fs.put(str(local), "implicit")
+    assert fs.find("") == ["copy", "implicit/a", "implicit/f", "listed", "made/f", "made/other", "slash/f"]
+
+
+def test_a_file_hides_a_directory_of_its_name_unless_a_transfer_is_recursive(fs):
+    fs.pipe({"both": b"file", "both/a": b"", "tree/b": b"b"})
+    fs.copy("both", "copy"), fs.copy("tree/b", "both"), fs.copy("tree", "both", recursive=True)
+    assert fs.cat(["copy", "both", "both/tree/b"]) == {"copy": b"file", "both": b"b", "both/tree/b": b"b"}

@@ -84,18 +84,23 @@ class _TransactionState:
     has_started: bool = False
 
 
-class _AbsolutePathView:
-    """A view of a file system whose expanded paths start with a slash. fsspec's `copy` and `get` treat a path that
-    contains no slash as its own parent, and so would drop a top-level name from their targets."""
+class _TransferView:
+    """A file system as fsspec's `copy`, `get` and `put` should see it."""
 
-    def __init__(self, fs: DHTFileSystem) -> None:
-        self._fs = fs
+    def __init__(self, fs: DHTFileSystem, recursive: bool) -> None:
+        self._fs, self._recursive = fs, recursive
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._fs, name)
 
     async def _expand_path(self, *arguments: Any, **options: Any) -> list[str]:
+        """Adds a leading slash. fsspec treats a path without any as its own parent, and so would drop a top-level name
+        from the targets."""
         return [f"/{path}" for path in await self._fs._expand_path(*arguments, **options)]
+
+    async def _isdir(self, path: str) -> bool:
+        """In a transfer of files, a file hides a directory of the same name, as in `info`. That saves a scan."""
+        return (self._recursive or not await self._fs._isfile(path)) and await self._fs._isdir(path)
 
 
 class DHTFileSystem(AsyncFileSystem):
@@ -427,10 +432,10 @@ class DHTFileSystem(AsyncFileSystem):
         path = self._strip_protocol(path)
         await self._store.run(path, self._store.write(path, value, self._ttl(ttl_seconds), _required_version(mode)))
 
-    async def _copy(self, path1: Any, path2: Any, *arguments: Any, **options: Any) -> None:
+    async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *arguments: Any, **options: Any) -> None:
         if isinstance(path2, str) and not self._strip_protocol(path2):  # fsspec would create the directory "dht:".
             path2 = "/"
-        await AsyncFileSystem._copy(_AbsolutePathView(self), path1, path2, *arguments, **options)
+        await AsyncFileSystem._copy(_TransferView(self, recursive), path1, path2, recursive, *arguments, **options)
 
     async def _cp_file(
         self,
@@ -459,10 +464,12 @@ class DHTFileSystem(AsyncFileSystem):
         else:
             await self._upload(target, self._blocks(source, entry), self._ttl(ttl_seconds), None)
 
-    async def _put(self, *arguments: Any, **options: Any) -> Any:
+    async def _put(self, lpath: Any, rpath: Any, recursive: bool = False, *arguments: Any, **options: Any) -> Any:
         token = _current_put.set((asyncio.Semaphore(CONCURRENT_FILES), options.get("ttl_seconds")))
         try:
-            return await super()._put(*arguments, **options)
+            return await AsyncFileSystem._put(
+                _TransferView(self, recursive), lpath, rpath, recursive, *arguments, **options
+            )
         finally:
             _current_put.reset(token)
 
@@ -490,10 +497,12 @@ class DHTFileSystem(AsyncFileSystem):
             callback.set_size(os.fstat(file.fileno()).st_size)
             await self._upload(self._strip_protocol(rpath), blocks(), self._ttl(ttl_seconds), _required_version(mode))
 
-    async def _get(self, *arguments: Any, **options: Any) -> Any:
+    async def _get(self, rpath: Any, lpath: Any, recursive: bool = False, *arguments: Any, **options: Any) -> Any:
         token = _current_get.set({})
         try:
-            return await AsyncFileSystem._get(_AbsolutePathView(self), *arguments, **options)
+            return await AsyncFileSystem._get(
+                _TransferView(self, recursive), rpath, lpath, recursive, *arguments, **options
+            )
         finally:
             _current_get.reset(token)
 

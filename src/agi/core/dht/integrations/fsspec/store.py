@@ -246,7 +246,9 @@ class FileStore(KeepsValues):
     async def is_directory(self, path: str) -> bool:
         if await self._can_only_be_file(path):
             return False
-        return not path or await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
+        if not path or await self.summary(f"{path}/") is not None:
+            return True
+        return await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
     async def make_directory(self, path: str, ttl_seconds: float | None) -> None:
         entry, marker = await all_of([self.summary(path), self.summary(f"{path}/")])
