@@ -60,7 +60,8 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
 
 
 @pytest.mark.real_time
-async def test_a_paused_queue_gives_a_grpc_worker_no_new_job() -> None:
+async def test_a_paused_queue_gives_a_grpc_worker_no_new_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.node.grpc.queues.POLL_INTERVAL_S", 600)  # No poll finds the queue resumed.
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         queue, following = (await cluster.client()).queue("q"), served.stub.NextJob
         await queue.add_many([b"1", b"2"])
@@ -68,7 +69,10 @@ async def test_a_paused_queue_gives_a_grpc_worker_no_new_job() -> None:
         await queue.pause()
         assert await following(request) == first, "it renews its lease"
         assert not (await following(pb.NextJobRequest(queue="q", worker="w", number=2, done=first.id))).found
-        waiting = following(pb.NextJobRequest(queue="q", worker="w", number=2, wait_ms=60_000), timeout=60)
+        waiting = following(
+            pb.NextJobRequest(queue="q", worker="w", number=2, wait_ms=60_000, lease_ms=600_000), timeout=60
+        )
+        await asyncio.sleep(0.1)
         await queue.resume()
         assert (await waiting).body == b"2"
 

@@ -17,11 +17,13 @@ from test_queue_lifecycle import poll
 
 from agi.core.dht import OutcomeUnknown, Unavailable
 from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.queues.queue import manager_of
 from agi.core.dht.node import queue_counts
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.leases import NEIGHBOURS, LeaseObserver, new_lease
+from agi.core.dht.queues.records import JobRecord
 
 
 def failing_scans():
@@ -38,6 +40,52 @@ async def test_a_first_submission_reaches_a_worker_at_any_moment_without_a_scan(
             async with working(worker.queue(name := f"{latency_s} {step}")):
                 await asyncio.sleep(step * latency_s)
                 assert await (await producer.queue(name).submit(b"job")).result(4) == b"job"
+
+
+@pytest.mark.parametrize("change", ["resume", "rate", "running", "schedule"])
+def test_a_change_reaches_a_worker_at_any_moment_without_a_scan(change: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        operator, worker = await cluster.client(), await cluster.client(host="slow")
+        cluster.rule(lambda source, *_: [latency_s] if source == "slow" else None)
+        for latency_s, step in itertools.product((0.01, 0.12), range(16)):
+            queue = operator.queue(f"{latency_s} {step}")
+            if change != "schedule":
+                limits = {"running": 1} if change == "running" else {"per_second": 0.01} if change == "rate" else {}
+                await queue.set_limits(**limits)
+                await queue.add_many([b"first", b"second"])
+                await (queue.take() if limits else queue.pause())
+            taking = asyncio.create_task(worker.queue(queue.name).take())
+            await asyncio.sleep((step + 0.5) * latency_s)
+            assert not taking.done()
+            if change == "schedule":
+                await queue.schedule("often", every=0.5)
+            else:
+                await (queue.resume() if change == "resume" else queue.set_limits())
+            await asyncio.wait_for(taking, 0.7 + 40 * latency_s)
+            for each in [*manager_of(operator).workers.values(), *manager_of(worker).workers.values()]:
+                await each.close()
+
+    with failing_scans():
+        run()
+
+
+@in_virtual_time()
+async def test_a_pause_stops_a_worker_that_no_head_record_lists(cluster: Cluster) -> None:
+    queue, worker = [(await cluster.client()).queue("jobs") for _ in range(2)]
+    await queue.add_many([b"job"] * 2)
+    await (await worker.take()).done()
+    await queue.pause()
+    assert await worker.take(timeout=0) is None
+
+
+@in_virtual_time()
+async def test_retry_finds_a_dead_letter_that_an_older_worker_has_written(cluster: Cluster) -> None:
+    queue, failed = (await cluster.client()).queue("jobs", tries=1), JobRecord.failed
+    handle = await queue.submit(b"job")
+    with mock.patch.object(JobRecord, "failed", lambda record, error, *_: failed(record, error)):
+        await fail_next(queue)
+    assert await handle.retry() and (await queue.take()).body == b"job" and not (await queue.status()).dead
 
 
 @in_virtual_time()

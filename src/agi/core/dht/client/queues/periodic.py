@@ -100,7 +100,7 @@ class StoredQueueSettings:
             self._write(tx, new.name, old, replace(new, next_tick=tick, last_job=old.last_job if old else ""), settings)
 
         await self._submitter.transact(change, TIMEOUT_S)
-        await self._lanes.notify_workers()
+        await self._lanes.announce()
 
     async def unschedule(self, name: str) -> bool:
         """Deletes a schedule, and returns whether it existed."""

@@ -61,7 +61,10 @@ class WorkerMaintenance:
                 async with self._ticking:
                     if not self._may_postpone_ticks():
                         await self._submit_scheduled_jobs()
-            self._wake_within(worker, self._seconds_to_next_tick())
+            self.set_tick_timer(worker)
+
+    def set_tick_timer(self, worker: QueueWorker) -> None:
+        self._wake_within(worker, self._seconds_to_next_tick())
 
     def _may_postpone_ticks(self) -> bool:
         is_recent = 0 <= self._manager.now_ms() - self._ticked_ms < TICK_GAP_MS
