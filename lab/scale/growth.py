@@ -3,13 +3,15 @@
     python -m lab.scale.growth [SIZE ...]
 
 Whole nodes run with the default settings in virtual time. A call's counts are totals over the cluster, without the
-background traffic. Rows marked "per node" are means. Keepalives are not counted.
+background traffic. Rows marked "per node" are means. Keepalives are not counted. A row's name lists the public methods
+that it stands for, and those without a class are the client's.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
 import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -18,8 +20,9 @@ from dataclasses import replace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from agi.core.dht.client import DHTClient, NewItem
-from agi.core.dht.protocol.wire.messages import Message
+from agi.core.dht.client import Collection, DHTClient, Job, NewItem, Queue, Transaction
+from agi.core.dht.client.queues.queue import manager_of
+from agi.core.dht.protocol.wire.messages import Message, Scan
 from agi.core.dht.ring import Ring
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.cluster import SimCluster
@@ -32,12 +35,12 @@ from lab.scale.costs import OPERATIONS
 SIZES = (9, 18, 36)
 CONSTANT, LINEAR = 0, 1
 ORDERS = ("constant", "linear", "quadratic")
-WARM_UP, REPEATS, PAUSE_S, IDLE_S = 2, 3, 0.02, 5.0
+REPEATS, PAUSE_S, IDLE_S = 3, 0.02, 5.0
 BACKGROUND = ("Ping", "Pong", "Tree", "Probe", "Gossip", "Hello", "Topology", "State")
 """The prefixes of the names of the messages that no call causes."""
 KEYS = [f"many/{number}" for number in range(1000)]
-
-Call = Callable[[DHTClient], Awaitable[object]]
+LARGE = bytes(1 << 20 | 1)
+DETECT_S = 15.0
 
 
 class Cost(NamedTuple):
@@ -45,10 +48,23 @@ class Cost(NamedTuple):
     bytes: float
     nodes: float
     ranges: float
+    scans: float
+    """The most scans that the client has sent in any call, including the first."""
 
 
-NOISE = Cost(messages=4, bytes=400, nodes=12, ranges=450)
+NOISE = Cost(messages=4, bytes=400, nodes=12, ranges=450, scans=10)
 """Added to the counts before they are compared, because a call's keys share more replicas in a small cluster."""
+
+
+class Objects(NamedTuple):
+    """What a row works with. Its queue is new."""
+
+    client: DHTClient
+    items: Collection
+    queue: Queue
+
+
+Call = Callable[[Objects], Awaitable[object]]
 
 
 async def _enter(block: AbstractAsyncContextManager[Any]) -> None:
@@ -61,55 +77,222 @@ async def _drain(items: AsyncIterator[object]) -> None:
         pass
 
 
-async def _job(client: DHTClient, *, submit: bool) -> None:
-    queue = client.queue("jobs")
-    handle = await queue.submit(b"job") if submit else None
-    if handle is None:
-        await queue.add(b"job")
-    job = await queue.take()
+def _in_turn(*calls: Call) -> Call:
+    async def run(o: Objects) -> None:
+        for call in calls:
+            await call(o)
+
+    return run
+
+
+async def _transact(o: Objects) -> None:
+    async def change(tx: Transaction) -> None:
+        await tx.get("ada")
+        await tx.expect("key", version)
+        tx.delete("bob")
+
+    version = await o.client.put("key", b"value")
+    await o.client.transact(change)
+
+
+async def _release(attempt: Awaitable[Any]) -> None:
+    await (await attempt).release()
+
+
+async def _write(o: Objects, *, commits: bool) -> None:
+    writer = o.client.open_writer("file")
+    await writer.write(LARGE)
+    await writer.write_from(io.BytesIO(b"end"))
+    await (writer.commit() if commits else writer.abort())
+
+
+async def _read(o: Objects) -> None:
+    reader = await o.client.open_reader("large")
+    assert reader is not None
+    await reader.read(0, 1)
+    await reader.read_into(bytearray(1), len(LARGE) - 1)
+    await reader.write_to(io.BytesIO())
+
+
+async def _watch(o: Objects) -> None:
+    async with o.client.watch("key") as watch:
+        await watch.next()
+        await watch.close()
+
+
+async def _copy(o: Objects) -> None:
+    async with o.client.copy("copied/") as copy:
+        await asyncio.gather(copy.changed(), o.client.incr("copied/key"))
+        await copy.catch_up()
+        await copy.close()
+
+
+async def _cache(o: Objects) -> None:
+    cache = o.client.cache("cached/")
+    await cache.get("cached/a")
+    await cache.get_many(["cached/a", "cached/b"])
+    await asyncio.sleep(1)  # It subscribes in the background.
+    await cache.close()
+
+
+async def _take(o: Objects) -> Job:
+    job = await o.queue.take(timeout=IDLE_S)
     assert job is not None
-    await job.done()
-    if handle is not None:
-        await handle.result()
+    return job
 
 
-async def _search(client: DHTClient) -> None:
-    await (await client.collection("items/", dims=2)).search([1.0, 0.0], 3)
+async def _finish(o: Objects) -> None:
+    await (await _take(o)).done()
 
 
-CALLS: dict[str, tuple[int, Call]] = {
-    **{name: (CONSTANT, call) for name, call in OPERATIONS.items() if "job" not in name},
-    "exists": (CONSTANT, lambda client: client.exists("key")),
-    "touch": (CONSTANT, lambda client: client.touch("key", 600)),
-    "update": (CONSTANT, lambda client: client.update("updated", lambda old: (old or b"") + b"x")),
-    "delete": (CONSTANT, lambda client: client.delete("deleted")),
-    "put of a large value": (CONSTANT, lambda client: client.put_large("large", bytes(1 << 20 | 1))),
-    "get of a large value": (CONSTANT, lambda client: client.get_large("large")),
-    "semaphore": (CONSTANT, lambda client: _enter(client.semaphore("free", 2))),
-    "semaphore with a waiter": (
-        CONSTANT,
-        lambda client: asyncio.gather(*(_enter(client.semaphore("busy", 1)) for _ in range(2))),
+async def _result(o: Objects) -> None:
+    handle = await o.queue.submit(b"job")
+    await (job := await _take(o)).report(1)
+    await handle.status()
+    await asyncio.gather(handle.result(), job.done())
+
+
+async def _as_completed(o: Objects) -> None:
+    await asyncio.gather(_drain(o.queue.as_completed(await o.queue.submit_many([b"job"]))), _finish(o))
+
+
+async def _retry(o: Objects, *, fails: bool) -> None:
+    handle = await o.queue.submit(b"job")
+    await ((await _take(o)).fail() if fails else handle.cancel())
+    assert await handle.retry()
+    await _finish(o)
+
+
+async def _cancel_many(o: Objects) -> None:
+    assert await o.queue.cancel_many([await o.queue.submit(b"job")])
+
+
+async def _work(o: Objects, idle: float | None = None) -> None:
+    async def run(_: bytes) -> None:
+        if idle is None:
+            queue.stop()
+
+    await (queue := o.client.queue(o.queue.name)).add(b"job")
+    assert await queue.work(run, idle=idle)
+
+
+async def _add(o: Objects) -> None:
+    await o.queue.add(b"job")
+
+
+CONSTANT_CALLS: dict[str, Call] = {
+    "get": lambda o: o.client.get("key"),
+    "put": lambda o: o.client.put("key", b"value"),
+    "get_entry": lambda o: o.client.get_entry("key"),
+    "exists": lambda o: o.client.exists("key"),
+    "touch": lambda o: o.client.touch("key", 600),
+    "delete": lambda o: o.client.delete("deleted"),
+    "incr": lambda o: o.client.incr("counter"),
+    "update": lambda o: o.client.update("updated", lambda old: (old or b"") + b"x"),
+    "compare_and_set": lambda o: o.client.compare_and_set("key", b"value", b"value"),
+    "locate": lambda o: o.client.locate("key"),
+    "history": lambda o: o.client.history(),
+    "transact Transaction.get_many Transaction.put": lambda o: OPERATIONS["transfer"](o.client),
+    "Transaction.get Transaction.expect Transaction.delete": _transact,
+    "put_large": lambda o: o.client.put_large("large", LARGE),
+    "get_large": lambda o: o.client.get_large("large"),
+    "delete_large": _in_turn(lambda o: o.client.put_large("gone", LARGE), lambda o: o.client.delete_large("gone")),
+    "open_writer ValueWriter.write ValueWriter.write_from ValueWriter.commit": lambda o: _write(o, commits=True),
+    "ValueWriter.abort": lambda o: _write(o, commits=False),
+    "open_reader ValueReader.read ValueReader.read_into ValueReader.write_to": _read,
+    "lock": lambda o: _enter(o.client.lock("lock")),
+    "lock, with a waiter": lambda o: asyncio.gather(*(_enter(o.client.lock("lock")) for _ in range(2))),
+    "try_lock Lock.release": lambda o: _release(o.client.try_lock("lock")),
+    "lock_status": lambda o: o.client.lock_status("lock"),
+    "Semaphore.acquire Permit.release": lambda o: _release(o.client.semaphore("free", 2).acquire()),
+    "Semaphore.try_acquire": lambda o: _release(o.client.semaphore("tried", 2).try_acquire()),
+    "semaphore, with a waiter": lambda o: asyncio.gather(*(_enter(o.client.semaphore("busy", 1)) for _ in range(2))),
+    "watch Watch.next Watch.close": _watch,
+    "Collection.put": lambda o: o.items.put("item", [1.0, 0.0]),
+    "Collection.put_many": lambda o: o.items.put_many({"item": NewItem([1.0, 0.0])}),
+    "Collection.get": lambda o: o.items.get("item"),
+    "Collection.get_many": lambda o: o.items.get_many(["item"]),
+    "Collection.update_fields": lambda o: o.items.update_fields("item", {"seen": True}),
+    "Collection.delete": lambda o: o.items.delete("item"),
+    "Collection.delete_many": lambda o: o.items.delete_many(["item"]),
+    "Queue.add Queue.take Job.done": _in_turn(_add, _finish),
+    "Queue.add, with a key and a delay": lambda o: o.queue.add(b"job", key="key", delay=3600),
+    "Queue.add, in a transaction": lambda o: o.client.transact(lambda _: _add(o)),
+    "Queue.add_many": lambda o: o.queue.add_many([b"job"] * 100),
+    "Queue.work": _work,
+    "Queue.submit Job.report JobHandle.status JobHandle.result": _result,
+    "Queue.submit_many Queue.as_completed": _as_completed,
+    "Queue.map": lambda o: asyncio.gather(_drain(o.queue.map([b"job"])), _finish(o)),
+    "Job.fail JobHandle.retry": lambda o: _retry(o, fails=True),
+    "JobHandle.cancel JobHandle.retry": lambda o: _retry(o, fails=False),
+    "Queue.cancel_many": _cancel_many,
+    "Queue.pause Queue.resume": _in_turn(_add, lambda o: o.queue.pause(), lambda o: o.queue.resume(), _finish),
+    "Queue.is_paused": lambda o: o.queue.is_paused(),
+    "Queue.set_limits": _in_turn(_add, lambda o: o.queue.set_limits(running=2), _finish),
+    "Queue.limits": lambda o: o.queue.limits(),
+    "Queue.schedule Queue.unschedule": _in_turn(
+        lambda o: o.queue.schedule("hourly", every=3600), lambda o: o.queue.unschedule("hourly")
     ),
-    "watch of a key": (CONSTANT, lambda client: _enter(client.watch("key"))),
-    "put_many of 1,000": (LINEAR, lambda client: client.put_many(dict.fromkeys(KEYS, b"value"))),
-    "get_many of 1,000": (LINEAR, lambda client: client.get_many(KEYS)),
-    "scan": (LINEAR, lambda client: client.scan("many/", 10)),
-    "iterate": (LINEAR, lambda client: _drain(client.iterate("many/"))),
-    "delete_many of 1,000": (LINEAR, lambda client: client.delete_many(KEYS)),
-    "delete_prefix": (LINEAR, lambda client: client.delete_prefix("none/")),
-    "watch of a prefix": (LINEAR, lambda client: _enter(client.watch(prefix="none/"))),
-    "search": (LINEAR, _search),
-    "topology": (LINEAR, lambda client: client.topology()),
-    "plain job": (CONSTANT, lambda client: _job(client, submit=False)),
-    "job with a result": (CONSTANT, lambda client: _job(client, submit=True)),
-    "status of a queue": (LINEAR, lambda client: client.queue("jobs").status()),
-    "status, per node": (LINEAR, lambda client: client.status()),
-    "snapshot, per node": (LINEAR, lambda client: client.snapshot()),
 }
-DECLARED = {name: order for name, (order, _) in CALLS.items()} | {
-    f"{phase}, per node": LINEAR for phase in ("forming", "idling", "collecting tombstones", "joining")
+LINEAR_CALLS: dict[str, Call] = {
+    "put_many, 1,000 keys": lambda o: o.client.put_many(dict.fromkeys(KEYS, b"value")),
+    "get_many, 1,000 keys": lambda o: o.client.get_many(KEYS),
+    "get_entries, 1,000 keys": lambda o: o.client.get_entries(KEYS),
+    "scan": lambda o: o.client.scan("many/", 10),
+    "iterate": lambda o: _drain(o.client.iterate("many/")),
+    "iterate_keys": lambda o: _drain(o.client.iterate_keys("many/1")),
+    "iterate_entries": lambda o: _drain(o.client.iterate_entries("many/1")),
+    "iterate_whole": lambda o: _drain(o.client.iterate_whole("many/1")),
+    "delete_many, 1,000 keys": lambda o: o.client.delete_many(KEYS),
+    "delete_prefix": lambda o: o.client.delete_prefix("none/"),
+    "delete_large, of an absent key": lambda o: o.client.delete_large("gone"),
+    "watch, of a prefix": lambda o: _enter(o.client.watch(prefix="none/")),
+    "copy LiveCopy.changed LiveCopy.catch_up LiveCopy.close": _copy,
+    "cache Cache.get Cache.get_many Cache.close": _cache,
+    "collection": lambda o: o.client.collection("items/"),
+    "drop_collection": _in_turn(
+        lambda o: o.client.collection("new/", dims=2), lambda o: o.client.drop_collection("new/")
+    ),
+    "Collection.search": lambda o: o.items.search([1.0, 0.0], 3),
+    "Collection.count": lambda o: o.items.count(),
+    "Collection.list_items": lambda o: o.items.list_items(3),
+    "Collection.delete_where": lambda o: o.items.delete_where({"seen": True}),
+    "Collection.index_texts": lambda o: o.items.index_texts(),
+    "Queue.take, of a delayed job": _in_turn(lambda o: o.queue.add(b"job", delay=PAUSE_S), _finish),
+    "Queue.work, until idle": lambda o: _work(o, idle=0),
+    "Queue.status": lambda o: o.queue.status(),
+    "Queue.join": lambda o: o.queue.join(),
+    "Queue.jobs": lambda o: _drain(o.queue.jobs()),
+    "Queue.schedules": lambda o: o.queue.schedules(),
+    "Queue.dead": lambda o: _drain(o.queue.dead()),
+    "Queue.retry_dead": lambda o: o.queue.retry_dead(),
+    "Queue.drop_dead": lambda o: o.queue.drop_dead(),
+    "Queue.repair": _in_turn(_add, lambda o: o.queue.repair()),
+    "Queue.delete": _in_turn(_add, lambda o: o.queue.delete()),
+    "topology": lambda o: o.client.topology(),
+    "stats": lambda o: o.client.stats(),
+    "spans": lambda o: o.client.spans("1" * 32),
+    "status, per node": lambda o: o.client.status(),
+    "plan": lambda o: o.client.plan("leave", "n1"),
+    "snapshot, per node": lambda o: o.client.snapshot(),
 }
+CALLS = CONSTANT_CALLS | LINEAR_CALLS
+PHASES = ("forming", "idling", "collecting tombstones", "joining", "repair", "remove")
+DECLARED = dict.fromkeys(CONSTANT_CALLS, CONSTANT) | dict.fromkeys(
+    [*LINEAR_CALLS, "connect close", *(f"{phase}, per node" for phase in PHASES)], LINEAR
+)
 """The highest order with which any count of a row may grow."""
+WITHOUT_ROW = {
+    "local only": "queue on_member_status Queue.handle Queue.current_job Queue.stop Lock.check Permit.check "
+    "Collection.packed LiveCopy.items LiveCopy.keys LiveCopy.values",
+    "wraps connect": "open",
+    "the blocking form of entering a lock or a semaphore": "Lock.acquire Permit.acquire",
+    "polls topology and status": "wait_healthy wait_replaced",
+    "wraps the request and the polling of remove, with another order": "leave set_weight spread recover cancel_change",
+    "wraps the calls on keys and prefixes": "map MappingView.clear MappingView.items MappingView.keys MappingView.pop "
+    "MappingView.popitem MappingView.setdefault MappingView.update MappingView.values",
+}
+"""The other public methods, by the reason why they need no row."""
 
 
 class Meter:
@@ -124,12 +307,15 @@ class Meter:
         """Measures a block. Of several with one name, the lowest counts are kept, which omit any periodic work."""
         network, sizes, contacted, ranges = self._cluster.network, list[int](), set[str](), [0]
         usual, ignored = network.policy, BACKGROUND if name in CALLS else ()
+        scans = list[Scan]()
         assert usual is not None
 
         def count(source: str, target: str, message: Message) -> Sequence[float]:
             if not type(message).__name__.startswith(ignored):
                 sizes.append(len(encode(message)))
                 contacted.add(target)
+            if isinstance(message, Scan):
+                scans.append(message)
             return usual(source, target, message)
 
         def visiting(method: Callable[[Ring, Any], Any], weigh: Callable[[Any], int]) -> Callable[[Ring, Any], Any]:
@@ -148,8 +334,28 @@ class Meter:
         ):
             yield
         per = self._size if name.endswith("per node") else 1
-        cost = Cost(len(sizes) / per, sum(sizes) / per, len(contacted & self._cluster.disks.keys()), ranges[0] / per)
-        self.costs[name] = Cost(*map(min, cost, self.costs.get(name, cost)))
+        nodes = len(contacted & self._cluster.disks.keys())
+        cost = Cost(len(sizes) / per, sum(sizes) / per, nodes, ranges[0] / per, len(scans))
+        before = self.costs.get(name, cost)
+        self.costs[name] = Cost(*map(min, cost, before))._replace(scans=max(cost.scans, before.scans))
+
+
+async def create_items(client: DHTClient) -> None:
+    items = await client.collection("items/", dims=2, language="simple")
+    await items.put_many({f"{number}": NewItem([1.0, number], text="text") for number in range(100)})
+
+
+async def make_calls(client: DHTClient, calls: dict[str, Call], meter: Meter) -> None:
+    """Measures these rows. Call `create_items` first."""
+    items = await client.collection("items/")
+    for name, call in calls.items():
+        objects = Objects(client, items, client.queue(name, tries=1))
+        for _ in range(REPEATS):
+            with meter.row(name):
+                await call(objects)
+                await asyncio.sleep(PAUSE_S)
+        for worker in list(manager_of(client).workers.values()):  # Its periodic work would count for later rows.
+            await worker.close()
 
 
 async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
@@ -159,22 +365,31 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
     cluster.ping_interval_s, cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
     meter, host = Meter(cluster, size), cluster.client_host("caller")
 
-    async def make_calls() -> None:
+    async def call() -> None:
+        with meter.row("connect close"):
+            await (await client_on(cluster, host)).close()
         async with await client_on(cluster, host) as client:
-            items = await client.collection("items/", dims=2)
-            await items.put_many({f"{number}": NewItem([1.0, number]) for number in range(100)})
-            for name, (_, call) in CALLS.items():
-                for number in range(WARM_UP + REPEATS):
-                    with meter.row(name) if number >= WARM_UP else contextlib.nullcontext():
-                        await call(client)
-                        await asyncio.sleep(PAUSE_S)
+            await create_items(client)
+            await make_calls(client, CALLS, meter)
+            await client.delete_prefix("queue:")  # The nodes' polls and the chunks would hide the later rows' growth.
+            for key in ("large", "file"):
+                await client.delete_large(key)
+
+    async def operate() -> None:
+        async with await client_on(cluster, host) as client:
+            with meter.row("repair, per node"):
+                await client.repair()
+            sim.hosts[joiner].kill(power_loss=True)
+            await asyncio.sleep(DETECT_S)
+            with meter.row("remove, per node"):
+                await client.remove(joiner)
 
     with meter.row("forming, per node"):
         assert (stuck := await cluster.wait_converged()) is None, stuck
     await asyncio.sleep(IDLE_S)
     with meter.row("idling, per node"):
         await asyncio.sleep(IDLE_S)
-    host.boot(make_calls)
+    host.boot(call)
     await host.wait_end()
     with meter.row("collecting tombstones, per node"):
         for name, node in cluster.running.items():
@@ -183,6 +398,8 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
     with meter.row("joining, per node"):
         cluster.come_back(joiner)
         assert (stuck := await cluster.wait_converged()) is None, stuck
+    host.boot(operate)
+    await host.wait_end()
     return meter.costs
 
 

@@ -2,11 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+import inspect
+from collections import Counter
+from itertools import combinations
+
 import pytest
 
+from agi.core.dht import Unavailable
+from agi.core.dht import client as public
+from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.scenario import Profile
 from agi.core.dht.transport import greeter
-from lab.scale import growth as scale_costs
+from agi.core.dht.types import VALUE_BYTES_MAX
+from lab.healthy import client_on, healthy_cluster
+from lab.scale import growth
 from lab.scale.rack_loss import run_rack_loss
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.run import Calm, run_swarm
@@ -16,13 +27,59 @@ pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
 
 
 def test_every_cost_grows_as_declared() -> None:
-    costs = scale_costs.measure()
-    wrong = [
-        name
-        for name, order in scale_costs.DECLARED.items()
-        if not -0.5 < scale_costs.exponent(costs, name) - order < 0.4
-    ]
-    assert not wrong, scale_costs.table(costs)
+    costs = growth.measure()
+    wrong = [name for name, order in growth.DECLARED.items() if not -0.5 < growth.exponent(costs, name) - order < 0.4]
+    wrong += [name for name in growth.CONSTANT_CALLS if any(each[name].scans for each in costs.values())]
+    assert not wrong, f"{wrong}\n{growth.table(costs)}"
+
+
+def test_every_public_method_has_a_row_or_a_reason() -> None:
+    values = {"Arrays", "Codec", "DHTConfig", "DHTEntry", "Json", "MessagePack", "Schedule"}  # They have no client.
+    methods = {
+        f"{name.removeprefix('Sync')}.{method}".removeprefix("DHTClient.")
+        for name in {*public.__all__} - values
+        if inspect.isclass(kind := getattr(public, name))
+        for method, function in inspect.getmembers(kind, callable)
+        if not method.startswith("_") and (getattr(function, "__module__", None) or "").startswith("agi.")
+    }
+    measured = {method for row in growth.DECLARED for method in row.partition(",")[0].split()}
+    excused = {method for names in growth.WITHOUT_ROW.values() for method in names.split()}
+    assert methods - measured == excused
+
+
+def test_calls_about_named_things_work_with_two_of_sixteen_nodes_down() -> None:
+    async def abort_upload(objects: growth.Objects) -> None:
+        await (writer := objects.client.open_writer("aborted")).write(bytes(21 << 20))
+        await writer.abort()
+
+    calls = growth.CONSTANT_CALLS | {
+        "put in chunks": lambda objects: objects.client.put("chunked", bytes(VALUE_BYTES_MAX + 1)),
+        "abort of an upload": abort_upload,
+        "new prefix": lambda objects: OwnKeys(lambda: objects.client, "files:").put_many({"f": b""}),
+        **{name: call for name, call in growth.LINEAR_CALLS.items() if name.startswith("cache")},
+    }
+
+    async def main(sim):
+        cluster = await healthy_cluster(sim, 16)
+        meter, host, ring = growth.Meter(cluster, 16), cluster.client_host("caller"), cluster.newest().ring()
+        shared = Counter(pair for n in range(50_000) for pair in combinations(sorted(ring.preference(b"%d" % n, 3)), 2))
+
+        async def call() -> None:
+            async with await client_on(cluster, host) as client:
+                await growth.create_items(client)
+                for name in min(shared, key=shared.get):  # They share so few keys that the calls use none of them.
+                    sim.hosts[name].kill(power_loss=True)
+                await asyncio.sleep(growth.DETECT_S)
+                await growth.make_calls(client, calls, meter)
+                with pytest.raises(Unavailable):
+                    await client.scan()
+
+        host.boot(call)
+        await host.wait_end()
+        return meter.costs
+
+    with quiet_logs():
+        assert run_simulation(main, seed=1).value.keys() == calls.keys()
 
 
 def test_clusters_form_under_faults_with_abbreviated_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
