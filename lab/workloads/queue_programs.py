@@ -116,16 +116,19 @@ class QueueProgram:
         await queue.resume()
         results: Any = queue.map([b"mapped"] * 6, result_ttl=MAP_TTL_S, timeout=DRAIN_S)
         async with contextlib.aclosing(results):
-            for _ in range(self._rng.randint(1, 6)):
+            for _ in range(read := self._rng.randint(1, 6)):
                 await anext(results)
         await queue.join(timeout=DRAIN_S)
         await queue.drop_dead()
         await asyncio.sleep(GRACE_S)  # The retry of a cancelled job leaves once it is due.
+        mapped = 0
         async for entry in client.iterate_entries("queue:"):
             record = record_of(entry.value) if ":~state:" in entry.key else None
-            is_mapped = record is not None and record.keep_s == MAP_TTL_S and record.state == "done"
-            if is_mapped or not (entry.expires_at or entry.key.endswith(":head")):
+            mapped += record is not None and record.keep_s == MAP_TTL_S
+            if not (entry.expires_at or entry.key.endswith(":head")):
                 self._report.findings.append(Finding("remains", f"{entry.key} is left in the drained queue"))
+        if mapped != 6 - read:
+            self._report.findings.append(Finding("remains", f"map must leave its {6 - read} unread jobs; got {mapped}"))
 
     @contextlib.contextmanager
     def _checked(self) -> Iterator[None]:

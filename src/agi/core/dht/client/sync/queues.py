@@ -152,8 +152,8 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
         example with JobFailed or because the client closes or the process exits, the outstanding jobs are cancelled.
-        Each result is deleted once it has been read, and unread ones expire. A list, set or dict is copied, whereas
-        an iterator is read during the loop. With `DHTClient`, `bodies` may also be an async iterable.
+        Each result is deleted once it has been read, and unread ones expire. A list, set or dict is copied, whereas an
+        iterator is read during the loop. With `DHTClient`, `bodies` may also be an async iterable.
 
         Args:
             buffersize: the most jobs that are submitted and whose results are not yet yielded.
