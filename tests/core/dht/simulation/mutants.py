@@ -484,7 +484,7 @@ MUTANTS = (
                 "W9: a lost listing request is retried",
                 watches.listed_once,
                 Profile.WATCHES,
-                23,
+                98,
                 "watch missed",
             ),
             ("expiry-unnoticed", "W11: a watch polls for expiry", watches.expiry_unnoticed, Profile.CALM, 2, "watch"),
