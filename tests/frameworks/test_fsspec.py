@@ -1120,5 +1120,7 @@ def test_only_a_name_that_may_be_an_implicit_directory_needs_a_scan(fs, tmp_path
 
 def test_a_file_hides_a_directory_of_its_name_unless_a_transfer_is_recursive(fs):
     fs.pipe({"both": b"file", "both/a": b"", "tree/b": b"b"})
+    with pytest.raises(IsADirectoryError):
+        fs.mv("both/", "moved")
     fs.copy("both", "copy"), fs.copy("tree/b", "both"), fs.copy("tree", "both", recursive=True)
     assert fs.cat(["copy", "both", "both/tree/b"]) == {"copy": b"file", "both": b"b", "both/tree/b": b"b"}

@@ -87,8 +87,9 @@ class _TransactionState:
 class _TransferView:
     """A file system as fsspec's `copy`, `get` and `put` should see it."""
 
-    def __init__(self, fs: DHTFileSystem, recursive: bool) -> None:
-        self._fs, self._recursive = fs, recursive
+    def __init__(self, fs: DHTFileSystem, source: object, recursive: bool) -> None:
+        self._fs = fs
+        self._wants_directory = recursive or (isinstance(source, str) and source.endswith("/"))
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._fs, name)
@@ -100,7 +101,7 @@ class _TransferView:
 
     async def _isdir(self, path: str) -> bool:
         """In a transfer of files, a file hides a directory of the same name, as in `info`. That saves a scan."""
-        return (self._recursive or not await self._fs._isfile(path)) and await self._fs._isdir(path)
+        return (self._wants_directory or not await self._fs._isfile(path)) and await self._fs._isdir(path)
 
 
 class DHTFileSystem(AsyncFileSystem):
@@ -435,7 +436,9 @@ class DHTFileSystem(AsyncFileSystem):
     async def _copy(self, path1: Any, path2: Any, recursive: bool = False, *arguments: Any, **options: Any) -> None:
         if isinstance(path2, str) and not self._strip_protocol(path2):  # fsspec would create the directory "dht:".
             path2 = "/"
-        await AsyncFileSystem._copy(_TransferView(self, recursive), path1, path2, recursive, *arguments, **options)
+        await AsyncFileSystem._copy(
+            _TransferView(self, path1, recursive), path1, path2, recursive, *arguments, **options
+        )
 
     async def _cp_file(
         self,
@@ -468,7 +471,7 @@ class DHTFileSystem(AsyncFileSystem):
         token = _current_put.set((asyncio.Semaphore(CONCURRENT_FILES), options.get("ttl_seconds")))
         try:
             return await AsyncFileSystem._put(
-                _TransferView(self, recursive), lpath, rpath, recursive, *arguments, **options
+                _TransferView(self, lpath, recursive), lpath, rpath, recursive, *arguments, **options
             )
         finally:
             _current_put.reset(token)
@@ -501,7 +504,7 @@ class DHTFileSystem(AsyncFileSystem):
         token = _current_get.set({})
         try:
             return await AsyncFileSystem._get(
-                _TransferView(self, recursive), rpath, lpath, recursive, *arguments, **options
+                _TransferView(self, rpath, recursive), rpath, lpath, recursive, *arguments, **options
             )
         finally:
             _current_get.reset(token)
