@@ -179,3 +179,12 @@ async def test_a_map_that_ends_early_keeps_the_results_that_it_has_not_yielded(c
         await queue.join()
         await results.aclose()
     assert [await queue.handle(job.id).result() async for job in queue.jobs("done")] == [b"unread"] * 2
+
+
+@in_virtual_time()
+async def test_a_map_that_has_yielded_every_result_does_not_time_out(cluster: Cluster) -> None:
+    async with working(queue := (await cluster.client()).queue("jobs")):
+        assert [await asyncio.sleep(2, each) async for each in queue.map([b"a"], buffersize=1, timeout=1)] == [b"a"]
+        with pytest.raises(TimedOut):
+            async for _ in queue.map([b"a", b"b"], buffersize=1, timeout=1):
+                await asyncio.sleep(2)

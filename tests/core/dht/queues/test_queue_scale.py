@@ -193,3 +193,15 @@ def test_many_workers_recover_the_jobs_of_crashed_ones(deaths: int) -> None:
         assert (await living.queue("jobs").status()).waiting == deaths
 
     run()
+
+
+@in_virtual_time()
+async def test_retry_needs_no_scan_after_a_result_could_not_be_encoded(cluster: Cluster) -> None:
+    async def unencodable(body):
+        return object()
+
+    async with working(queue := (await cluster.client()).queue("jobs"), unencodable):
+        handle = await queue.submit(b"job")
+        await queue.join()
+    with failing_scans():
+        assert await handle.retry()
