@@ -7,11 +7,10 @@ from unittest import mock
 import pytest
 
 from agi.core.dht.client.queues import consumer, periodic
-from agi.core.dht.client.queues.admission import Admission
+from agi.core.dht.client.queues.admission import Admission, _Retry
 from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
-from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.submitted import JobRecords, LaneSteps
 from agi.core.dht.queues.tickets import Tickets
 from lab.workloads.queue_programs import run_program
@@ -50,7 +49,7 @@ MUTANTS = {
     ),
     "earlier-jobs-do-not-count": ("late limit", "running", Admission, "_taken", lambda _: {}),
     "rate-is-ignored": ("rate", "rate", Tickets, "next_start_ms", lambda _, limits, now_ms: now_ms),
-    "changes-are-not-published": ("rate,pause", "stalled", Lanes, "publish", mock.AsyncMock()),
+    "changes-are-not-watched": ("rate,pause", "stalled", _Retry, "when_changed", lambda *_: None),
     "one-worker-is-woken": ("block,sparse", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
     "ticks-go-singly": ("many schedules", "stalled", periodic, "BATCH_JOBS", 1),
     "map-keeps-results": ("add", "remains", JobRecords, "delete", mock.AsyncMock()),
