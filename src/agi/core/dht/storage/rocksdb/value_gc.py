@@ -161,7 +161,9 @@ class ValueFileCollector:
         """
         number, size = self._files.newest, self._files.written
         state = self._state()
-        least = max(size // SHORT_SHARE, self._cut_bytes) if self._short() else self._files.file_bytes // 2
+        least = self._files.file_bytes // 2
+        if self._short():  # Even a little garbage may occupy all the room that the reserve has for moving data.
+            least = max(size // SHORT_SHARE, min(self._cut_bytes, COPY_BYTES))
         if share:
             least = max(1, size // share)
         if size < least or number not in self._files.live or (not share and self._seen.get(number) == state):
