@@ -69,22 +69,25 @@ __all__ = [
 ]
 
 _IN_THE_LAB = {
-    "MemberNet": "lab.scale.detector",
-    "Report": "lab.report",
-    "run_formation": "lab.workloads.formation",
-    "run_seed": "lab.workloads.seed",
+    "MemberNet": ("lab.scale.detector", "lab.membership"),
+    "Report": ("lab.report",),
+    "run_formation": ("lab.workloads.formation", "lab.formation"),
+    "run_seed": ("lab.workloads.seed", "lab.seed"),
 }
-"""Maps names that earlier versions exported to their modules in the repository's lab/ directory. They test this package
-itself, so they are no longer installed with it."""
+"""Maps names that earlier versions exported to their modules in the repository's lab/ directory, and in that of an
+older clone. They test this package itself, so they are no longer installed with it."""
 
 
 def __getattr__(name: str) -> Any:
     if name not in _IN_THE_LAB:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    try:
-        return getattr(import_module(_IN_THE_LAB[name]), name)
-    except ModuleNotFoundError as error:
-        raise ImportError(
-            f"{name} tests agi.core.dht itself, and is no longer installed with it. Clone the repository, and run your "
-            f"program with PYTHONPATH=CLONE"
-        ) from error
+    errors = []
+    for module in _IN_THE_LAB[name]:
+        try:
+            return getattr(import_module(module), name)
+        except ModuleNotFoundError as error:
+            errors.append(error)
+    raise ImportError(
+        f"{name} tests agi.core.dht itself, and is no longer installed with it. Clone the repository, and run your "
+        f"program with PYTHONPATH=CLONE"
+    ) from errors[0]
