@@ -6,8 +6,8 @@
     python -m lab.run --profile churn --turn lag  only clusters of one kind
     python -m lab.run --swarm --seeds 200         only the swarm, or the workload of another such option
 
-Each seed runs ten clusters: the swarm (lab/swarm/), and from lab/workloads/ the main workload, a bootstrap,
-transactions, one-round commits, a job queue, submitted jobs, a queue program, searches and snapshots.
+Each seed runs ten clusters: the main workload (lab/seed.py), the swarm (lab/swarm/), and from lab/workloads/ a
+bootstrap, transactions, one-round commits, a job queue, submitted jobs, a queue program, searches and snapshots.
 The exit code is 1 if a seed failed, or if a fault that the run must cover never occurred.
 """
 
@@ -24,6 +24,7 @@ from pathlib import Path
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.report import MUST_HAPPEN, RARE, Report
+from lab.seed import run_seed
 from lab.swarm.run import run_swarm, shrink
 from lab.workers import in_processes
 from lab.workloads.formation import run_formation
@@ -31,7 +32,6 @@ from lab.workloads.one_round import run_commits
 from lab.workloads.queue_programs import run_program
 from lab.workloads.queues import run_queues
 from lab.workloads.search import run_searches
-from lab.workloads.seed import run_seed
 from lab.workloads.snapshots import run_snapshots
 from lab.workloads.submitted_jobs import run_submitted
 from lab.workloads.transactions import run_transactions

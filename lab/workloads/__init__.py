@@ -1,5 +1,5 @@
 """The workloads of the cluster simulation (docs/simulation.md), each with its checks.
 
-lab/workloads/seed.py runs the main one, which combines plain keys, conditional writes, locks, watches and caches. The
+lab/seed.py runs the main one, which combines plain keys, conditional writes, locks, watches and caches. The
 others exercise one feature each.
 """

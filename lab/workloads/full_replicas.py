@@ -26,8 +26,9 @@ from agi.core.dht.testing.network import LinkFaults
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.testing.workload import Operation
+from lab import seed
 from lab.report import Report
-from lab.workloads import conditional, seed
+from lab.workloads import conditional
 
 MIX = FaultMix(
     every_s={FaultKind.CRASH: 3.0, FaultKind.DEAF: 1.0, FaultKind.CLOG: 6.0},

@@ -63,9 +63,7 @@ except ImportError as error:
 
 
 @pytest.mark.real_time
-@pytest.mark.parametrize(
-    ("beside", "said"), [(True, "lab.workloads.seed"), (False, "run_seed tests agi.core.dht itself")]
-)
+@pytest.mark.parametrize(("beside", "said"), [(True, "lab.seed"), (False, "run_seed tests agi.core.dht itself")])
 def test_moved_lab_modules_resolve_or_name_their_new_location(tmp_path: Path, beside: bool, said: str) -> None:
     environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]) if beside else ""}
     done = subprocess.run(

@@ -20,9 +20,9 @@ import mutants_watches as watches
 
 from agi.core.dht.testing.scenario import Profile, Turn
 from lab.report import Report
+from lab.seed import run_seed
 from lab.workers import in_processes
 from lab.workloads.formation import run_formation
-from lab.workloads.seed import run_seed
 
 SEEDS_MAX = 200
 """Each mutant must be caught within this many seeds of `make sim`."""

@@ -47,8 +47,8 @@ from agi.core.dht.transport.base import Link
 from agi.core.dht.types import PROTOCOL_VERSION
 from lab import run as command
 from lab.report import MUST_HAPPEN, RARE
+from lab.seed import run_seed
 from lab.workloads.formation import run_formation
-from lab.workloads.seed import run_seed
 
 SEEDS = (28, 43, 46, 53, 60, 69, 70, 71, 84, 90, 94, 107, 127, 129, 131)
 """Small clusters of every profile. Together they see every event that must happen."""
@@ -156,7 +156,7 @@ _REPLAY = """
 import socket, sys
 from pathlib import Path
 from lab.workloads.formation import run_formation
-from lab.workloads.seed import run_seed
+from lab.seed import run_seed
 host, *seeds = sys.argv[1:]
 socket.gethostname = lambda: host
 for seed in map(int, seeds):
@@ -193,7 +193,7 @@ def test_a_seed_replays_exactly_in_any_process_on_any_host_and_seeds_differ(tmp_
 
 
 _REPLAY_CHANGES = """
-from lab.workloads.seed import Profile, run_seed
+from lab.seed import Profile, run_seed
 from lab.swarm.run import run_swarm
 print(run_seed(3).hash, run_seed(1, profile=Profile.CHURN).hash, run_swarm(2).hash)
 """

@@ -16,10 +16,10 @@ from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionCo
 from agi.core.dht.testing import Profile, Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 from agi.core.dht.testing.history import Completion, Function, OperationHistory
 from agi.core.dht.types import Consistency
+from lab.seed import run_seed
 from lab.workloads.conditional import MEMBERS_MAX, ConditionalWork
 from lab.workloads.locks import Exclusion
 from lab.workloads.plain_keys import fresh_values
-from lab.workloads.seed import run_seed
 
 
 class _Held:

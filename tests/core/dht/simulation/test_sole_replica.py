@@ -11,7 +11,7 @@ import pytest
 from agi.core.dht.testing.faults import Fault, FaultKind
 from agi.core.dht.testing.scenario import Profile, Scenario, address_of
 from lab.report import Report
-from lab.workloads.seed import run_seed
+from lab.seed import run_seed
 
 
 def run_alone(seed: int) -> Report:

@@ -72,7 +72,7 @@ _IN_THE_LAB = {
     "MemberNet": ("lab.scale.detector", "lab.membership"),
     "Report": ("lab.report",),
     "run_formation": ("lab.workloads.formation", "lab.formation"),
-    "run_seed": ("lab.workloads.seed", "lab.seed"),
+    "run_seed": ("lab.seed",),
 }
 """Maps names that earlier versions exported to their modules in the repository's lab/ directory, and in that of an
 older clone. They test this package itself, so they are no longer installed with it."""
