@@ -322,14 +322,14 @@ def test_free_ports_are_also_free_at_the_given_offset() -> None:
 
 
 def test_resource_usage_includes_children_but_excludes_the_benchmark_process() -> None:
-    child = subprocess.Popen([sys.executable, "-c", "import time; input()"], stdin=subprocess.PIPE)
-    try:
-        alone, family = cost((child.pid,)), cost((os.getpid(),))
-        assert alone.rss_bytes > 0
-        assert family.rss_bytes == 0, "this process is the client"
-        assert cost((os.getppid(),)).rss_bytes > 0
-    finally:
-        child.communicate()
+    held_bytes = 128 << 20
+    child = f"import sys; held = b'x' * {held_bytes}; print('ready', flush=True); sys.stdin.read()"
+    command = [sys.executable, "-c", f"import subprocess, sys; subprocess.run([sys.executable, '-c', {child!r}])"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as parent:
+        # The kernel counts resident pages in batches, so it reports none for a process that has just started.
+        assert parent.stdout.readline() == b"ready\n"
+        assert cost((parent.pid,)).rss_bytes > held_bytes // 2
+        assert cost((os.getpid(),)).rss_bytes == 0, "this process is the client"
 
 
 # --- the bare loop
