@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sys
 from pathlib import Path
 
@@ -21,7 +22,11 @@ class _Cluster(LocalCluster):
 
 
 def _children() -> set[str]:
-    return {child for file in Path("/proc/self/task").glob("*/children") for child in file.read_text().split()}
+    """Starts again if a thread ends during the scan, because its children then move to another thread. asyncio has a
+    thread for each child, which ends just after it has reported the child's exit."""
+    while True:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            return {child for file in Path("/proc/self/task").glob("*/children") for child in file.read_text().split()}
 
 
 async def test_the_directory_may_be_a_string(tmp_path: Path) -> None:

@@ -78,7 +78,10 @@ async def _check_every_port_in_clear(secured: LocalCluster) -> None:
 
 def _listening(pid: int) -> set[int]:
     """Returns the TCP ports on which a process listens."""
-    files = {str(path.readlink()) for path in Path(f"/proc/{pid}/fd").iterdir() if path.is_symlink()}
+    files = set()
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # The node has just closed the link of an earlier client.
+            files.add(str(path.readlink()))
     lines = [
         line.split() for name in ("tcp", "tcp6") for line in Path(f"/proc/net/{name}").read_text().splitlines()[1:]
     ]
