@@ -19,7 +19,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from waiting import HANG_S
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ConnectFailed, DHTClient, FolderUnusable, InvalidRequest, ReadOnly, SyncDHTClient, system
 from agi.core.dht.client.cluster.local_mode import LocalModeConnector
@@ -411,6 +411,7 @@ def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch
     monkeypatch.setattr(system, "read_report", watched)
     with pytest.raises(ConnectFailed, match="in time"):
         SyncDHTClient.open(tmp_path, connect_timeout=0.2)
+    blocking_until(lambda: allowed_s, "the thread that starts the node waits for it")  # It may outlast the call.
     os.close(other_end)
     assert max(allowed_s) <= 0.2
 
