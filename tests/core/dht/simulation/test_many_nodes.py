@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections import Counter
+from dataclasses import replace
 from itertools import combinations
 
 import pytest
@@ -12,11 +13,13 @@ import pytest
 from agi.core.dht import Unavailable
 from agi.core.dht import client as public
 from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.protocol.cluster.bootstrap import Bootstrap
 from agi.core.dht.testing import quiet_logs, run_simulation
-from agi.core.dht.testing.scenario import Profile
+from agi.core.dht.testing.cluster import SimCluster
+from agi.core.dht.testing.scenario import Profile, address_of
 from agi.core.dht.transport import greeter
 from agi.core.dht.types import VALUE_BYTES_MAX
-from lab.healthy import client_on, healthy_cluster
+from lab.healthy import client_on, healthy_cluster, healthy_scenario
 from lab.scale import growth
 from lab.scale.rack_loss import run_rack_loss
 from lab.swarm.incidents import IncidentPlan
@@ -86,6 +89,37 @@ def test_clusters_form_under_faults_with_abbreviated_handshakes(monkeypatch: pyt
     monkeypatch.setattr(greeter, "INLINE_BYTES", 0)
     for seed in range(1, 13):
         assert not (report := run_formation(seed)).findings, str(report)
+
+
+@pytest.mark.parametrize("lists_itself", [True, False])
+def test_a_forming_node_fetches_each_list_of_members_once(lists_itself: bool, monkeypatch) -> None:
+    """`launch` and the README give each node a list of the others, so no two lists are equal."""
+    monkeypatch.setattr(greeter, "INLINE_BYTES", 0)
+    scenario = healthy_scenario(1, 10)
+    peers = {
+        me: tuple(address_of(name) for name in scenario.nodes if lists_itself or name != me) for me in scenario.nodes
+    }
+    greet, take, whole, restored = greeter.greet, Bootstrap.answered, Counter(), []
+
+    async def counting_greet(transport, address, own, handler):
+        link, theirs = await greet(transport, address, own, handler)
+        whole[own.name] += bool(theirs.peers)
+        return link, theirs
+
+    def checking_take(bootstrap, address, hello):
+        if not hello.topology:
+            restored.append(sorted(hello.peers) == sorted(peers[hello.name]))
+        return take(bootstrap, address, hello)
+
+    async def main(sim):
+        return await SimCluster(sim, replace(scenario, peers=peers)).wait_converged()
+
+    monkeypatch.setattr(greeter, "greet", counting_greet)
+    monkeypatch.setattr(Bootstrap, "answered", checking_take)
+    with quiet_logs():
+        assert run_simulation(main, seed=1).value is None
+    assert restored and all(restored)
+    assert max(whole.values()) <= len(("peers", "members_seen", "vote")), whole
 
 
 def test_a_cluster_loses_a_rack_and_heals() -> None:

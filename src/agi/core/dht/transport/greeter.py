@@ -3,13 +3,18 @@
 Every node greets every other, so whole lists would cost each node a quadratic number of bytes. Nearly all nodes have
 the same lists, so each side restores the other's from its own, or from an earlier handshake. If one side cannot, or is
 older than 0.12.0, the connecting side closes the link unused and repeats the handshake in full.
+
+Peer lists often differ, because each node lists only the others. Their digest is therefore the XOR of the addresses'
+hashes, from which a node that knows all addresses can tell which one a list omits.
 """
 
 from __future__ import annotations
 
 import asyncio
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import xor
 
 import msgspec
 import xxhash
@@ -33,11 +38,13 @@ class Greeter:
         self.hello = hello
         self._values: dict[bytes, object] = {}
         """The values of fields by digest, least recently used first."""
+        self._addresses: dict[int, str] = {}
+        """The addresses in this node's peer list and in the last one that it received in full, by hash."""
         self._fetches: dict[bytes, asyncio.Event] = {}
 
     async def greet(self, address: str, handler: LinkHandler, *, may_join: bool = True) -> tuple[Link, Hello]:
-        """Like `handshake.greet`. The peer's Hello is complete, and the peer has seen this node's topology. Unless
-        `may_join` is set, the peer is not asked to admit this node."""
+        """Like `handshake.greet`. Each side has seen the other's topology, and a node without one gets the peer's
+        whole Hello. Unless `may_join` is set, the peer is not asked to admit this node."""
         own = self._own(may_join)
         brief = self._abbreviated(own)
         omits_topology = brief.topology != own.topology  # The accepting side reads none of the other fields.
@@ -47,7 +54,8 @@ class Greeter:
             if not omits_topology:  # Otherwise the topology may be what introduces this node's disk.
                 raise
             return await self._greet_in_full(address, handler, may_join)
-        unknown = self._restore(theirs)
+        needed = ("topology",) if own.topology else _FIELDS  # The others only serve to form a cluster.
+        unknown = next(iter(self._restore(theirs, needed)), b"")
         if not unknown and not (omits_topology and theirs.digests is None):
             return link, theirs
         link.close()
@@ -55,7 +63,7 @@ class Greeter:
             return await self._greet_in_full(address, handler, may_join)
         if (fetch := self._fetches.get(unknown)) is not None:  # All peers tend to announce a new value together.
             await fetch.wait()
-            if unknown in self._values:
+            if unknown not in self._restore(theirs, needed):
                 return await self.greet(address, handler, may_join=may_join)
             return await self._greet_in_full(address, handler, may_join)
         self._fetches[unknown] = asyncio.Event()
@@ -69,7 +77,7 @@ class Greeter:
         which tells it to repeat the handshake."""
         if theirs.digests and "topology" in theirs.digests:
             self._abbreviated(self.hello())
-            self._restore(theirs)
+            self._restore(theirs, ("topology",))
             if not theirs.topology:
                 theirs.digests = None
 
@@ -83,8 +91,12 @@ class Greeter:
         return own
 
     async def _greet_in_full(self, address: str, handler: LinkHandler, may_join: bool) -> tuple[Link, Hello]:
-        link, theirs = await greet(self._transport, address, self._own(may_join), handler)
+        own = self._own(may_join)
+        link, theirs = await greet(self._transport, address, own, handler)
         self._abbreviated(theirs)
+        if theirs.peers:
+            listed = sorted({*own.peers, *theirs.peers})
+            self._addresses = dict(zip(_hashes(listed), listed, strict=True))
         return link, theirs
 
     def _abbreviated(self, hello: Hello) -> Hello:
@@ -93,20 +105,39 @@ class Greeter:
         brief.digests = {}
         for name, empty in _FIELDS.items():
             if (value := getattr(hello, name)) and len(packed := msgspec.msgpack.encode(value)) > INLINE_BYTES:
-                digest = brief.digests[name] = xxhash.xxh3_128_digest(packed)
+                digest = brief.digests[name] = _set_digest(value) if name == "peers" else xxhash.xxh3_128_digest(packed)
                 self._values[digest] = self._values.pop(digest, value)
                 setattr(brief, name, empty())
         while len(self._values) > REMEMBERED_FIELDS:
             del self._values[next(iter(self._values))]
         return brief
 
-    def _restore(self, hello: Hello) -> bytes:
-        """Fills in the fields whose digests are known. Returns one of the other digests, if there is any."""
-        unknown = b""
-        for name, kind in _FIELDS.items():
+    def _restore(self, hello: Hello, names: Iterable[str]) -> list[bytes]:
+        """Fills in the named fields whose digests are known. Returns a key of `_fetches` for each of the others."""
+        unknown = []
+        for name in names:
             if hello.digests and (digest := hello.digests.get(name)):
-                if isinstance(value := self._values.get(digest), kind):
+                if isinstance(value := self._values.get(digest), _FIELDS[name]):
                     setattr(hello, name, value)
+                elif name != "peers":
+                    unknown.append(digest)
+                elif peers := self._peer_list(digest):
+                    hello.peers = peers
                 else:
-                    unknown = digest
+                    unknown.append(b"peers")  # One list in full usually explains all others.
         return unknown
+
+    def _peer_list(self, digest: bytes) -> list[str]:
+        """Returns the list with this digest if it omits at most one of the known addresses, or else an empty list."""
+        omitted = reduce(xor, self._addresses, int.from_bytes(digest))
+        if omitted and omitted not in self._addresses:
+            return []
+        return [address for hashed, address in self._addresses.items() if hashed != omitted]
+
+
+def _set_digest(addresses: Iterable[str]) -> bytes:
+    return reduce(xor, _hashes(set(addresses)), 0).to_bytes(16)
+
+
+def _hashes(addresses: Iterable[str]) -> Iterable[int]:
+    return map(xxhash.xxh3_128_intdigest, map(str.encode, addresses))
