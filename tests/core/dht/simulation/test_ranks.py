@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
+from agi.core.dht.client.batching.direct_puts import LATE_S
 from agi.core.dht.client.cluster.liveness import SILENT_S
+from agi.core.dht.client.cluster.view import LINK_AFTER_CALLS
 from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
@@ -155,3 +158,33 @@ def test_scans_that_busy_replicas_refuse_are_retried_until_the_deadline(monkeypa
             assert await client.scan() == [] and cluster.sim.now > 10
 
     on_cluster(4, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+
+
+@pytest.mark.parametrize(("nodes", "slow_disks"), [(3, 2), (3, 3), (6, 6)])
+def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
+    sync_s = 0.8 * LATE_S
+
+    async def connect(cluster, host):
+        await (client := default_client(cluster, host)).connect(list(cluster.scenario.addresses))
+        for _ in range(2 * LINK_AFTER_CALLS):
+            await client.put("k", b"")
+        return client
+
+    async def program(cluster):
+        hosts = [new_process(cluster, f"rank{number}") for number in range(4)]
+        clients = {host: await host.spawn(connect(cluster, host)) for host in hosts}
+        usual = {disk: disk.faults for disk in [*cluster.disks.values()][:slow_disks]}
+        for disk, faults in usual.items():
+            disk.faults = replace(faults, slow_sync_chance=1.0, slow_sync_s=(sync_s, sync_s))
+        began, puts = cluster.sim.now, []
+        for host, client in clients.items():
+            puts.append(host.spawn(client.put("k", host.name.encode())))
+            await asyncio.sleep(0.02)
+        for disk, faults in usual.items():
+            disk.faults = faults
+        assert len(set(await asyncio.gather(*puts))) == len(hosts)
+        assert cluster.sim.now - began >= sync_s
+        for host, client in clients.items():
+            await host.spawn(client.close())
+
+    on_cluster(nodes, program)
