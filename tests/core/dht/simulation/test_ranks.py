@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -188,3 +189,32 @@ def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
             await host.spawn(client.close())
 
     on_cluster(nodes, program)
+
+
+def test_a_restarted_job_can_watch_while_the_watches_of_the_killed_one_are_kept(monkeypatch):
+    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 2)
+    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_PER_CLIENT", 2)
+
+    async def rank(cluster, host, watching):
+        async with default_client(cluster, host) as client:
+            await client.connect(list(cluster.scenario.addresses))
+            async with client.watch("a") as first, client.watch("b") as second:
+                await anext(first), await anext(second)
+                watching.set_result(None)
+                await asyncio.Event().wait()
+
+    async def program(cluster):
+        feeds = cluster.running["n1"].feeds
+        for job in ("killed", "restarted"):
+            hosts = [cluster.client_host(f"{job}{number}") for number in range(3)]
+            for host in hosts:
+                host.boot(partial(rank, cluster, host, watching := asyncio.Future()))
+                await asyncio.wait_for(watching, 1)
+            for host in hosts:
+                host.kill(power_loss=False)
+            await asyncio.sleep(2)
+        assert len(feeds._feeds) == 12
+        await asyncio.sleep(2 * feeds.pace.keep_s)
+        assert not feeds._per_client
+
+    on_cluster(1, program)

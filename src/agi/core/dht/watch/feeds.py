@@ -21,6 +21,7 @@ import asyncio
 import contextlib
 import random
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -293,6 +294,8 @@ class Feeds:
         self._ranges = Ranges()
         self._by_span: dict[KeyRange, Range] = {}
         self._feeds: dict[tuple[Any, int], ClientFeed] = {}
+        self._per_client: Counter[Any] = Counter()
+        """The number of feeds of each client that has any, whether or not it is connected."""
         self._by_link: dict[Link, dict[ClientFeed, None]] = {}
         self._owing: dict[ClientFeed, None] = {}
         """The watches whose client is disconnected or has not acknowledged some changes. Only these can time out."""
@@ -529,13 +532,15 @@ class Feeds:
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
         if not is_range(*span):
             raise InvalidRequest("a watch must cover exactly one key or prefix")
-        if len(self._feeds) >= max(FEEDS_MAX, FEEDS_PER_CLIENT * len(self._by_link)):
+        clients = len(self._per_client) + (session.key not in self._per_client)
+        if len(self._feeds) >= max(FEEDS_MAX, FEEDS_PER_CLIENT * clients):
             raise Overloaded(f"{len(self._feeds)} watches are already open at this node: close some, or add nodes")
         self._drop(self._feeds.get((session.key, number)))
         around = self._by_span.get(span)
         if around is None:
             around = self._by_span[span] = self._ranges.add(*span)
         feed = self._feeds[session.key, number] = ClientFeed((session.key, number), self._rng.getrandbits(48), around)
+        self._per_client[session.key] += 1
         around.watchers[feed] = None
         self._replica.feeds = self
         return feed
@@ -604,6 +609,9 @@ class Feeds:
         self._forget_link(feed)
         feed.session = feed.link = None
         del self._feeds[feed.key]
+        self._per_client[client := feed.key[0]] -= 1
+        if not self._per_client[client]:
+            del self._per_client[client]
         self._owing.pop(feed, None)
         self._behind.discard(feed)
         around = feed.range
