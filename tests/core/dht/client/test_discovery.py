@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 from cluster import CLOCK, LOST, Cluster
+from waiting import HANG_S
 
 from agi.core.dht import ConnectFailed, DHTClient, InvalidAddress, InvalidRequest, Overloaded
 from agi.core.dht.client.cluster.connections import Connections
@@ -19,6 +20,7 @@ from agi.core.dht.client.core.topology import TopologyTracker
 from agi.core.dht.errors import ProtocolMismatch
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Listener, Transport
 from agi.core.dht.transport.native import NativeTransport
+from agi.core.dht.transport.sniff import refusal
 
 
 @asynccontextmanager
@@ -165,6 +167,16 @@ async def test_other_services_are_identified_by_their_replies(answer: bytes, fir
         client = DHTClient()
         with pytest.raises(kind, match=f"{address} .*{message}"):
             await client.connect(address, timeout=2)
+
+
+@pytest.mark.real_time
+async def test_a_busy_node_without_tls_is_not_taken_for_one_that_requires_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.client.cluster.diagnose._page", mock.AsyncMock(return_value=None))
+    monkeypatch.setattr("agi.core.dht.client.cluster.diagnose.ANSWER_S", HANG_S)
+    async with service(refusal("TLS", "this port has no TLS")) as address:
+        assert await diagnose_address(address) is None
+    async with service(b"\x16\x03\x03") as address:
+        assert "speaks TLS only" in str(await diagnose_address(address))
 
 
 @pytest.mark.real_time

@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from agi.core.dht.errors import ConnectFailed, DHTError, IdentityRefused, InvalidAddress
 from agi.core.dht.security.identity import SHOW_ONE
+from agi.core.dht.transport.sniff import refusal
 from agi.core.dht.types import format_address, parse_address
 
 T = TypeVar("T")
@@ -64,7 +65,9 @@ async def _uses_tls(host: str, port: int) -> bool:
     begin = ssl.MemoryBIO()
     with contextlib.suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), begin).do_handshake()
-    return bool(await _ask(host, port, begin.read(), lambda data: data[:2] in (b"\x16\x03", b"\x15\x03") or None))
+    reply = await _ask(host, port, begin.read(), lambda data: data)
+    # A node without TLS refuses it with a TLS alert. It gets this probe if it was too busy to answer the first.
+    return reply is not None and reply[:2] in (b"\x16\x03", b"\x15\x03") and reply != refusal("TLS", "")
 
 
 async def _ask(host: str, port: int, request: bytes, take: Callable[[bytes], T | None]) -> T | None:
