@@ -9,7 +9,7 @@ import ssl
 from unittest.mock import Mock, patch
 
 import pytest
-from waiting import HANG_S
+from waiting import HANG_S, NEVER_S, until
 
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import MAGIC, encode
@@ -129,3 +129,24 @@ async def test_closing_a_listener_leaks_no_connection_that_is_just_arriving(iter
             await asyncio.sleep(0)
         await listener.close()
     assert all(sock.fileno() == -1 for sock, _ in accepted)
+
+
+@pytest.mark.real_time
+@pytest.mark.posix
+async def test_a_listener_that_is_short_of_files_leaves_connections_in_the_backlog(monkeypatch):
+    listening = socket.create_server(("127.0.0.1", 0))
+    monkeypatch.setattr("agi.core.dht.system.file_limit", lambda: 1)
+    monkeypatch.setattr("agi.core.dht.transport.listener.ACCEPT_BACKOFF_S", NEVER_S)
+    handler = Mock(**{"plain.return_value": b"refused"})
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(listening.getsockname())) for _ in range(4)]
+        for client in clients:
+            client.sendall(b"GET /")
+        listener = SniffingListener([listening], lambda start: handler)
+        try:
+            await until(lambda: handler.plain.called)
+            for _ in range(100):
+                await asyncio.sleep(0)
+            assert handler.plain.call_count == 1
+        finally:
+            await listener.close()
