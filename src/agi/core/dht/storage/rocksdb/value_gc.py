@@ -43,7 +43,7 @@ LOOKUP_ITEMS, COPY_BYTES = 64, 256 * 1024
 IDLE_SHARE, SHORT_SHARE = 5, 8
 """An idle store collects a file if that frees its size divided by IDLE_SHARE, and a full store by SHORT_SHARE."""
 CUT_SHARE = 32
-"""A full store shortens a file each time it has copied the target file size divided by this."""
+"""A full store shortens a file each time it has copied the target file size divided by this, or COPY_BYTES."""
 
 
 class ValueFileCollector:
@@ -163,7 +163,7 @@ class ValueFileCollector:
         state = self._state()
         least = self._files.file_bytes // 2
         if self._short():  # Even a little garbage may occupy all the room that the reserve has for moving data.
-            least = max(size // SHORT_SHARE, min(self._cut_bytes, COPY_BYTES))
+            least = max(size // SHORT_SHARE, self._cut_bytes)
         if share:
             least = max(1, size // share)
         if size < least or number not in self._files.live or (not share and self._seen.get(number) == state):
@@ -180,7 +180,7 @@ class ValueFileCollector:
 
     @property
     def _cut_bytes(self) -> int:
-        return self._files.file_bytes // CUT_SHARE
+        return min(self._files.file_bytes // CUT_SHARE, COPY_BYTES)
 
     def _used_max(self, number: int) -> int:
         """The maximum number of live bytes at which a file is worth collecting. Small files are merged unless the disk
