@@ -15,7 +15,7 @@ from queue_crashes import cut_off, in_virtual_time
 from test_job_interface import echo, now, working
 from waiting import HANG_S
 
-from agi.core.dht import Json, SyncDHTClient, TimedOut
+from agi.core.dht import InvalidValue, Json, SyncDHTClient, TimedOut
 from agi.core.dht.client.queues import handles
 
 
@@ -179,6 +179,20 @@ async def test_a_map_that_ends_early_keeps_the_results_that_it_has_not_yielded(c
         await queue.join()
         await results.aclose()
     assert [await queue.handle(job.id).result() async for job in queue.jobs("done")] == [b"unread"] * 2
+
+
+def test_a_blocking_map_keeps_a_result_that_it_cannot_decode(nodes: ThreadedCluster) -> None:
+    def bodies():
+        for result in (b"1", b"not JSON"):
+            yield b""
+            raw.take(timeout=HANG_S).done(result)
+
+    with nodes.client() as client:
+        raw, results = client.queue("undecodable"), client.queue("undecodable", result_codec=Json()).map(bodies())
+        assert next(results) == 1
+        with pytest.raises(InvalidValue):
+            next(results)
+        assert [raw.handle(job.id).result() for job in raw.jobs("done")] == [b"not JSON"]
 
 
 @in_virtual_time()

@@ -180,7 +180,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
                         call(window.submit())
                 until = time.monotonic() + SLICE_S
                 while not window.is_finished:
-                    yield self._codecs.decode_result(call(window.next_result()))
+                    result = self._codecs.decode_result(call(window.next_result()))
+                    window.mark_read()
+                    yield result
                     window.make_room()
                     if not window.has_result or time.monotonic() > until:
                         break
