@@ -28,10 +28,12 @@ import fsspec
 import numpy
 import pytest
 from fsspec.implementations.local import LocalFileSystem
+from waiting import HANG_S
 
 from agi.core.dht import InvalidRequest, InvalidTTL, Unavailable
 from agi.core.dht.client.api import scan
 from agi.core.dht.integrations.fsspec import store
+from agi.core.dht.integrations.fsspec.downloads import Download
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.parts.large import MARK, chunk_prefix, work_under
 
@@ -972,6 +974,25 @@ def test_a_failed_download_leaves_the_local_path_unchanged(before, fs, tmp_path)
     with pytest.raises(OSError, match="after the first block"):
         fs.get_file("large", str(tmp_path / "local"), callback=Replacing())
     assert {path.name: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_a_download_that_is_cancelled_while_it_opens_leaves_no_file(fs, tmp_path, monkeypatch):
+    """A `get` of several files cancels the others when one fails."""
+    opening, closed, opened = threading.Event(), threading.Event(), threading.Event()
+    open_now, close = Download.open, Download.close
+
+    def open_late(download, path):
+        opening.set()
+        assert closed.wait(HANG_S)
+        open_now(download, path)
+        opened.set()
+
+    monkeypatch.setattr(Download, "open", open_late)
+    monkeypatch.setattr(Download, "close", lambda download: (close(download), closed.set()))
+    fs.pipe("file", b"content")
+    getting = asyncio.run_coroutine_threadsafe(fs._get_file("file", str(tmp_path / "local")), fs.loop)
+    assert opening.wait(HANG_S) and getting.cancel() and opened.wait(HANG_S)
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_download_reaches_a_temporary_file_that_the_caller_has_open(fs, tmp_path):

@@ -18,11 +18,20 @@ class Download:
     All methods block, and raise OSError.
     """
 
-    def __init__(self, path: str | os.PathLike[str]) -> None:
-        self._target = Path(os.path.realpath(path))
+    file: IO[bytes]
+
+    def __init__(self) -> None:
         self._draft: Path | None = None
+        self._is_open = self._is_closed = False
+
+    def open(self, path: str | os.PathLike[str]) -> None:
+        """Creates the temporary file. A caller that is cancelled meanwhile may call `close` from another thread."""
+        self._target = Path(os.path.realpath(path))
         self._is_stream = Path(path).exists() and not Path(path).is_file()
         self.file = self._open(Path(path))
+        self._is_open = True
+        if self._is_closed:
+            self.close()
 
     def _open(self, path: Path) -> IO[bytes]:
         if self._is_stream:
@@ -81,6 +90,9 @@ class Download:
 
     def close(self) -> None:
         """Deletes the temporary file."""
+        self._is_closed = True
+        if not self._is_open:
+            return
         with contextlib.suppress(OSError):  # Its content is no longer needed.
             self.file.close()
         if self._draft is not None:

@@ -530,7 +530,8 @@ class DHTFileSystem(AsyncFileSystem):
         sources = _current_get.get()
         if sources is not None and (other := sources.setdefault(os.fspath(lpath), path)) != path:
             raise failure(errno.EINVAL, path, f"{other!r} and {path!r} cannot be downloaded to the same path {lpath!r}")
-        with contextlib.closing(await in_thread(Download, lpath)) as download:
+        with contextlib.closing(Download()) as download:
+            await in_thread(download.open, lpath)
             await write_to(download.file)
             await in_thread(download.finish)
 
