@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
@@ -238,16 +241,39 @@ async def test_node_that_is_not_ready_returns_not_ready() -> None:
 # --- deadlines, cancellation, bounds
 
 
+@contextmanager
+def deadline(served: Served, seconds: float) -> Iterator[None]:
+    """Gives calls a deadline, and checks that each has its answer by then. The loop's timers judge that, because they
+    fire in order. The caller's timer would not wait for a loop that a busy machine has delayed."""
+    gateway, loop = served.service._gateway, asyncio.get_running_loop()
+    new_call, answer = gateway.new_call, gateway._answer
+    in_time: list[asyncio.Future[Any]] = []
+    timers: list[asyncio.TimerHandle] = []
+
+    def hurried(request: Any, context: Any) -> Any:
+        return new_call(request, mock.Mock(wraps=context, time_remaining=lambda: seconds))
+
+    async def watched(future: asyncio.Future[Any], *more: Any) -> Any:
+        in_time.append(future)
+        timers.append(loop.call_later(seconds, lambda: future.done() or in_time.remove(future)))
+        return await answer(future, *more)
+
+    with mock.patch.multiple(gateway, new_call=hurried, _answer=watched):
+        yield
+    assert len(in_time) == len(timers) > 0, "every call is answered before its deadline"
+
+
 async def test_a_quorum_that_does_not_answer_is_a_typed_error_before_the_deadline() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         cluster.rule(lose(ReplicaWrite, ReplicaRead, ReplicaScan))
         batch = pb.BatchPutRequest(entries=[pb.BatchPutRequest.Entry(key=key, value=b"v") for key in "ab"])
-        got, put, many, page = await asyncio.gather(
-            failure(served.get("k", timeout=1.0)),
-            failure(served.put("k", timeout=1.0)),
-            served.stub.BatchPut(batch, timeout=1.0),
-            failure(served.stub.Scan(pb.ScanRequest(), timeout=1.0)),
-        )
+        with deadline(served, 1.0):
+            got, put, many, page = await asyncio.gather(
+                failure(served.get("k")),
+                failure(served.put("k")),
+                served.stub.BatchPut(batch, timeout=PATIENT_S),
+                failure(served.scan()),
+            )
         assert (got[0], got[1].code, got[1].needed, got[1].answered) == (UNAVAILABLE, 30, 2, 1)
         assert (put[0], put[1].code, put[1].needed, put[1].answered) == (UNKNOWN, 40, 2, 1)
         for result in many.results:
@@ -259,10 +285,10 @@ async def test_a_quorum_that_does_not_answer_is_a_typed_error_before_the_deadlin
 
 async def test_short_deadlines_also_fail_with_typed_errors() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
-        await served.get("k")  # This opens the connection.
         cluster.rule(lose(ReplicaWrite, ReplicaRead))
-        assert (await failure(served.get("k", timeout=0.4)))[1].code == 30
-        assert (await failure(served.put("k", timeout=0.4)))[1].code == 40
+        with deadline(served, 0.4):
+            assert (await failure(served.get("k")))[1].code == 30
+            assert (await failure(served.put("k")))[1].code == 40
 
 
 async def test_typed_error_arrives_before_the_deadline_whatever_the_coordinator_does(
@@ -273,10 +299,12 @@ async def test_typed_error_arrives_before_the_deadline_whatever_the_coordinator_
         cluster.rule(lose(ReplicaWrite))
         # Nothing checks deadlines from now on.
         next(task for task in node.tasks if task.get_name() == "tick").cancel()
-        status, detail = await failure(served.put("k", timeout=1.0))
+        with deadline(served, 1.0):
+            status, detail = await failure(served.put("k"))
         assert (status, detail.code, detail.needed, detail.answered) == (UNKNOWN, 40, 2, 1)
         monkeypatch.setattr(node.coordinator, "advance", lambda now: None)
-        status, detail = await failure(served.put("k", timeout=0.5))
+        with deadline(served, 0.5):
+            status, detail = await failure(served.put("k"))
         assert (status, detail.code, detail.message) == (
             UNKNOWN,
             40,
@@ -287,8 +315,8 @@ async def test_typed_error_arrives_before_the_deadline_whatever_the_coordinator_
 async def test_a_call_that_was_answered_leaves_no_timer(one: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     late: list[object] = []
     monkeypatch.setattr(one.service._gateway, "_time_out", lambda *what: late.append(what))
-    await one.get("k")  # This opens the connection.
-    await one.get("k", timeout=0.4)
+    with deadline(one, 0.4):
+        await one.get("k")
     await asyncio.sleep(0.5)
     assert not late
 
