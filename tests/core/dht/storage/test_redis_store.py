@@ -57,6 +57,11 @@ async def opened(url: str, prefix: str = "node", **options: Any) -> AsyncIterato
         await store.close()
 
 
+def set_timeout(store: RedisStore, seconds: float) -> None:
+    """A short timeout is only for the calls that must fail, because a busy machine can delay the server's answers."""
+    store._timeout_s = store._server._timeout_s = seconds
+
+
 @asynccontextmanager
 async def raw(url: str) -> AsyncIterator[Redis]:
     client = Redis.from_url(url)
@@ -179,8 +184,9 @@ async def test_all_callers_share_one_connection(server: RedisServer) -> None:
 
 
 async def test_write_is_invisible_until_the_server_has_it(server: RedisServer) -> None:
-    async with linked(server) as link, opened(link.url, timeout_s=0.3) as store:
+    async with linked(server) as link, opened(link.url, timeout_s=HANG_S) as store:
         await store.apply(inserts({b"a": rec(b"a")}))
+        set_timeout(store, 0.3)
         link.broken = True
         store.write(RecordBatch({b"a": rec(b"a", hlc=2), b"b": rec(b"b")}, [b"b"]))
         stored: list[Exception | None] = []
@@ -191,6 +197,7 @@ async def test_write_is_invisible_until_the_server_has_it(server: RedisServer) -
         await until(lambda: store.stuck() != "")
         assert not stored
         link.broken = False
+        set_timeout(store, HANG_S)
         await until(lambda: stored == [None])
         assert store.read([b"a", b"b"]) == [rec(b"a", hlc=2), rec(b"b")] and store.stuck() == ""
 
@@ -281,8 +288,9 @@ async def test_a_silent_server_costs_one_timeout() -> None:
 
 async def test_calls_fail_while_the_server_is_down_and_then_recover(tmp_path: Path) -> None:
     with redis_server(tmp_path, "--appendonly", "yes", "--appendfsync", "always") as server:
-        async with opened(server.url, timeout_s=1) as store:
+        async with opened(server.url, timeout_s=HANG_S) as store:
             await store.apply(inserts({b"a": rec(b"a")}))
+            set_timeout(store, 1)
             server.kill()
             with pytest.raises(StorageError, match=r"the Redis server does not answer: .*onnect"):
                 await store.apply(inserts({b"b": rec(b"b")}))
@@ -291,6 +299,7 @@ async def test_calls_fail_while_the_server_is_down_and_then_recover(tmp_path: Pa
                     await call
                 assert type(caught.value) is StorageError
             server.start()
+            set_timeout(store, HANG_S)
             await until(lambda: store.stuck() == "")
             assert store.read([b"a", b"b"]) == [rec(b"a"), rec(b"b")]
 
@@ -305,12 +314,14 @@ async def test_a_restart_that_loses_nothing_fails_no_call(tmp_path: Path) -> Non
 
 
 async def test_failed_write_cannot_overwrite_a_newer_one(server: RedisServer) -> None:
-    async with linked(server) as link, opened(link.url, timeout_s=0.3) as store, raw(server.url) as client:
+    async with linked(server) as link, opened(link.url, timeout_s=HANG_S) as store, raw(server.url) as client:
         await store.apply(inserts({b"a": rec(b"a")}))
+        set_timeout(store, 0.3)
         link.broken = True
         with pytest.raises(StorageError):
             await store.apply(RecordBatch({b"a": rec(b"a", b"late", hlc=2)}))
         link.broken = False
+        set_timeout(store, HANG_S)
         await store.apply(RecordBatch({b"a": rec(b"a", b"newer", hlc=3)}))
         await link.deliver()
         assert await client.hget("node:records", "a") == rec(b"a", b"newer", hlc=3)  # type: ignore[misc]
@@ -321,8 +332,13 @@ async def test_write_of_a_dead_process_cannot_overwrite_a_newer_one(
 ) -> None:
     monkeypatch.setattr(connection, "SILENT_S", 2)
     monkeypatch.setattr(connection, "CHECK_INTERVAL_S", 0.1)
-    async with linked(server) as link, opened(link.url, timeout_s=0.3) as dead, opened(server.url, "node:b") as other:
+    async with (
+        linked(server) as link,
+        opened(link.url, timeout_s=HANG_S) as dead,
+        opened(server.url, "node:b") as other,
+    ):
         await dead.apply(inserts({b"a": rec(b"a")}))
+        set_timeout(dead, 0.3)
         link.broken = True
         with pytest.raises(StorageError):
             await dead.apply(RecordBatch({b"a": rec(b"a", b"late", hlc=2)}))
@@ -360,8 +376,9 @@ async def test_two_processes_never_use_the_same_keys(server: RedisServer, monkey
 async def test_store_stays_unavailable_without_permission_to_kill_old_connections(server: RedisServer) -> None:
     async with linked(server) as link, raw(server.url) as client:
         await client.acl_setuser("guest", enabled=True, nopass=True, keys=["*"], commands=["+@all", "-client|kill"])
-        async with opened(link.url.replace("//", "//guest:any@"), timeout_s=0.3) as store:
+        async with opened(link.url.replace("//", "//guest:any@"), timeout_s=HANG_S) as store:
             await store.apply(inserts({b"a": rec(b"a")}))
+            set_timeout(store, 0.3)
             link.broken = True
             with pytest.raises(StorageError):
                 await store.apply(RecordBatch({b"a": rec(b"a", b"late", hlc=2)}))
@@ -370,6 +387,7 @@ async def test_store_stays_unavailable_without_permission_to_kill_old_connection
             for call in (store.get(b"a"), store.apply(RecordBatch({b"a": rec(b"a", hlc=3)})), store.count()):
                 with pytest.raises(StorageError, match="permit CLIENT LIST and CLIENT KILL"):
                     await call
+            set_timeout(store, HANG_S)
             await client.acl_setuser("guest", enabled=True, commands=["+client|kill"])
             await until(lambda: store.stuck() == "")
             await store.apply(RecordBatch())  # The write that timed out follows in the next group commit.
