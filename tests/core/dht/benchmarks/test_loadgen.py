@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from cluster import Cluster
+from waiting import result_of
 
 from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.errors import ConfigError
@@ -26,7 +27,8 @@ async def test_operation_counts_match_the_node_metrics() -> None:
         assert set(samples[0].nodes) == {"n0", "n1", "n2"}
         await cluster.down(1)
         await cluster.down(2)
-        failing = await measure(client, load, "c", 2, 0.1)
+        # On a busy machine, the time can be over before the first call.
+        failing = await result_of(lambda: measure(client, load, "c", 2, 0.1), lambda run: run.operations or run.errors)
         assert failing.operations == 0 and failing.errors.keys() == {"Unavailable"}
         with pytest.raises(ConfigError, match="unknown workload"):
             await measure(client, load, "z", 1, 0.1)

@@ -13,7 +13,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from waiting import until
+from waiting import blocking_until, result_of, until
 
 from agi.core.dht import DHTClient, DHTError, SyncDHTClient, cli
 from agi.core.dht.client.api.restore import ClusterRestore
@@ -70,6 +70,11 @@ class Refused(Exception):
     def __init__(self, text, *, waits=False):
         super().__init__(text)
         self.waits = waits
+
+
+def was_cut_short(error):
+    """Whether the connect timeout has interrupted an attempt, so that the error does not say what it would find."""
+    return "in time" in str(error) or "did not complete the handshake" in str(error)
 
 
 class Nodes(contextlib.AsyncExitStack):
@@ -236,13 +241,17 @@ class Operator:
         if min(places).startswith("unix:"):
             return self._open()
         assert {*self.path.glob("dht.*")} == before
-        with mock.patch.object(
-            autostart, "find_or_start_node", return_value=places
-        ):  # Spares the wait for the members.
+
+        def attempt():
             try:
-                return self._open(connect_timeout=0.5)
+                return [self._open(connect_timeout=0.5)]
             except DHTError as error:
+                if was_cut_short(error):
+                    return []
                 raise Refused(str(error), waits=True) from error
+
+        with mock.patch.object(autostart, "find_or_start_node", return_value=places):  # Spares the wait for members.
+            return blocking_until(attempt)[0]
 
     def _open(self, **options):
         with SyncDHTClient.open(str(self.path), **options) as client:
@@ -322,6 +331,11 @@ async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
 
 @pytest.mark.parametrize("port", [0, 1])
 async def test_a_member_does_not_lead_to_another_store_on_a_former_port(tmp_path, port):
+    async def refusal():
+        with pytest.raises(ConnectFailed) as refused:
+            await DHTClient.open(tmp_path / "0", connect_timeout=0.5)
+        return str(refused.value)
+
     async with Nodes() as ports:
         addresses = [ports.address() for _ in range(2)]
         async with Nodes() as nodes:
@@ -331,11 +345,9 @@ async def test_a_member_does_not_lead_to_another_store_on_a_former_port(tmp_path
         async with Nodes() as nodes:
             await nodes.client(await nodes.serve(tmp_path / "other", addresses[port]))
             places = await asyncio.to_thread(autostart.find_or_start_node, str(tmp_path / "0"))
-            with (
-                mock.patch.object(autostart, "find_or_start_node", return_value=places),
-                pytest.raises(ConnectFailed, match="has other data" if port else "none of its nodes answers"),
-            ):
-                await DHTClient.open(tmp_path / "0", connect_timeout=0.5)
+            with mock.patch.object(autostart, "find_or_start_node", return_value=places):
+                said = await result_of(refusal, lambda error: not was_cut_short(error))
+            assert ("has other data" if port else "none of its nodes answers") in said
 
 
 async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_store(tmp_path):
