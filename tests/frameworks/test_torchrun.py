@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import pickle
 import re
@@ -224,8 +225,11 @@ def test_torch_knows_the_backend_whichever_is_imported_first():
 
 
 def children(process: int) -> list[int]:
-    found = [each.read_text().split() for each in Path(f"/proc/{process}/task").glob("*/children")]
-    return [int(each) for some in found for each in some]
+    """Starts again if a thread ends during the scan, because its children then move to another thread."""
+    while True:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            found = [each.read_text().split() for each in Path(f"/proc/{process}/task").glob("*/children")]
+            return [int(each) for some in found for each in some]
 
 
 def test_training_survives_the_loss_of_its_first_host(nodes, tmp_path):

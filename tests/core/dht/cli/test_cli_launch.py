@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
@@ -186,10 +187,12 @@ with SyncDHTClient() as client:
 
 
 def descendants(process: int) -> list[int]:
-    children = [
-        int(each) for file in Path(f"/proc/{process}/task").glob("*/children") for each in file.read_text().split()
-    ]
-    return [each for child in children for each in (child, *descendants(child))]
+    """Starts again if a thread ends during the scan, because its children then move to another thread."""
+    while True:
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            files = Path(f"/proc/{process}/task").glob("*/children")
+            children = [int(each) for file in files for each in file.read_text().split()]
+            return [each for child in children for each in (child, *descendants(child))]
 
 
 @pytest.mark.long

@@ -144,7 +144,9 @@ def test_a_leave_that_is_cancelled_fails(
         *progress, error = err.decode().splitlines()
         assert error == "error: n3 is still a member at epoch 3 (given up by order: n3 leaves)"
         assert all(line.startswith("n3 leaves: ") for line in progress)
-        assert {member["state"] for member in run_cli("topology", "--json").json["members"]} == {"normal"}
+        # The commands have waited for one node each, so another may still be at epoch 2.
+        after = helpers.until(lambda: (shown := run_cli("topology", "--json").json)["epoch"] >= 3 and shown)
+        assert {member["state"] for member in after["members"]} == {"normal"}
 
 
 def test_status_reports_missing_data_after_a_forced_leave(

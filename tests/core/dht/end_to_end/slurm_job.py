@@ -17,7 +17,10 @@ KEYS = [f"k{i}" for i in range(50)]
 def process_of(node_id: str) -> Path:
     """A node's directory in /proc. The test hosts share one process namespace."""
     for folder in Path("/proc").glob("[0-9]*"):
-        words = (folder / "cmdline").read_text().split("\0")
+        try:
+            words = (folder / "cmdline").read_text().split("\0")
+        except (FileNotFoundError, ProcessLookupError):  # The process has just ended.
+            continue
         if "agi.core.dht.server" in words and node_id in words:
             return folder
     raise AssertionError(f"{node_id} does not run")
