@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from dataclasses import replace
 from functools import partial
 
@@ -189,6 +190,32 @@ def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
             await host.spawn(client.close())
 
     on_cluster(nodes, program)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", range(3))
+def test_occasional_slow_syncs_hide_no_outcome(seed):
+    async def rank(cluster, host, slow_down):
+        rng = random.Random(f"{seed}/{host.name}")
+        async with default_client(cluster, host) as client:
+            await client.connect(list(cluster.scenario.addresses))
+            for number in range(8 * LINK_AFTER_CALLS):
+                await client.put(f"k{number % 4}", b"")
+            await asyncio.sleep(1)
+            slow_down()
+            for _ in range(150):
+                await client.put(f"k{rng.randrange(4)}", b"")
+                await asyncio.sleep(rng.random() / 10)
+
+    async def program(cluster):
+        def slow_down():  # A put may wait for two syncs.
+            for disk in cluster.disks.values():
+                disk.faults = replace(disk.faults, slow_sync_chance=0.1, slow_sync_s=(0.3 * LATE_S, 0.45 * LATE_S))
+
+        hosts = [new_process(cluster, f"rank{number}") for number in range(4)]
+        await asyncio.gather(*(host.spawn(rank(cluster, host, slow_down)) for host in hosts))
+
+    on_cluster(6, program)
 
 
 def test_a_restarted_job_can_watch_while_the_watches_of_the_killed_one_are_kept(monkeypatch):
