@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from waiting import NEVER_S, blocking_until
@@ -98,6 +100,33 @@ def test_a_silent_host_is_displaced_after_ten_seconds(site: Site) -> None:
     assert site.now == pytest.approx(10, abs=0.3) and frozen.seems_displaced and frozen.displaced
     frozen.close()
     assert not successor.is_lost and os.path.samestat(lock, (site.shared / "LOCK").stat())
+
+
+def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: Site) -> None:
+    lease = site.acquire("a")
+    [file] = site.files()
+    with mock.patch.object(host_lease, "open_shared", side_effect=OSError(errno.EMFILE, "Too many open files")):
+        os.utime(file, (0, 0))
+        site.now += 2 * SILENT_S
+        assert not lease.is_lost and file.stat().st_mtime
+        file.unlink()
+        site.now += VALID_S
+        assert lease.is_lost
+
+
+def test_an_unreachable_lease_is_trusted_only_until_another_host_could_take_over(site: Site) -> None:
+    lease, failure = site.acquire("a"), OSError(errno.EIO, "Input/output error")
+    with mock.patch.object(os, "utime", side_effect=failure):
+        site.now += 2 * SILENT_S
+        assert not lease.is_lost, "the file is still there"
+    with (
+        mock.patch.object(host_lease, "open_shared", side_effect=failure),
+        mock.patch.object(os, "utime", side_effect=failure),
+    ):
+        site.now += SILENT_S - 0.1
+        assert not lease.is_lost
+        site.now += 0.2
+        assert lease.is_lost
 
 
 def test_a_renewal_just_before_the_takeover_is_waited_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -127,6 +127,7 @@ class HostLease:
         self._renewer = threading.Thread(target=self._keep, name="host lease", daemon=True)
         try:
             expired = self._acquire()
+            self._valid_until = system.boottime()
             self._renewer.start()
             for lease in expired:
                 _path(directory, lease.number).unlink(missing_ok=True)
@@ -183,7 +184,8 @@ class HostLease:
 
     @property
     def is_lost(self) -> bool:
-        """Whether the lease file is gone, so that another host may be writing. Does no I/O unless a renewal is late."""
+        """Whether another host may be writing, because the lease file is gone or has long been out of reach.
+        Does no I/O unless a renewal is late."""
         if not self._lost and system.boottime() >= self._valid_until:
             self._renew()
         return self._lost
@@ -194,12 +196,29 @@ class HostLease:
 
     def _renew(self) -> None:
         began = system.boottime()
-        with contextlib.suppress(OSError):  # A network file system may be temporarily unavailable.
-            if self._is_in_place():
+        try:
+            if self._touch():
                 self._valid_until = began + VALID_S
-                os.utime(_path(self._directory, self._number))
             else:
                 self._lost = True
+        except OSError:  # A network file system may be unavailable. Wait only until another host could take over.
+            if began >= self._valid_until - VALID_S + SILENT_S:
+                self._lost = True
+
+    def _touch(self) -> bool:
+        """Renews the lease file, or returns False if it is gone. Raises OSError if that is unknown."""
+        path = _path(self._directory, self._number)
+        try:
+            is_in_place = self._is_in_place()
+        except OSError:  # The process may have no file descriptor left, and `utime` needs none.
+            with contextlib.suppress(FileNotFoundError):
+                os.utime(path)
+                return True
+            return False
+        if is_in_place:
+            with contextlib.suppress(OSError):  # A full disk may refuse this. A successor would still delete the file.
+                os.utime(path)
+        return is_in_place
 
     def _is_in_place(self) -> bool:
         seen = _read(self._directory, self._number)
