@@ -127,6 +127,14 @@ def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
     assert places.count == 4 and [order.nodes for order in places.orders] == [2, 2]
 
 
+def test_a_lone_node_must_be_reachable_from_the_hosts_without_one() -> None:
+    hosts = [socket.gethostname(), "n2", "n3"]
+    places = on_hosts(hosts, LaunchCommand(), 1, "ssh", {}, max_hosts=1)
+    assert [order.seat for order in places.orders] == [Seat(0, 0, hosts[0], ["n2", "n3"])]
+    assert places.count == 1 and places.omits_hosts
+    assert not on_hosts(hosts, LaunchCommand(), 1, "ssh", {}, max_hosts=3).omits_hosts
+
+
 @pytest.mark.real_time
 def test_member_picks_the_address_that_routes_to_its_peers() -> None:
     assert member.find_address("", Seat(0, 0, "n1", [])) == "127.0.0.1"

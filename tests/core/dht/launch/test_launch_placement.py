@@ -62,6 +62,7 @@ def test_hosts_are_taken_from_all_components_and_switches(tmp_path: Path) -> Non
     assert {"--het-group=1", "--nodelist=n20,n30", "--ntasks=4"} <= {*some.commands[1]}
     assert some.orders[1].first_rank == 2 and [*filter(None, some.orders[1].environment.values())] == ["90"]
     assert (everyone.count, everyone.zones) == (42, {})
+    assert some.omits_hosts and not everyone.omits_hosts
 
 
 def test_only_the_shell_of_an_interactive_job_may_launch() -> None:

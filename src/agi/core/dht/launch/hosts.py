@@ -36,6 +36,7 @@ class LaunchPlan:
         orders: the node configuration to write to each command's stdin.
         count: the total number of nodes.
         zones: the zone of each host, if a new cluster is to have zones.
+        omits_hosts: whether the job has hosts without a node, whose programs must reach the nodes too.
     """
 
     where: str
@@ -45,6 +46,7 @@ class LaunchPlan:
     environment: dict[str, str]
     count: int
     zones: dict[str, str] = field(default_factory=dict)
+    omits_hosts: bool = False
 
 
 def find_places(
@@ -78,7 +80,10 @@ def find_places(
             orders.append(msgspec.structs.replace(order, first_rank=count, environment=order.environment | part.memory))
             count += size * per_host
     environment, zones = slurm.srun_environment(environ), balanced_zones(chosen, switches, replicas)
-    return LaunchPlan(f"in Slurm job {number}", f"job-{number}", commands, orders, environment, count, zones)
+    omits = max_hosts is not None and max_hosts < (
+        len({host for part in parts for host in part.hosts}) or parts[0].size
+    )
+    return LaunchPlan(f"in Slurm job {number}", f"job-{number}", commands, orders, environment, count, zones, omits)
 
 
 def _check_started_once(environ: Mapping[str, str]) -> None:
@@ -97,17 +102,19 @@ def on_hosts(
     per_host: int,
     remote_shell: str,
     environ: Mapping[str, str] = os.environ,
+    *,
+    max_hosts: int | None = None,
 ) -> LaunchPlan:
-    """Returns the commands that start `per_host` nodes on each of `hosts` through a remote shell such as `ssh`. If
-    `remote_shell` is empty, all nodes start on this host."""
+    """Returns the commands that start `per_host` nodes on each of the first `max_hosts` of `hosts`, through a remote
+    shell such as `ssh`. If `remote_shell` is empty, all nodes start on this host."""
     try:
         shell = shlex.split(remote_shell)
     except ValueError as error:
         raise ConfigError(f"--rsh must be a command; got {remote_shell!r}: {error}") from None
-    here = socket.gethostname()
+    here, chosen = socket.gethostname(), hosts[:max_hosts]
     commands, orders = [], []
     per_command = per_host if shell else 1
-    for place, host in enumerate(hosts):
+    for place, host in enumerate(chosen):
         others = [*hosts[place + 1 :], *hosts[:place]][:NEIGHBOURS]
         others += [here] if shell and here not in hosts else []  # The program runs here and must reach the nodes.
         for local in range(0, per_host, per_command):
@@ -115,5 +122,6 @@ def on_hosts(
             commands.append([*shell, host, *map(shlex.quote, MEMBER)] if shell else list(MEMBER))
             seat = Seat(place * per_host + local, local, host, others)
             orders.append(msgspec.structs.replace(command, seat=seat, nodes=per_command))
-    where = f"on {', '.join(hosts)}" if len(hosts) <= SHOWN else f"on {len(hosts)} hosts"
-    return LaunchPlan(where, f"{here[:40]}-{os.getpid()}", commands, orders, dict(environ), len(hosts) * per_host)
+    where = f"on {', '.join(chosen)}" if len(chosen) <= SHOWN else f"on {len(chosen)} hosts"
+    job, count = f"{here[:40]}-{os.getpid()}", len(chosen) * per_host
+    return LaunchPlan(where, job, commands, orders, dict(environ), count, omits_hosts=len(chosen) < len(hosts))

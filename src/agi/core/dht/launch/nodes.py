@@ -233,7 +233,7 @@ class LaunchedNodes:
     def _check(self) -> None:
         """Raises ConfigError if a host in a multi-host launch found only a loopback address."""
         alone = next((each for each in self.members if is_loopback(parse_address(each.address)[0])), None)
-        if alone is not None and len({each.host for each in self.members}) > 1:
+        if alone is not None and (self._places.omits_hosts or len({each.host for each in self.members}) > 1):
             where = (
                 f"{alone.host} found only the address {parse_address(alone.address)[0]}, which other hosts cannot reach"
             )
