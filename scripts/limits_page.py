@@ -195,7 +195,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Vectors in memory | {setting("search.memory_max_mb")}; {manager.COLLECTIONS_MAX:,} collections | `ConfigError` for searches; the least recently used index is evicted |
 | Scans | {scan.SCANS_MAX} as coordinator, {replica_requests.REPLICA_SCANS_MAX} as replica | `Overloaded` |
 | Concurrent administrative queries (`status`, `topology` and others) | {queries.QUERIES_MAX} | `Overloaded` |
-| Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node, or {feeds.FEEDS_PER_CLIENT} for each watching client if that is more | `Overloaded` |
+| Watches | {subscriptions.WATCHES_MAX:,} of one client, or of all gRPC callers of a node; {feeds.FEEDS_MAX:,} in all at a node, or {feeds.FEEDS_MAX // feeds.USUAL_CLIENTS} for each watching client if that is more | `Overloaded` |
 | Changes buffered for a slow watcher | {feeds.FeedPace().keys_max:,} keys at a node; {subscriptions.WatchIntervals().ready_max:,} events or {size(inbox.READY_BYTES_MAX)} at the client | the newest state of each key, without those in between |
 | Processes waiting for locks | {lock_lines.PLACES_MAX:,} | `Overloaded`; the process retries after a quarter of its lease |
 | Pause of writes for a snapshot | `--max-pause`, at most {snapshots.PAUSE_MS_MAX // 1000} s | the node resumes, and takes no part |

@@ -178,7 +178,7 @@ async def test_no_large_reply_is_lost_on_a_new_link(second_link: str) -> None:
 
 async def test_the_limit_on_watches_grows_with_the_number_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(feeds, "FEEDS_MAX", 2)
-    monkeypatch.setattr(feeds, "FEEDS_PER_CLIENT", 2)
+    monkeypatch.setattr(feeds, "USUAL_CLIENTS", 1)
     async with Cluster(1) as cluster, AsyncExitStack() as watches:
         clients = [await cluster.client(fresh=True) for _ in range(5)]
         for number, client in enumerate(2 * clients):

@@ -220,7 +220,7 @@ def test_occasional_slow_syncs_hide_no_outcome(seed):
 
 def test_a_restarted_job_can_watch_while_the_watches_of_the_killed_one_are_kept(monkeypatch):
     monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 2)
-    monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_PER_CLIENT", 2)
+    monkeypatch.setattr("agi.core.dht.watch.feeds.USUAL_CLIENTS", 1)
 
     async def rank(cluster, host, watching):
         async with default_client(cluster, host) as client:
@@ -242,6 +242,6 @@ def test_a_restarted_job_can_watch_while_the_watches_of_the_killed_one_are_kept(
             await asyncio.sleep(2)
         assert len(feeds._feeds) == 12
         await asyncio.sleep(2 * feeds.pace.keep_s)
-        assert not feeds._per_client
+        assert not feeds._feeds.per_client
 
     on_cluster(1, program)

@@ -49,8 +49,8 @@ from agi.core.dht.watch.ranges import Range, Ranges, is_range
 from agi.core.dht.watch.reconcile import may_have_changed, stamp_of
 
 FEEDS_MAX = 16_384
-FEEDS_PER_CLIENT = 16
-"""The limit grows to this many for each watching client, because every rank of a job may watch the same keys."""
+USUAL_CLIENTS = 1024
+"""With more watching clients, FEEDS_MAX grows in proportion, because every rank of a job may watch the same keys."""
 BATCH_BYTES = 256 * 1024
 INLINE_BYTES = 4096
 """A watching client is sent only the header of a changed record that is larger than this. It reads the value separately
@@ -257,6 +257,30 @@ class ClientFeed:
                 self.backlog.note_lost(number)
 
 
+class FeedTable(dict[tuple[Any, int], ClientFeed]):
+    """A node's feeds by client and number, and the limit on them. A client counts until its last feed is dropped, even
+    if it has disconnected."""
+
+    def __init__(self) -> None:
+        self.per_client: Counter[Any] = Counter()
+
+    def check_room(self, client: Any) -> None:
+        """Raises Overloaded if this client may not open another feed."""
+        clients = len(self.per_client) + (client not in self.per_client)
+        if len(self) >= FEEDS_MAX * max(1, clients / USUAL_CLIENTS):
+            raise Overloaded(f"{len(self)} watches are already open at this node: close some, or add nodes")
+
+    def add(self, feed: ClientFeed) -> None:
+        self[feed.key] = feed
+        self.per_client[feed.key[0]] += 1
+
+    def remove(self, feed: ClientFeed) -> None:
+        del self[feed.key]
+        self.per_client[client := feed.key[0]] -= 1
+        if not self.per_client[client]:
+            del self.per_client[client]
+
+
 class Feeds:
     """Sends change notifications to all clients that watch keys at this node. Each watch has one `ClientFeed`.
 
@@ -293,9 +317,7 @@ class Feeds:
         self._live_page = live_page
         self._ranges = Ranges()
         self._by_span: dict[KeyRange, Range] = {}
-        self._feeds: dict[tuple[Any, int], ClientFeed] = {}
-        self._per_client: Counter[Any] = Counter()
-        """The number of feeds of each client that has any, whether or not it is connected."""
+        self._feeds = FeedTable()
         self._by_link: dict[Link, dict[ClientFeed, None]] = {}
         self._owing: dict[ClientFeed, None] = {}
         """The watches whose client is disconnected or has not acknowledged some changes. Only these can time out."""
@@ -532,15 +554,12 @@ class Feeds:
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
         if not is_range(*span):
             raise InvalidRequest("a watch must cover exactly one key or prefix")
-        clients = len(self._per_client) + (session.key not in self._per_client)
-        if len(self._feeds) >= max(FEEDS_MAX, FEEDS_PER_CLIENT * clients):
-            raise Overloaded(f"{len(self._feeds)} watches are already open at this node: close some, or add nodes")
+        self._feeds.check_room(session.key)
         self._drop(self._feeds.get((session.key, number)))
         around = self._by_span.get(span)
         if around is None:
             around = self._by_span[span] = self._ranges.add(*span)
-        feed = self._feeds[session.key, number] = ClientFeed((session.key, number), self._rng.getrandbits(48), around)
-        self._per_client[session.key] += 1
+        self._feeds.add(feed := ClientFeed((session.key, number), self._rng.getrandbits(48), around))
         around.watchers[feed] = None
         self._replica.feeds = self
         return feed
@@ -608,10 +627,7 @@ class Feeds:
             return
         self._forget_link(feed)
         feed.session = feed.link = None
-        del self._feeds[feed.key]
-        self._per_client[client := feed.key[0]] -= 1
-        if not self._per_client[client]:
-            del self._per_client[client]
+        self._feeds.remove(feed)
         self._owing.pop(feed, None)
         self._behind.discard(feed)
         around = feed.range
