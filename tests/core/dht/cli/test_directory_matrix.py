@@ -351,6 +351,11 @@ async def test_a_member_does_not_lead_to_another_store_on_a_former_port(tmp_path
 
 
 async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_store(tmp_path):
+    async def refusal():  # The client's own search for its node may cancel this handshake.
+        with pytest.raises(DHTError) as refused:
+            await client._core.live().topology.learn(address)
+        return str(refused.value)
+
     async with Nodes() as nodes:
         address = nodes.address()
         async with Nodes() as first:
@@ -358,7 +363,6 @@ async def test_the_client_of_a_directory_does_not_follow_its_port_to_another_sto
             client = await nodes.enter_async_context(await DHTClient.open(tmp_path / "state", timeout=0.5))
             nodes.enter_context(mock.patch.object(autostart, "find_or_start_node", side_effect=ConnectFailed("slow")))
         await (await nodes.client(await nodes.serve(tmp_path / "other", address))).put("who", b"other")
-        with pytest.raises(DHTError, match="another cluster"):
-            await client._core.live().topology.learn(address)
+        assert "another cluster" in await result_of(refusal, lambda error: not was_cut_short(error))
         with pytest.raises(DHTError):
             await client.get("who")

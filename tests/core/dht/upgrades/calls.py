@@ -1,5 +1,7 @@
 """Calls a cluster until stdin ends, and then prints one JSON line about the calls. It runs with the released package or
-with today's, whichever is on the path: `python calls.py NAME ADDRESS...`"""
+with today's, whichever is on the path: `python calls.py NAME ADDRESS...`
+
+Each line of stdin is a number. An empty line on stdout says that more than that many further calls have been made."""
 
 from __future__ import annotations
 
@@ -77,7 +79,12 @@ async def main(name: str, addresses: list[str]) -> None:
         await client.connect(addresses)
         calls = Calls(client, name)
         workers = [asyncio.create_task(calls.work(number)) for number in range(WORKERS)]
-        await asyncio.to_thread(sys.stdin.read)
+        while line := await asyncio.to_thread(sys.stdin.readline):
+            wanted = calls.count + int(line)
+            while calls.count <= wanted:  # noqa: ASYNC110  # No event reports it.
+                await asyncio.sleep(PAUSE_S)
+            sys.stdout.write("\n")
+            sys.stdout.flush()
         calls.stopped.set()
         _, stuck = await asyncio.wait(workers, timeout=END_S)
         calls.failures += [f"does not end: {calls.at[worker]}" for worker in stuck]

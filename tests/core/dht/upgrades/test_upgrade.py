@@ -16,7 +16,7 @@ import pytest
 from end_to_end.process_harness import ONE_CLOCK
 from upgrades import calls
 from upgrades.unpacked import ROLLING, VERSIONS, package
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient, OlderNode
 from agi.core.dht.client.api.membership import ChangeMonitor
@@ -90,17 +90,28 @@ class Outdated(Mixed):
         await run_python(self.between, WAIT_HEALTHY, *self.addresses)
 
 
+class Caller(dict):
+    """A client process, and its report once it has ended."""
+
+    def __init__(self, process: asyncio.subprocess.Process) -> None:
+        self._process = process
+
+    async def make_calls(self) -> None:
+        """Waits for a third of CALLS_MIN more calls, because a busy machine may start or run the process late."""
+        self._process.stdin.write(b"%d\n" % (CALLS_MIN // 3))
+        assert await asyncio.wait_for(self._process.stdout.readline(), HANG_S) == b"\n"
+
+
 @asynccontextmanager
-async def _calling(package: Path | None, name: str, addresses: list[str]) -> AsyncIterator[dict[str, Any]]:
-    """Runs a client process in the background. Yields a dictionary that afterwards contains its report."""
-    told: dict[str, Any] = {}
+async def _calling(package: Path | None, name: str, addresses: list[str]) -> AsyncIterator[Caller]:
+    """Runs a client process in the background."""
     process = await asyncio.create_subprocess_exec(
         *_with(package, [sys.executable, calls.__file__, name, *addresses]),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        yield told
+        yield (told := Caller(process))
         async with asyncio.timeout(60):
             out, _ = await process.communicate(b"")  # This ends its stdin.
         told |= json.loads(out)
@@ -121,6 +132,7 @@ async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_p
             _calling(None, "today", cluster.addresses) as today,
         ):
             for i in range(3):
+                await asyncio.gather(released.make_calls(), today.make_calls())
                 await cluster.change(i, None)
                 await client.wait_healthy(60)
             await cluster.change(0, old)
@@ -159,6 +171,7 @@ async def test_clients_before_0_7_keep_working_while_current_nodes_restart(versi
         await client.connect(cluster.addresses)
         async with _calling(old, "released", cluster.addresses) as released:
             for i in range(3):
+                await released.make_calls()
                 await cluster.change(i, None)
                 await client.wait_healthy(60)
         assert released["package"].startswith(str(old))
@@ -173,6 +186,7 @@ async def test_a_cluster_before_0_7_is_upgraded_through_0_8_without_a_failed_cal
         _calling(old, "released", cluster.addresses) as released,
     ):
         for step, i in itertools.product((cluster.between, None), range(3)):
+            await released.make_calls()
             await cluster.change(i, step)
             await cluster.wait_ready()
     assert released["failures"] == [] and released["calls"] > CALLS_MIN
