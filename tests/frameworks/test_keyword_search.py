@@ -293,3 +293,22 @@ def test_the_nodes_count_only_documents_that_match() -> None:
         for metadata, fields in items:
             counted, matches = certain.matches(fields), wanted.matches(metadata)
             assert counted == matches or (matches and documents.COMPLETE not in fields), (wanted.where, metadata)
+
+
+def test_estimated_weights_still_favour_the_rarer_word(client, prefix) -> None:
+    """The nodes cannot decide this filter, and the rarer word's items alone fill the sample of best hits."""
+    index = {"fields": ["text"], "dims": 2, "embed": Constant(size=2)}
+    store = DHTStore(client, prefix=prefix, language="english", index=index)
+
+    def put(namespace, texts):
+        values = ({"text": text, "day": date(2026, 1, 1)} for text in texts)
+        store.batch([PutOp((namespace,), f"{key:03}", value) for key, value in enumerate(values)])
+
+    def search(namespace, query):
+        return store.search((namespace,), query=query, filter={"day": {"$gt": date(2025, 1, 1)}}, limit=50)
+
+    put("a", ["timeout"] * 40)
+    put("logs", (["an error was logged by the web server"] * 4 + ["timeout seen"]) * 40)
+    assert [hit.value["text"] for hit in search("logs", "timeout error")[:40]] == ["timeout seen"] * 40
+    put("tea", ["tea tea"] * 40 + ["chess club"])
+    assert 0 < max(hit.score for hit in search("tea", "tea chess")) <= 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -38,7 +38,7 @@ Item = TypeVar("Item", bound=CollectionItem)
 MORE = 4
 """Factor by which each page is larger than the previous one, when the integration has rejected some items."""
 SAMPLE_HITS, ASSUMED_ITEMS = 32, 128
-"""Estimated keyword statistics come from this many hits, as if they were among this many items."""
+"""Estimated keyword statistics come from this many hits and sampled items, as if there were this many items."""
 ASSUMED_LENGTH = 100
 """The mean length by which those hits are ranked. If no item was counted, the shortest texts would otherwise win."""
 NOTHING: dict[str, Any] = {"_": {AMONG: []}}
@@ -59,6 +59,10 @@ def filter_for_nodes(*choices: Mapping[str, Any]) -> Mapping[str, Any]:
             Filter(where)
             return where
     return {}
+
+
+def _terms_of(items: Iterable[CollectionItem]) -> list[bytes]:
+    return [stored.terms for item in items if (stored := item_of(item.entry.value))]
 
 
 class OwnCollection:
@@ -131,7 +135,7 @@ class OwnCollection:
         vector: Vector | None,
         k: int,
         where: Mapping[str, Any],
-        fits: Callable[[Hit], bool],
+        fits: Callable[[CollectionItem], bool],
         under: str = "",
         text: str | None = None,
         keyword_weight: float | None = None,
@@ -168,13 +172,13 @@ class OwnCollection:
         text: str,
         where: Mapping[str, Any],
         certain: Mapping[str, Any],
-        fits: Callable[[Hit], bool],
+        fits: Callable[[CollectionItem], bool],
         under: str,
     ) -> bytes:
         """Returns keyword weights that depend only on items that fit, or none if `where` already gives those (M14).
 
         The nodes count the `certain` items. If that omits one of the best hits, the weights are estimated from these
-        hits instead, because an exact count would have to read every item that the nodes cannot decide.
+        hits and a sample instead, because an exact count would have to read every item that the nodes cannot decide.
         """
         from agi.core.dht.search.bm25 import estimated_weights, with_mean_length  # Other searches need no numpy.
 
@@ -193,8 +197,8 @@ class OwnCollection:
         if all(map(Filter(certain).matches, (hit.fields for hit in hits))):
             return weights
         terms = await encode_texts([text], partial(encode_text, definition, text, is_query=True))
-        sample = [item.terms for hit in hits if (item := item_of(hit.entry.value))]
-        return estimated_weights(terms, sample, ASSUMED_ITEMS)
+        sample = await self.list_items(SAMPLE_HITS, where, fits, under=under) if len(hits) == SAMPLE_HITS else []
+        return estimated_weights(terms, _terms_of(hits), _terms_of(sample), ASSUMED_ITEMS)
 
     async def list_items(
         self,
@@ -202,6 +206,7 @@ class OwnCollection:
         where: Mapping[str, Any],
         fits: Callable[[CollectionItem], bool],
         after: str | None = None,
+        under: str = "",
     ) -> list[CollectionItem]:
         """Returns, in key order, the first `limit` items for which `fits` returns True.
 
@@ -213,8 +218,9 @@ class OwnCollection:
         async def page(
             size: int, last: CollectionItem | None, client: DHTClient, timeout: float | None
         ) -> list[CollectionItem]:
-            collection = await self._open_to_read(sampled, client, timeout)
-            return await collection.list_items(size, where=where, after=last.key if last else after, timeout=timeout)
+            collection = await self._open_to_read(sampled, client, timeout, under)
+            start = last.key if last else after
+            return await collection.list_items(size, where=where, under=under, after=start, timeout=timeout)
 
         with suppress(NotFound):
             return await self._collect(page, limit, fits)

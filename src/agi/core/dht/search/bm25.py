@@ -97,11 +97,21 @@ def with_mean_length(weights: bytes, mean_length: float) -> bytes:
     return _HEAD.pack(mean_length, _HEAD.unpack_from(weights)[1]) + weights[_HEAD.size :]
 
 
-def estimated_weights(terms: bytes, sample: Sequence[bytes], items: int) -> bytes:
-    """Returns the encoded weights of a query, as if the texts in `sample` were its only hits among `items` items."""
+def estimated_weights(terms: bytes, hits: Sequence[bytes], sample: Sequence[bytes], items: int) -> bytes:
+    """Returns the encoded weights of a query, as if the texts in `hits` were its best hits among `items` items.
+
+    Unless they are all of its hits, pass a `sample` of texts that does not depend on the query. Rare terms can crowd a
+    common one out of the best hits, and it would then seem the rarest.
+    """
     hashes = hashes_of(terms)
-    having = np.bincount(find_directly(hashes, np.arange(len(sample)), sample).terms, minlength=len(hashes))
-    length = items * sum(map(length_of, sample)) // len(sample)
+
+    def count(texts: Sequence[bytes]) -> Array:
+        return np.bincount(find_directly(hashes, np.arange(len(texts)), texts).terms, minlength=len(hashes))
+
+    having = count(hits)
+    if sample:  # A term that neither has may still match, so it must count towards the ceiling.
+        having = np.maximum(having, count(sample) * items // len(sample)).clip(min=1)
+    length = items * sum(map(length_of, hits)) // len(hits)
     return weights_of([np.array([items, length, *having], "<i8").tobytes()])
 
 
