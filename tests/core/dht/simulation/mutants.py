@@ -72,7 +72,7 @@ MUTANTS = (
         "read repair completes before the read returns",
         bugs.no_read_repair,
         Profile.CHAOS,
-        seed=16,
+        seed=97,
     ),
     Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=31),
     Mutant(
