@@ -23,7 +23,7 @@ from agi.core.dht.parts.large import WORK_PREFIX
 from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State, outcome
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut
+from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut, ReplicaReadReply
 from agi.core.dht.runtime import transfer_window
 from agi.core.dht.types import VALUE_BYTES_MAX
 
@@ -193,6 +193,31 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
         value = await other.get_large("k")
         assert value == {"first put": None, "replacement": some(4000, 2), "deletion": None}[broken]
         assert len(await keys(other)) == (5 if value else 0)
+
+
+async def test_a_large_cluster_sends_each_chunk_once_and_passes_over_a_replica_without_it() -> None:
+    value, copies, lacking = some(20_000, 1), [], []
+
+    def count(src: str, dst: str, message: Message) -> None:
+        if isinstance(message, ReplicaReadReply):
+            is_chunk = [record is not None and len(record) > 1000 for record in message.records]
+            copies.extend(filter(None, is_chunk))
+            if src in lacking:
+                message.records = [
+                    None if chunk else each for chunk, each in zip(is_chunk, message.records, strict=True)
+                ]
+
+    async with Cluster(6) as cluster:
+        client = await cluster.client()
+        await client.put_large("k", value)
+        await asyncio.sleep(1)
+        cluster.rule(count)
+        for get in (client.get, client.get_large):
+            copies.clear()
+            assert await get("k") == value and 0 < len(copies) <= 20
+        for number in range(6):
+            lacking[:] = [f"n{number}"]
+            assert await client.get_large("k") == value
 
 
 async def test_missing_chunks_are_an_error_and_not_a_shorter_value() -> None:
