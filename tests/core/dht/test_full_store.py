@@ -198,8 +198,10 @@ async def fill_and_empty(
     await shop.delete_all()
     while await shop.try_some(write) < AT_ONCE:
         for node in cluster.living():
-            await node.reclaimer.leader.round()
-            await node.reclaimer.scan.clear()
+            # The disk may fill up again once the reserve has been restored. A node then retries too.
+            with contextlib.suppress(StorageFull):
+                await node.reclaimer.leader.round()
+                await node.reclaimer.scan.clear()
         await asyncio.sleep(settle_s)
     assert await shop.stored_keys() == shop.keys
     assert not cluster.fatal
