@@ -59,6 +59,19 @@ async def test_untrusted_clients_get_the_reason_for_refusal(cluster: Cluster, tm
     assert any("not issued by a CA that this node trusts" in str(line.get("error")) for line in lines)
 
 
+async def test_a_link_can_be_inspected_at_every_step_of_its_end(cluster: Cluster) -> None:
+    transport = NativeTransport(identity=cluster.certificates.user("client"))
+    link, _ = await greet(transport, cluster.node(0).data_address, Hello(PROTOCOL_VERSION, "client", "ann"), Wire())
+    seen = [link.closed_by_peer]
+    stopping = asyncio.create_task(cluster.down(0))
+    async with asyncio.timeout(HANG_S):
+        while not link.closed:
+            await asyncio.sleep(0)
+            seen.append(link.closed_by_peer)
+        await stopping
+    assert seen == sorted(seen) and not seen[0] and seen[-1]
+
+
 async def test_an_identity_of_another_cluster_is_refused_though_the_ca_is_the_same(cluster: Cluster) -> None:
     own = cluster.certificates
     assert own is not None
