@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
+import os
 import random
 from unittest import mock
 
@@ -17,11 +19,15 @@ from test_queue_lifecycle import poll
 
 from agi.core.dht import OutcomeUnknown, Unavailable
 from agi.core.dht.client.api.queue_store import ClientQueueStore
+from agi.core.dht.client.queues import lease_keeper_process as keeping
+from agi.core.dht.client.queues.consumer import Consumer
+from agi.core.dht.client.queues.lease_keeper import KeptLease
 from agi.core.dht.client.queues.queue import manager_of
 from agi.core.dht.node import queue_counts
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.keys import QueueKeys
+from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.leases import NEIGHBOURS, LeaseObserver, new_lease
 from agi.core.dht.queues.records import JobRecord
 
@@ -193,6 +199,51 @@ def test_many_workers_recover_the_jobs_of_crashed_ones(deaths: int) -> None:
         assert (await living.queue("jobs").status()).waiting == deaths
 
     run()
+
+
+@in_virtual_time()
+async def test_a_worker_keeps_its_lease_while_it_cannot_read_the_head_record(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs", lease=3)
+    await queue.add(b"job")
+    job = await queue.take()
+    with mock.patch.object(Lanes, "read", lambda _: asyncio.Event().wait()):
+        await asyncio.sleep(10)
+        assert queue._consumer.worker.check_lease()
+    await job.done()
+
+
+@in_virtual_time()
+async def test_idle_workers_leave_a_slow_cluster_to_the_last_jobs(cluster: Cluster) -> None:
+    queue, idle = [(await cluster.client()).queue("jobs") for _ in range(2)]
+    await queue.add(b"job")
+    job, is_drained, checks = await queue.take(), Consumer.is_drained, []
+
+    async def slow_check(consumer):
+        checks.append(await asyncio.sleep(0.5))
+        return await is_drained(consumer)
+
+    with mock.patch.object(Consumer, "is_drained", slow_check):
+        waiting = asyncio.create_task(idle.work(echo, idle=0))
+        await asyncio.sleep(40)
+        assert 5 <= len(checks) <= 10 and not waiting.done()
+        await job.done()
+        assert await asyncio.wait_for(waiting, 6) == 0
+
+
+@pytest.mark.parametrize(("stalls_at", "connects_at"), [(1, 13.5), (15, 17), (math.inf, 21)])
+def test_a_lease_keeper_connects_late_unless_its_worker_is_blocked(stalls_at: float, connects_at: float) -> None:
+    table, clock = mock.Mock(fields=lambda _: fields), mock.Mock()
+    fields = [0.0] * 8
+    fields[keeping.SERIAL], fields[keeping.LEASE_S], fields[keeping.DEADLINE] = 1, 30, math.inf
+    keeper, lease = keeping.Keeper(table, {"valid": 7 / 8, "parent": os.getpid()}), KeptLease(table, 1)
+    with mock.patch.object(keeping, "boottime", clock), mock.patch.object(keeper, "_connect", return_value=False):
+        for tick in range(60):
+            clock.return_value = tick / 2
+            lease.checked(min(clock(), stalls_at))
+            keeper._keep(1)
+            if keeper._connect.called:
+                break
+    assert clock() == connects_at
 
 
 @in_virtual_time()

@@ -24,11 +24,15 @@ SLOTS, SLOT_SIZE, TEXT_OFFSET = 1024, 2048, 64
 """Each slot of the table has eight floats, followed by the lease's key. Slot 0 is the header."""
 USED, CONNECT, CONNECTED = range(3)
 """The header's fields: the highest slot in use, whether to connect in advance, and whether that has been tried."""
-SERIAL, LEASE_S, RENEWED_AT, DEADLINE, KEPT_AT, KEPT_SERIAL = range(6)
+SERIAL, LEASE_S, RENEWED_AT, DEADLINE, KEPT_AT, KEPT_SERIAL, CHECKED_AT = range(7)
 """A slot's fields. The parent writes a number that identifies the worker (0 if none), the lease's length, its own last
-renewal and the latest time limit of a job. The keeper writes its last renewal, and for which worker that was."""
+renewal, the latest time limit of a job, and when its event loop last checked the lease. The keeper writes its last
+renewal, and for which worker that was."""
 OVERDUE = 0.45
 """The fraction of the lease after which the keeper renews it. A responsive worker has done so by 0.4."""
+BLOCKED_S, LONG_OVERDUE = 2.0, 0.7
+"""A worker that has checked its lease within BLOCKED_S is probably waiting for a busy cluster, which the keepers of all
+workers would slow down further by connecting. Its keeper connects only after this fraction of the lease."""
 POLL_S, POLL_CONNECTED_S = 0.25, 0.05
 CONNECT_S = 10.0
 IGNORED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGBREAK")
@@ -142,7 +146,8 @@ class Keeper:
         serial, lease_s, key = fields[SERIAL], fields[LEASE_S], self._table.key(slot)
         renewed_at, sent = max(fields[RENEWED_AT], kept_at(fields)), boottime()
         until = renewed_at + self._settings["valid"] * lease_s
-        if not serial or not renewed_at + OVERDUE * lease_s <= sent < min(until, fields[DEADLINE]):
+        overdue = LONG_OVERDUE if self._client is None and sent < fields[CHECKED_AT] + BLOCKED_S else OVERDUE
+        if not serial or not renewed_at + overdue * lease_s <= sent < min(until, fields[DEADLINE]):
             return
         if is_frozen(self._settings["parent"]) or not self._connect():
             return

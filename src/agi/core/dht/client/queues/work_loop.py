@@ -22,6 +22,9 @@ _log = logging.getLogger("agi.core.dht.client")
 
 CHECK_FIRST_S, CHECK_MAX_S = 0.02, 1.0
 """The backoff between checks of whether a queue is drained."""
+CHECK_REST, CHECK_REST_MAX_S = 8, 8.0
+"""After each check, a worker also rests this many times as long as it took, up to a maximum. The checks of many idle
+workers would otherwise keep the nodes from serving the last jobs."""
 WIND_DOWN_S = 1.0
 """How long the tasks of a drained queue get to finish their requests."""
 ISOLATION_POLL_S = 0.02
@@ -157,10 +160,11 @@ class WorkLoop:
             while self._active:
                 backoff.reset()
                 await self._changed.wait()
+            began = self._now()
             if await self._consumer.is_drained() and not self._active:
                 self.stop(WIND_DOWN_S)
                 return
-            await asyncio.sleep(backoff.next_s())
+            await asyncio.sleep(max(backoff.next_s(), min(CHECK_REST * (self._now() - began), CHECK_REST_MAX_S)))
 
     def _notify(self) -> None:
         self._changed.set()
