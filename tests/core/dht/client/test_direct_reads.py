@@ -249,6 +249,28 @@ async def test_retry_budget_limits_retries_when_all_reads_are_late(monkeypatch: 
         assert sum(isinstance(message, Get) for _, message in seen) == 3
 
 
+@pytest.mark.parametrize("kind", ["chunks", "values"])
+async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str) -> None:
+    value, now = bytes(600_000), asyncio.get_running_loop().time
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=20.0)
+        await (client.put_large("k", value * 2) if kind == "chunks" else client.put_many({"k": value, "l": value}))
+        reader = await client.open_reader("k") if kind == "chunks" else None
+        read = reader.read if reader else lambda: client.get_many(["k", "l"])
+        expected = value * 2 if reader else await read()
+        await asyncio.sleep(1)
+        seen = asked(cluster)
+        recover = cluster.rule(lambda src, dst, _: (1.0,) if dst == "client" else None)
+        assert await read() == expected and not any(isinstance(message, Get) for _, message in seen)
+        recover()
+        await asyncio.sleep(30)
+        cluster.rule(lambda src, dst, _: LOST if (src, dst) == ("n1", "client") else None)
+        for _ in range(3):
+            began = now()
+            assert await read() == expected and now() - began < 0.5
+        assert any(isinstance(message, Get) for _, message in seen)
+
+
 async def test_reads_do_not_wait_for_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 0.0)
     async with Cluster(3) as cluster:
