@@ -271,6 +271,29 @@ async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str)
         assert any(isinstance(message, Get) for _, message in seen)
 
 
+async def test_large_reads_leave_a_node_that_answers_everything_else() -> None:
+    values, now = dict.fromkeys("kl", bytes(600_000)), asyncio.get_running_loop().time
+
+    async def write() -> None:
+        while True:
+            await client.put("small", b"")
+            await asyncio.sleep(0.05)
+
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=60.0)
+        await client.put_many(values)
+        await client.get_many(values)
+        writing, seen = asyncio.create_task(write()), asked(cluster)
+        cluster.rule(
+            lambda src, dst, m: LOST if (src, dst) == ("n1", "client") and type(m) is ReplicaReadReply else None
+        )
+        for _ in range(3):
+            began = now()
+            assert await client.get_many(values) == values and now() - began < 0.75
+        assert any(isinstance(message, Get) for _, message in seen)
+        writing.cancel()
+
+
 async def test_reads_do_not_wait_for_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 0.0)
     async with Cluster(3) as cluster:
