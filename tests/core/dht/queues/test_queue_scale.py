@@ -225,12 +225,12 @@ async def test_idle_workers_leave_a_slow_cluster_to_the_last_jobs(cluster: Clust
     with mock.patch.object(Consumer, "is_drained", slow_check):
         waiting = asyncio.create_task(idle.work(echo, idle=0))
         await asyncio.sleep(40)
-        assert 5 <= len(checks) <= 10 and not waiting.done()
+        assert 5 <= len(checks) <= 11 and not waiting.done()
         await job.done()
         assert await asyncio.wait_for(waiting, 6) == 0
 
 
-@pytest.mark.parametrize(("stalls_at", "connects_at"), [(1, 13.5), (15, 17), (math.inf, 21)])
+@pytest.mark.parametrize(("stalls_at", "connects_at"), [(1, 13.5), (15, 17), (math.inf, 21.5)])
 def test_a_lease_keeper_connects_late_unless_its_worker_is_blocked(stalls_at: float, connects_at: float) -> None:
     table, clock = mock.Mock(fields=lambda _: fields), mock.Mock()
     fields = [0.0] * 8

@@ -30,9 +30,9 @@ renewal, the latest time limit of a job, and when its event loop last checked th
 renewal, and for which worker that was."""
 OVERDUE = 0.45
 """The fraction of the lease after which the keeper renews it. A responsive worker has done so by 0.4."""
-BLOCKED_S, LONG_OVERDUE = 2.0, 0.7
+BLOCKED_S, LAST_CHANCE_S = 2.0, 5.0
 """A worker that has checked its lease within BLOCKED_S is probably waiting for a busy cluster, which the keepers of all
-workers would slow down further by connecting. Its keeper connects only after this fraction of the lease."""
+workers would slow down further by connecting. Its keeper connects only LAST_CHANCE_S before the lease ends."""
 POLL_S, POLL_CONNECTED_S = 0.25, 0.05
 CONNECT_S = 10.0
 IGNORED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGBREAK")
@@ -146,8 +146,9 @@ class Keeper:
         serial, lease_s, key = fields[SERIAL], fields[LEASE_S], self._table.key(slot)
         renewed_at, sent = max(fields[RENEWED_AT], kept_at(fields)), boottime()
         until = renewed_at + self._settings["valid"] * lease_s
-        overdue = LONG_OVERDUE if self._client is None and sent < fields[CHECKED_AT] + BLOCKED_S else OVERDUE
-        if not serial or not renewed_at + overdue * lease_s <= sent < min(until, fields[DEADLINE]):
+        if not serial or not renewed_at + OVERDUE * lease_s <= sent < min(until, fields[DEADLINE]):
+            return
+        if self._client is None and sent < min(fields[CHECKED_AT] + BLOCKED_S, until - LAST_CHANCE_S):
             return
         if is_frozen(self._settings["parent"]) or not self._connect():
             return

@@ -23,7 +23,7 @@ _log = logging.getLogger("agi.core.dht.client")
 CHECK_FIRST_S, CHECK_MAX_S = 0.02, 1.0
 """The backoff between checks of whether a queue is drained."""
 CHECK_REST, CHECK_REST_MAX_S = 8, 8.0
-"""After each check, a worker also rests this many times as long as it took, up to a maximum. The checks of many idle
+"""While checks are slow, a worker rests this many times as long as they take, up to a maximum. The checks of many idle
 workers would otherwise keep the nodes from serving the last jobs."""
 WIND_DOWN_S = 1.0
 """How long the tasks of a drained queue get to finish their requests."""
@@ -155,7 +155,7 @@ class WorkLoop:
                 self._return_unfinished_jobs(await self._consumer.idle_workers())
 
     async def _stop_when_drained(self) -> None:
-        backoff = Backoff(CHECK_FIRST_S, CHECK_MAX_S)
+        backoff, took_s = Backoff(CHECK_FIRST_S, CHECK_MAX_S), 0.0
         while True:
             while self._active:
                 backoff.reset()
@@ -164,7 +164,8 @@ class WorkLoop:
             if await self._consumer.is_drained() and not self._active:
                 self.stop(WIND_DOWN_S)
                 return
-            await asyncio.sleep(max(backoff.next_s(), min(CHECK_REST * (self._now() - began), CHECK_REST_MAX_S)))
+            before_s, took_s = took_s, self._now() - began  # One slow check is no sign of load.
+            await asyncio.sleep(max(backoff.next_s(), min(CHECK_REST * min(before_s, took_s), CHECK_REST_MAX_S)))
 
     def _notify(self) -> None:
         self._changed.set()
