@@ -219,6 +219,16 @@ async def test_a_node_reports_itself_busy_once_work_has_waited_fifty_millisecond
         assert bool(busy.delays()) == (waited_s > 0.05)
 
 
+@pytest.mark.parametrize(("delay_s", "lasts_s"), [(0.1, 0.75), (2, 2), (60, 3)])
+async def test_a_node_counts_as_busy_for_the_delay_that_it_has_announced(delay_s: float, lasts_s: float) -> None:
+    busy = BusyNodes("n0", mock.Mock(connected={}), CLOCK)
+    busy.note_progress(CLOCK.monotonic() - delay_s)
+    await asyncio.sleep(lasts_s - 0.01)
+    assert busy.delays()
+    await asyncio.sleep(0.02)
+    assert not busy.delays()
+
+
 def test_the_console_asks_for_the_clusters_state_every_two_seconds() -> None:
     script = pkgutil.get_data("agi.core.dht.node.http", "page/console.js").decode()
     (interval,) = re.findall(r'useAnswers\("console/state", (\w+)\)', script)

@@ -22,7 +22,9 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peers
 
-NOTICE_EVERY_S, NOTICE_LASTS_S = 0.25, 0.75
+NOTICE_EVERY_S, NOTICE_LASTS_S, NOTICE_LASTS_S_MAX = 0.25, 0.75, 3.0
+"""A notice lasts at least as long as the delay of replies that it announces, up to the maximum. A node that waits so
+long for the CPU cannot send the next one any sooner."""
 DELAY_S = 0.05
 """A node is busy if work waits this long for other work. The notice then precedes the first client's question."""
 ITERATIONS = 3
@@ -48,8 +50,12 @@ class BusyNodes:
 
     def delays(self) -> dict[str, Delays]:
         """Returns the nodes that are busy now, with their delays."""
-        since = self._clock.monotonic() - NOTICE_LASTS_S
-        self._notices = {name: notice for name, notice in self._notices.items() if notice[0] > since}
+        now = self._clock.monotonic()
+        self._notices = {
+            name: (at, delays)
+            for name, (at, delays) in self._notices.items()
+            if now - at < min(max(NOTICE_LASTS_S, delays.reply_s), NOTICE_LASTS_S_MAX)
+        }
         return {name: delays for name, (_, delays) in self._notices.items()}
 
     def take_notice(self, node_id: str, packed: bytes) -> None:
