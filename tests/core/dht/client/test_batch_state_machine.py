@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from unittest import mock
 
@@ -32,8 +33,9 @@ from agi.core.dht.errors import (
     TimedOut,
     Truncated,
     Unavailable,
+    from_wire,
 )
-from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
+from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S, STARTED_TOO_LATE
 
 WAYS = """
     waiting:      replicas_asked -> direct: await        coordinator_asked -> coordinated: await
@@ -182,9 +184,12 @@ def test_retries_stop_when_attempts_or_time_run_out() -> None:
 
 
 def test_node_whose_clock_was_estimated_is_retried() -> None:
-    tried = batch(BatchKind.UPDATE)
+    tried, late, rng = batch(BatchKind.UPDATE), from_wire(*STARTED_TOO_LATE), random.Random(1)
     tried.asked.blurred = True
-    assert nothing_done(tried, Unavailable("late"), 2.0) == NextTry(same_node=True)
+    assert [tried.after_busy(late, 2.0, 5, rng) for _ in range(6)] == [NextTry(same_node=True)] * 5 + [late]
+    assert tried.after_busy(late, 2.0, math.inf, rng) == NextTry(same_node=True) and not tried.tries
+    assert type(tried.after_busy(late, 6.0, math.inf, rng)) is TimedOut
+    assert tried.after_busy(Overloaded("busy"), 2.0, math.inf, rng).pause_s > 0
 
 
 def test_backoff_grows_and_fits_the_deadline() -> None:
