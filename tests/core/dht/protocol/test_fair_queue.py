@@ -47,6 +47,16 @@ def test_refused_client_gets_a_temporary_reservation() -> None:
     assert not queue
 
 
+def test_a_reservation_keeps_the_next_write_of_its_client() -> None:
+    queue: WaitQueue[int] = WaitQueue(ClientRetryTimes())
+    queue.join(b"a", 1, 0.0)
+    assert queue.take(0.0) == 1
+    queue.join(b"b", 2, 0.0)
+    queue.join(b"a", 3, 0.0)  # The client has given up on the first write.
+    queue.reserve_turn(b"a", 0.0)
+    assert [queue.take(0.0) for _ in range(3)] == [3, 2, None]
+
+
 def test_distant_client_gets_a_longer_reservation() -> None:
     times = ClientRetryTimes()
     for turn, (until, took_s) in enumerate([(BACK_S, 0.2), (0.4, 0.01), (BACK_S, 9.0), (BACK_S, 0.4), (0.5, 0.4)]):
