@@ -47,6 +47,7 @@ WAYS = """
                   no_room -> waiting: send               not_serving -> waiting: find_serving
                   nothing_done -> waiting: try_again     maybe_done -> waiting: repeat
                   silent -> waiting: coordinate          links_broke -> cut_off: keep
+                  undecided -> coordinated: await_first
     cut_off:      process_back -> cut_off: ask_again     coordinator_asked -> coordinated: await
                   maybe_done -> waiting: repeat          failed -> ended: end
 """

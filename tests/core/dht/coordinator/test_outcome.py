@@ -11,7 +11,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
+from agi.core.dht.errors import VersionConflict
 from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
@@ -19,7 +19,10 @@ from agi.core.dht.protocol.registers.consensus import (
     IF_VERSION,
     LOOK,
     NOTHING,
+    OUTCOME_FORGOTTEN,
     PUT,
+    RETRY_NOT_EXECUTED,
+    STARTED_TOO_LATE,
     UNCONDITIONAL,
     WINDOW,
     Done,
@@ -31,7 +34,7 @@ from agi.core.dht.protocol.registers.consensus import (
     register_of,
 )
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.wire.messages import Op, OpResult
+from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 
 OURS = b"ours".ljust(16)
 
@@ -77,21 +80,23 @@ def test_operation_is_applied_if_it_cannot_have_been_displaced(
 @pytest.mark.parametrize(
     ("operation", "seen", "sent", "late", "error"),
     [
-        (op(), None, 0, True, Unavailable),
-        (op(), FORGOTTEN, 0, True, OutcomeUnknown),
-        (op(), FORGOTTEN, 100, False, OutcomeUnknown),
-        (op(), NOTHING, 0, True, OutcomeUnknown),
-        (op(), REPEATED, 0, True, OutcomeUnknown),
-        (op(retry=True), None, 0, False, OutcomeUnknown),
-        (op(retry=True), FORGOTTEN, 0, False, OutcomeUnknown),
-        (op(retry=True, version=114), None, 0, False, OutcomeUnknown),
+        (op(), None, 0, True, STARTED_TOO_LATE),
+        (op(), FORGOTTEN, 0, True, STARTED_TOO_LATE),
+        (op(), FORGOTTEN, 101, True, STARTED_TOO_LATE),
+        (op(), FORGOTTEN, 100, True, OUTCOME_FORGOTTEN),
+        (op(), FORGOTTEN, 100, False, OUTCOME_FORGOTTEN),
+        (op(), NOTHING, 0, True, STARTED_TOO_LATE),
+        (op(), REPEATED, 0, True, STARTED_TOO_LATE),
+        (op(retry=True), None, 0, False, RETRY_NOT_EXECUTED),
+        (op(retry=True), FORGOTTEN, 101, False, RETRY_NOT_EXECUTED),
+        (op(retry=True), FORGOTTEN, 100, False, OUTCOME_FORGOTTEN),
+        (op(retry=True, version=114), None, 0, False, RETRY_NOT_EXECUTED),
     ],
 )
 def test_operation_is_refused_if_it_may_have_been_displaced(
-    operation: Op, seen: Done | None, sent: int, late: bool, error: type[Exception]
+    operation: Op, seen: Done | None, sent: int, late: bool, error: WireError
 ) -> None:
-    result = outcome(operation, FULL, FULL, seen, sent, 0, late=late)
-    assert result is not None and result.error is not None and result.error[0] == error.code  # type: ignore[attr-defined]  # of DHTError
+    assert outcome(operation, FULL, FULL, seen, sent, 0, late=late) == OpResult(error=error)
 
 
 @pytest.mark.parametrize(
@@ -141,6 +146,7 @@ class Coordinator:
     seen: Done | None = None
     sent: int = 0
     judged: int = 0
+    has_applied: bool = False
 
     def tick(self, above: int) -> int:
         self.hlc.observe(above)
@@ -177,6 +183,12 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
 @settings(max_examples=500)
 @example(  # The first sends it with a version far ahead, based on an old state, and then comes late.
     steps=[("first", 1, True), ("second", 1, False), ("others", WINDOW + 1, False), ("first", 1, False)],
+    before=1,
+    by_value=False,
+    **TIMES,
+)
+@example(  # The first applies it but does not learn that, and then finds it displaced.
+    steps=[("first", 1, False), ("others", 2 * WINDOW, False), ("first", 1, False), ("second", 1, False)],
     before=1,
     by_value=False,
     **TIMES,
@@ -249,7 +261,9 @@ def test_operation_takes_effect_once_with_any_two_coordinators_and_clocks(
             if coordinator.judged != len(chain) - 1:
                 continue  # Acceptors refuse it, because they have promised a higher ballot since.
             if after is not chain[-1]:
+                coordinator.has_applied |= effect(after)
                 chain.append(after)
+            assert not (coordinator.has_applied and result.error in (STARTED_TOO_LATE, RETRY_NOT_EXECUTED))
             if coordinator is two and result.error is not None and result.error[0] == VersionConflict.code:
                 refused = True  # The caller learns of the refusal.
     effects = sum(effect(now) and not effect(was) for was, now in itertools.pairwise(chain))

@@ -16,6 +16,7 @@ from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
 from agi.core.dht.protocol.timers import TICK_S
+from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.transport.busy import BusyNodes
 from lab.healthy import healthy_cluster
@@ -67,6 +68,31 @@ def test_the_cost_of_a_barrier_per_rank_hardly_grows():
     assert not (few.errors or many.errors or many.wrong)
     assert many.handshakes <= 1.25 * 8 * few.handshakes
     assert many.messages.total() <= 1.5 * 8 * few.messages.total()
+
+
+@pytest.mark.parametrize("step", ["count", "update"])
+def test_a_stalled_coordinator_settles_the_operations_that_have_left_it(step):
+    async def program(cluster):
+        host = cluster.sim.hosts[cluster.newest().ring().replicas(step.encode())[0]]
+        deliver, loop, requests = cluster.network.policy, asyncio.get_running_loop(), []
+
+        def stall_halfway(source, target, message):
+            if isinstance(message, Update):
+                requests.append(message.ops[0].retry)
+                if len(requests) == 48:
+                    stalled.set_result(None)
+            return deliver(source, target, message)
+
+        cluster.network.policy, stalled = stall_halfway, loop.create_future()
+        burst = asyncio.ensure_future(run_burst(cluster, Burst(96, 8, [step], slowdown=4, timeout_s=30)))
+        await stalled
+        host.pause()
+        await asyncio.sleep(2.5)
+        host.resume()
+        return await burst, sum(requests)
+
+    report, retries = on_cluster(8, program)
+    assert not report.errors and not report.wrong and retries
 
 
 def on_slow_disks(step, timeout_s):

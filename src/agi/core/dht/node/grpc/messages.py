@@ -36,10 +36,10 @@ from agi.core.dht.protocol.registers.consensus import (
     IF_EQUALS,
     IF_VERSION,
     LOOK,
-    OUTCOME_FORGOTTEN,
     PUT,
     REMOVE,
     TOUCH,
+    is_forgotten,
 )
 from agi.core.dht.protocol.wire.messages import KeyError_, Op, OpResult, UpdateReply, WireError
 from agi.core.dht.runtime.transfer_window import TransferWindow
@@ -231,7 +231,7 @@ def error_to_report(error: DHTError, *, wrote: bool, resent: bool, repeatable: b
     earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
-        return error, repeatable and error.to_wire() != OUTCOME_FORGOTTEN
+        return error, repeatable and not is_forgotten(error)
     if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
         cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
         what = f"{cause}; an earlier step or attempt may have taken effect"

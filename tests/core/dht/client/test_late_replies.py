@@ -1,0 +1,81 @@
+"""Operations on a busy key fail over from a stalled coordinator, which alone can then tell their outcome."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+from cluster import LOST, Cluster
+
+from agi.core.dht.errors import ClientClosed, OutcomeUnknown, VersionConflict
+from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.wire.messages import Update
+from agi.core.dht.transport.base import IDLE_TIMEOUT_S
+
+STALL_S = 2.0
+
+
+async def stalled(cluster, direction, delays=(STALL_S,)):
+    """Returns a client whose messages to or from the coordinator of "hot" are late, and a healthy one."""
+    client, other = await cluster.client(timeout=20.0), await cluster.client(host="other")
+    await client.incr("hot")
+    first = client._core.live().cluster.decider(b"hot").node_id
+    route = ("client", first) if direction == "request" else (first, "client")
+    asyncio.get_running_loop().call_later(
+        STALL_S if delays else 60, cluster.rule(lambda src, dst, _: delays if (src, dst) == route else None)
+    )
+    return client, other
+
+
+async def displace(other):
+    await asyncio.sleep(0.01)
+    await asyncio.gather(*(other.incr("hot") for _ in range(2 * WINDOW)))
+
+
+@pytest.mark.parametrize("direction", ["request", "reply"])
+async def test_each_operation_of_a_batch_takes_effect_once(direction):
+    async with Cluster(3) as cluster:
+        client, other = await stalled(cluster, direction)
+        calls = asyncio.gather(client.incr("cold", 5), client.incr("hot", 100), client.incr("hot", 1000))
+        await displace(other)
+        total = 1101 + 2 * WINDOW
+        assert await calls == ([5, 101, 1101] if direction == "reply" else [5, total - 1000, total])
+        assert await other.incr("hot", 0) == total and await other.incr("cold", 0) == 5
+        assert not client._core.live().dispatcher._late_replies._attempts
+
+
+@pytest.mark.parametrize("direction", ["request", "reply"])
+async def test_a_conditional_write_gets_its_true_result(direction):
+    async with Cluster(3) as cluster:
+        client, other = await stalled(cluster, direction)
+        call = asyncio.ensure_future(client.put("hot", b"100", if_version=(await other.get_entry("hot")).version))
+        await displace(other)
+        await asyncio.wait([call])
+        assert isinstance(call.exception(), VersionConflict) if direction == "request" else call.result()
+        assert await other.incr("hot", 0) == 2 * WINDOW + (1 if direction == "request" else 100)
+
+
+@pytest.mark.parametrize(("timeout", "waits_s"), [(1.25, 1.25), (20.0, IDLE_TIMEOUT_S)])
+async def test_the_wait_ends_at_the_deadline_or_with_the_links(timeout, waits_s):
+    now, retries = asyncio.get_running_loop().time, []
+    async with Cluster(3) as cluster:
+        client, other = await stalled(cluster, "reply", LOST)
+        cluster.rule(lambda src, dst, m: retries.append(m) if type(m) is Update and m.ops[0].retry else None)
+        began, call = now(), asyncio.ensure_future(client.incr("hot", timeout=timeout))
+        await displace(other)
+        with pytest.raises(OutcomeUnknown, match="hidden its result"):
+            await call
+        assert now() - began == pytest.approx(waits_s, rel=0.3)
+        assert len(retries) == 1, "further retries would only compete with the key's coordinator"
+
+
+async def test_closing_the_client_ends_the_wait():
+    async with Cluster(3) as cluster:
+        client, other = await stalled(cluster, "reply")
+        call = asyncio.ensure_future(client.incr("hot"))
+        await displace(other)
+        await asyncio.sleep(STALL_S / 2)
+        assert client._core.live().dispatcher._late_replies.waiting
+        await client.close()
+        with pytest.raises(ClientClosed):
+            await call
