@@ -3,8 +3,8 @@
     python -m lab.scale.growth [SIZE ...]
 
 Whole nodes run with the default settings in virtual time. A call's counts are totals over the cluster, without the
-background traffic. Rows marked "per node" are means. Keepalives are not counted. A row's name lists the public methods
-that it stands for, and those without a class are the client's.
+background traffic. Rows marked "per node" have the bytes of the busiest node, and otherwise means. Keepalives are not
+counted. A row's name lists the public methods that it stands for, and those without a class are the client's.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import contextlib
 import io
 import math
 import sys
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
@@ -307,13 +308,14 @@ class Meter:
         """Measures a block. Of several with one name, the lowest counts are kept, which omit any periodic work."""
         network, sizes, contacted, ranges = self._cluster.network, list[int](), set[str](), [0]
         usual, ignored = network.policy, BACKGROUND if name in CALLS else ()
-        scans = list[Scan]()
+        scans, traffic = list[Scan](), Counter[str]()
         assert usual is not None
 
         def count(source: str, target: str, message: Message) -> Sequence[float]:
             if not type(message).__name__.startswith(ignored):
                 sizes.append(len(encode(message)))
                 contacted.add(target)
+                traffic.update({source: sizes[-1], target: sizes[-1]})
             if isinstance(message, Scan):
                 scans.append(message)
             return usual(source, target, message)
@@ -335,7 +337,8 @@ class Meter:
             yield
         per = self._size if name.endswith("per node") else 1
         nodes = len(contacted & self._cluster.disks.keys())
-        cost = Cost(len(sizes) / per, sum(sizes) / per, nodes, ranges[0] / per, len(scans))
+        size = sum(sizes) if per == 1 else max(traffic[node] for node in self._cluster.disks)
+        cost = Cost(len(sizes) / per, size, nodes, ranges[0] / per, len(scans))
         before = self.costs.get(name, cost)
         self.costs[name] = Cost(*map(min, cost, before))._replace(scans=max(cost.scans, before.scans))
 

@@ -5,8 +5,12 @@ from __future__ import annotations
 from itertools import permutations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from agi.core.dht.errors import ClusterError, StorageCorrupt
+from agi.core.dht.ring.deltas import REMEMBERED, TopologyDeltas
 from agi.core.dht.ring.topology import Member, Topology, unpack
 
 MEMBERS = [Member(f"n{i}", f"disk{i}", f"host{i}:7000", weight=1.0 + i % 2, rack=f"r{i % 2}") for i in range(4)]
@@ -78,3 +82,24 @@ def test_indistinguishable_members_are_refused(field: str) -> None:
     twin = Member(**{**{name: getattr(twin, name) for name in Member.__struct_fields__}, field: fields[field]})
     with pytest.raises(ClusterError, match=field):
         first([*MEMBERS, twin]).check_unique()
+
+
+MANY = [Member(f"n{i}", f"disk{i}", f"host{i}:7000") for i in range(100)]
+some = st.sets(st.sampled_from(MANY[:90]), max_size=5)
+
+
+@given(removed=some, moved=some, added=st.integers(0, 10))
+def test_a_delta_restores_a_topology_only_from_its_predecessor(removed: set, moved: set, added: int) -> None:
+    old = first(MANY[:90])
+    members = [replace(each, address=f"new-{each.address}") if each in moved else each for each in MANY[: 90 + added]]
+    new = old.next([each for each in members if each not in removed], "changed", 1)
+    sender, receiver = TopologyDeltas(), TopologyDeltas()
+    assert sender.encode(old.packed) == b""
+    delta = sender.encode(new.packed)
+    assert 0 < len(delta) < len(new.packed) / 3 and receiver.decode(delta) == b""
+    receiver.add(old.packed)
+    assert receiver.decode(delta) == new.packed
+    assert receiver.decode(delta.replace(b"changed", b"damaged")) == receiver.decode(delta[:-1]) == b""
+    for weight in range(REMEMBERED):
+        receiver.add(first([replace(MANY[0], weight=1.0 + weight)]).packed)
+    assert receiver.decode(delta) == b""

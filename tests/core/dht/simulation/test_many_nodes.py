@@ -14,6 +14,9 @@ from agi.core.dht import Unavailable
 from agi.core.dht import client as public
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap
+from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.protocol.wire.node_messages import TopologyUpdate
+from agi.core.dht.ring import deltas
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.scenario import Profile, address_of
@@ -120,6 +123,49 @@ def test_a_forming_node_fetches_each_list_of_members_once(lists_itself: bool, mo
         assert run_simulation(main, seed=1).value is None
     assert restored and all(restored)
     assert max(whole.values()) <= len(("peers", "members_seen", "vote")), whole
+
+
+def whole_topologies_in_a_join(size: int) -> int:
+    """Returns the most that any one node sends and receives. The five voters' messages do not count."""
+    scenario, whole = healthy_scenario(1, size + 1), Counter()
+    joiner, founders = scenario.nodes[-1], scenario.peers["n1"][:-1]
+
+    async def main(sim):
+        cluster = SimCluster(sim, replace(scenario, joiners=(joiner,), peers=dict.fromkeys(scenario.nodes, founders)))
+        assert await cluster.wait_converged() is None
+        deliver = cluster.network.policy
+
+        def count(source, target, message):
+            if isinstance(message, Hello | TopologyUpdate) and message.topology:
+                whole.update((source, target))
+            return deliver(source, target, message)
+
+        cluster.network.policy = count
+        cluster.come_back(joiner)
+        assert await cluster.wait_converged() is None and not cluster.findings
+
+    with quiet_logs():
+        run_simulation(main, seed=1)
+    return max(whole.values())
+
+
+def test_no_node_exchanges_the_member_list_with_every_other_in_a_join() -> None:
+    assert whole_topologies_in_a_join(32) <= 16
+
+
+def test_nodes_that_ignore_deltas_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda self, encoded: b"")
+    assert whole_topologies_in_a_join(32) > 2 * 32
+
+
+@pytest.mark.parametrize("seed", [2, 3])
+def test_members_change_under_faults_with_deltas(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(greeter, "INLINE_BYTES", 0)
+    monkeypatch.setattr(deltas, "WHOLE_BYTES_MAX", 0)
+    decode, restored = deltas.TopologyDeltas.decode, []
+    monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda *args: restored.append(decode(*args)) or restored[-1])
+    report = run_swarm(seed, Profile.CHAOS, incidents=IncidentPlan(rack_loss=True))
+    assert not report.findings and any(restored), str(report)
 
 
 def test_a_cluster_loses_a_rack_and_heals() -> None:

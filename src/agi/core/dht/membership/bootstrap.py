@@ -28,7 +28,6 @@ from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.transport.base import Transport
-from agi.core.dht.transport.greeter import Greeter
 from agi.core.dht.transport.handshake import NullLinkHandler
 from agi.core.dht.transport.peers import STARTUP_GRACE_S
 
@@ -87,7 +86,6 @@ class Bootstrapper:
         node: NodeBase,
         core: Bootstrap,
         transport: Transport,
-        hello: Callable[[], Hello],
         check: Callable[[Hello], None],
     ) -> None:
         self.core = core
@@ -95,7 +93,7 @@ class Bootstrapper:
         self.missing: tuple[str, ...] = ()
         self._node = node
         self._transport = transport
-        self._greeter = Greeter(transport, hello)
+        self._greeter = node.peers.greeter
         self._check = check
         self._logged_at = float("-inf")
         self._loop = asyncio.get_running_loop()

@@ -1,8 +1,9 @@
 """Handshakes between nodes, in which digests stand for the fields that list all members.
 
 Every node greets every other, so whole lists would cost each node a quadratic number of bytes. Nearly all nodes have
-the same lists, so each side restores the other's from its own, or from an earlier handshake. If one side cannot, or is
-older than 0.12.0, the connecting side closes the link unused and repeats the handshake in full.
+the same lists, so each side restores the other's from its own, from an earlier handshake, or from a topology's delta
+(ring/deltas.py). If one side cannot, or is older than 0.12.0, the connecting side closes the link unused and repeats
+the handshake in full.
 
 Peer lists often differ, because each node lists only the others. Their digest is therefore the XOR of the addresses'
 hashes, from which a node that knows all addresses can tell which one a list omits.
@@ -21,6 +22,7 @@ import xxhash
 
 from agi.core.dht.errors import ClusterError
 from agi.core.dht.protocol.wire.messages import Hello
+from agi.core.dht.ring.deltas import TopologyDeltas
 from agi.core.dht.transport.base import Link, LinkHandler, Transport
 from agi.core.dht.transport.handshake import greet
 
@@ -36,6 +38,7 @@ class Greeter:
     def __init__(self, transport: Transport, hello: Callable[[], Hello]) -> None:
         self._transport = transport
         self.hello = hello
+        self.deltas = TopologyDeltas()
         self._values: dict[bytes, object] = {}
         """The values of fields by digest, least recently used first."""
         self._addresses: dict[int, str] = {}
@@ -108,6 +111,8 @@ class Greeter:
                 digest = brief.digests[name] = _set_digest(value) if name == "peers" else xxhash.xxh3_128_digest(packed)
                 self._values[digest] = self._values.pop(digest, value)
                 setattr(brief, name, empty())
+                if name == "topology":
+                    brief.topology_delta = self.deltas.encode_for_joiners(value)
         while len(self._values) > REMEMBERED_FIELDS:
             del self._values[next(iter(self._values))]
         return brief
@@ -119,6 +124,9 @@ class Greeter:
             if hello.digests and (digest := hello.digests.get(name)):
                 if isinstance(value := self._values.get(digest), _FIELDS[name]):
                     setattr(hello, name, value)
+                elif name == "topology" and (packed := self.deltas.decode(hello.topology_delta)):
+                    hello.topology = packed
+                    self._abbreviated(hello)
                 elif name != "peers":
                     unknown.append(digest)
                 elif peers := self._peer_list(digest):
