@@ -271,6 +271,23 @@ async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str)
         assert any(isinstance(message, Get) for _, message in seen)
 
 
+async def test_large_reads_wait_for_a_busy_node_for_half_of_their_timeout() -> None:
+    values, now, waits = dict.fromkeys("kl", bytes(600_000)), asyncio.get_running_loop().time, []
+    async with Cluster(3) as cluster:
+        client = await cluster.client(timeout=8.0)
+        await client.put_many(values)
+        await client.get_many(values)
+        client._core.live().cluster.nodes["n1"].busy_until = float("inf")
+        cluster.rule(
+            lambda src, dst, m: LOST if (src, dst) == ("n1", "client") and type(m) is ReplicaReadReply else None
+        )
+        for _ in range(3):
+            began = now()
+            assert await asyncio.wait_for(client.get_many(values), 8.0) == values
+            waits.append(now() - began)
+        assert max(waits) == pytest.approx(4.0, abs=0.2)
+
+
 async def test_large_reads_leave_a_node_that_answers_everything_else() -> None:
     values, now = dict.fromkeys("kl", bytes(600_000)), asyncio.get_running_loop().time
 

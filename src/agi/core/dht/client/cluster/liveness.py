@@ -35,6 +35,8 @@ DELAY_FACTOR = 3
 """A silence this many times longer than the node's delays has another cause, such as a firewall or a partition."""
 STALLS_S_MAX = 2.0
 """How long the client's own stalls can postpone a witness's verdict."""
+OVERTAKEN_S = 0.5
+"""How long a large reply may take from a node that is sending others and is not busy."""
 ANSWER_S_MAX = 10.0
 _heard = attrgetter("heard")
 
@@ -84,6 +86,11 @@ class Liveness:
             return False
         awake_since = min(self._ticks.stalled_at + half_s, doubt_since + STALLS_S_MAX)
         return now >= max(doubt_since, awake_since) + max(half_s, SILENT_WRITES * self._answer_s)
+
+    def will_not_reply(self, node: Remote, since: float, now: float) -> bool:
+        """Returns whether a node is gone, or answers everything but one large read, as when its disk hangs."""
+        is_prompt = node.heard > now - self.silent_s and node.busy_until <= now
+        return (is_prompt and now >= since + OVERTAKEN_S) or self.is_gone(node, since, now)
 
     def is_unexplained(self, node: Remote, since: float) -> bool:
         """Returns whether a witness has said since then that a node is not busy. It may be too early for `is_gone`."""
