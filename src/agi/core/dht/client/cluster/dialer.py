@@ -172,7 +172,8 @@ class Dialer:
                     self._no_links.clear()
                     await self._no_links.wait()
         except TimeoutError:
-            _log.warning("%d links did not close in time", len(self._links))
+            if self._links:  # A stalled process sees its links close and its time run out together.
+                _log.warning("%d links did not close in time", len(self._links))
         await self.local_mode.close(self.wire, self.hello())
 
 
