@@ -177,7 +177,12 @@ async def refusals_leave_nothing(cluster: Cluster, shop: Shop, settle_s: float) 
 
 
 async def fill_and_empty(
-    cluster: Cluster, size: int, write: Write, settle_s: float, restart: Callable[[], Awaitable[None]]
+    cluster: Cluster,
+    size: int,
+    write: Write,
+    settle_s: float,
+    restart: Callable[[], Awaitable[None]],
+    retried: tuple[type[Exception], ...] = (),
 ) -> None:
     shop = Shop(await cluster.client(timeout=30), size)
     for kind in (Shop.add_job, Shop.add_job_in_transaction):
@@ -198,8 +203,7 @@ async def fill_and_empty(
     await shop.delete_all()
     while await shop.try_some(write) < AT_ONCE:
         for node in cluster.living():
-            # The disk may fill up again once the reserve has been restored. A node then retries too.
-            with contextlib.suppress(StorageFull):
+            with contextlib.suppress(*retried):
                 await node.reclaimer.leader.round()
                 await node.reclaimer.scan.clear()
         await asyncio.sleep(settle_s)
@@ -479,7 +483,8 @@ def fill_and_empty_a_disk(write: Write, small_disk: Path, *, is_low: bool) -> No
         async with cluster:
             if is_low:
                 await until((small_disk / "data" / "reserve").exists)  # A thread creates it, which may start late.
-            await fill_and_empty(cluster, size, write, 0.3, restart)
+            # A disk may fill up again once the reserve has been restored. A node then retries its collection too.
+            await fill_and_empty(cluster, size, write, 0.3, restart, (StorageFull,))
 
     asyncio.run(run())
 
