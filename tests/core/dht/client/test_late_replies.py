@@ -11,6 +11,7 @@ from agi.core.dht.errors import ClientClosed, OutcomeUnknown, VersionConflict
 from agi.core.dht.protocol.registers.consensus import WINDOW
 from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S
+from agi.core.dht.types import LOCK_PREFIX
 
 STALL_S = 2.0
 
@@ -79,3 +80,24 @@ async def test_closing_the_client_ends_the_wait():
         await client.close()
         with pytest.raises(ClientClosed):
             await call
+
+
+async def test_a_lock_does_not_wait_for_the_first_coordinator():
+    async def take_turns():
+        for _ in range(WINDOW):
+            async with other.lock("hot"):
+                pass
+
+    def cut_off_at_the_first_write(src, dst, message):
+        if not turns and src == "client" and type(message) is Update and message.ops[0].value:
+            turns.append(asyncio.ensure_future(take_turns()))
+        return LOST if turns and {src, dst} == {"client", first} else None
+
+    turns = []
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(), await cluster.client(host="other")
+        async with client.lock("hot"):
+            first = client._core.live().cluster.decider(LOCK_PREFIX + b"hot").node_id
+        cluster.rule(cut_off_at_the_first_write)
+        async with client.lock("hot", timeout=1.5):
+            assert turns[0].done()

@@ -12,7 +12,10 @@ from msgspec.structs import replace
 
 from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.batching.state_machine import BatchKind, FirstAttempt
+from agi.core.dht.errors import from_wire
+from agi.core.dht.protocol.registers.consensus import OUTCOME_FORGOTTEN
 from agi.core.dht.protocol.wire.messages import UpdateReply
+from agi.core.dht.types import LOCK_PREFIX
 
 KINDS = (BatchKind.UPDATE, BatchKind.BOUND, BatchKind.WINDOW)
 """Transactions and queues have their own ways of learning an outcome."""
@@ -36,6 +39,14 @@ class LateReplies:
             return None
         attempt = self._attempts[batch.asked.number] = FirstAttempt(batch.asked, [op.name for op in batch.ops])
         return attempt
+
+    def wait(self, batch: Batch) -> None:
+        """Holds a batch until `release` returns it. A lock's record names its holder, so reading that is quicker."""
+        locks = [place for place, key in enumerate(batch.keys) if key.startswith(LOCK_PREFIX)]
+        if others := sorted(set(range(len(batch.keys))).difference(locks)):
+            self.waiting.append(batch.part(others))
+        if locks:
+            batch.part(locks).fail(from_wire(*OUTCOME_FORGOTTEN))
 
     def take_reply(self, reply: UpdateReply) -> None:
         if (attempt := self._attempts.pop(reply.id, None)) is not None:
