@@ -100,6 +100,7 @@ def test_a_delta_restores_a_topology_only_from_its_predecessor(removed: set, mov
     receiver.add(old.packed)
     assert receiver.decode(delta) == new.packed
     assert receiver.decode(delta.replace(b"changed", b"damaged")) == receiver.decode(delta[:-1]) == b""
+    (receiver := TopologyDeltas()).add(old.packed)
     for weight in range(REMEMBERED):
         receiver.add(first([replace(MANY[0], weight=1.0 + weight)]).packed)
     assert receiver.decode(delta) == b""

@@ -6,13 +6,17 @@ import asyncio
 import inspect
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from itertools import combinations
 
 import pytest
+from msgspec import structs
 
 from agi.core.dht import Unavailable
 from agi.core.dht import client as public
 from agi.core.dht.integrations.keyspace import OwnKeys
+from agi.core.dht.membership.changes import MemberCommand
+from agi.core.dht.node import components
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.protocol.wire.node_messages import TopologyUpdate
@@ -125,37 +129,63 @@ def test_a_forming_node_fetches_each_list_of_members_once(lists_itself: bool, mo
     assert max(whole.values()) <= len(("peers", "members_seen", "vote")), whole
 
 
-def whole_topologies_in_a_join(size: int) -> int:
-    """Returns the most that any one node sends and receives. The five voters' messages do not count."""
-    scenario, whole = healthy_scenario(1, size + 1), Counter()
+def whole_topologies(size: int) -> dict[str, int]:
+    """Returns the most that any one node sends and receives, by event. The five voters' messages do not count."""
+    scenario, whole, most = healthy_scenario(1, size + 1), Counter(), {}
     joiner, founders = scenario.nodes[-1], scenario.peers["n1"][:-1]
 
     async def main(sim):
         cluster = SimCluster(sim, replace(scenario, joiners=(joiner,), peers=dict.fromkeys(scenario.nodes, founders)))
         assert await cluster.wait_converged() is None
-        deliver = cluster.network.policy
+        deliver, first = cluster.network.policy, cluster.running["n1"]
 
         def count(source, target, message):
             if isinstance(message, Hello | TopologyUpdate) and message.topology:
                 whole.update((source, target))
             return deliver(source, target, message)
 
+        async def settle(event):
+            await asyncio.sleep(1)
+            assert await cluster.wait_converged() is None and not cluster.findings
+            most[event] = max(whole.values(), default=0)
+            whole.clear()
+
         cluster.network.policy = count
         cluster.come_back(joiner)
-        assert await cluster.wait_converged() is None and not cluster.findings
+        await settle("join")
+
+        sim.hosts["n8"].kill(power_loss=False)
+        last = first.topology.epoch + 2
+        change = first.epochs.agreement.propose(lambda t: t.next(t.members, "", 1) if t.epoch < last else None, 5)
+        await sim.hosts["n1"].spawn(change)
+        cluster.boot("n8")
+        await settle("restart after two epochs")
+
+        leaver = cluster.running["n9"]
+        leaver.fail = partial(
+            asyncio.get_running_loop().call_later, 0.2, leaver.fail
+        )  # A real node takes time to stop.
+        cluster.gone.add("n9")
+        await sim.hosts["n1"].spawn(first.changes.order(MemberCommand(what="leave", node="n9")))
+        await settle("leave")
+        assert "n9" not in first.topology.by_id
 
     with quiet_logs():
         run_simulation(main, seed=1)
-    return max(whole.values())
+    return most
 
 
-def test_no_node_exchanges_the_member_list_with_every_other_in_a_join() -> None:
-    assert whole_topologies_in_a_join(32) <= 16
+def test_no_node_exchanges_the_member_list_with_every_other() -> None:
+    assert max((most := whole_topologies(32)).values()) <= 16, most
 
 
-def test_nodes_that_ignore_deltas_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_nodes_that_cannot_use_a_delta_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
+    own_hello = components.own_hello
     monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda self, encoded: b"")
-    assert whole_topologies_in_a_join(32) > 2 * 32
+    monkeypatch.setattr(
+        components, "own_hello", lambda *args: structs.replace(own_hello(*args), reads_topology_deltas=False)
+    )
+    assert whole_topologies(32)["join"] > 2 * 32
 
 
 @pytest.mark.parametrize("seed", [2, 3])

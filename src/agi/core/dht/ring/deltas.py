@@ -43,7 +43,8 @@ class TopologyDeltas:
 
     def __init__(self) -> None:
         self._known: dict[bytes, _Known] = {}
-        self._encoded = (b"", b"")
+        self._encoded = self._decoded = (b"", b"")
+        """The last topology that was encoded, and the last that was decoded, each with its delta."""
 
     def add(self, packed: bytes) -> None:
         if packed not in self._known:
@@ -76,6 +77,8 @@ class TopologyDeltas:
 
     def decode(self, encoded: bytes) -> bytes:
         """Returns the packed topology that a delta stands for, or nothing if it cannot be restored exactly."""
+        if encoded == self._decoded[1]:
+            return self._decoded[0]
         try:
             delta = msgpack_decoder(_Delta)(encoded)
         except UNREADABLE:
@@ -88,4 +91,15 @@ class TopologyDeltas:
         if topology.digest != delta.digest:
             return b""
         self.add(topology.packed)
+        self._decoded = topology.packed, encoded
         return topology.packed
+
+
+def base_of(encoded: bytes) -> str:
+    """Returns the digest of the topology to which a delta applies."""
+    return msgpack_decoder(_Delta)(encoded).base
+
+
+def order_of(encoded: bytes) -> tuple[int, int]:
+    """Returns the generation and epoch of the topology that a delta stands for."""
+    return msgpack_decoder(_Delta)(encoded).changed.order

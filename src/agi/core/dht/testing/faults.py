@@ -20,6 +20,7 @@ from typing import TypeAlias
 
 from agi.core.dht.protocol.wire.messages import Message, ReplicaWrite
 from agi.core.dht.protocol.wire.node_messages import EpochPrepare, TopologyUpdate
+from agi.core.dht.ring.deltas import order_of
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.testing.disk import DiskFaults, SimDisk
 from agi.core.dht.testing.network import LinkFaults, SimNetwork
@@ -364,7 +365,7 @@ class FaultDriver:
     def _should_drop(self, dst: str, message: Message) -> bool:
         if isinstance(message, ReplicaWrite):
             return any(dst in fault.hosts and self._chance.randrange(100) < fault.amount for fault in self._deaf)
-        if isinstance(message, TopologyUpdate) and (order := unpack(message.topology).order) > self._newest:
+        if isinstance(message, TopologyUpdate) and (order := _order(message)) > self._newest:
             self._newest = order
             for fault in self._untold:
                 self._late |= dict.fromkeys(fault.hosts, self._sim.now + fault.for_s)
@@ -391,3 +392,7 @@ class FaultDriver:
             host.resume()
         self._down.clear()
         self._revive()
+
+
+def _order(update: TopologyUpdate) -> tuple[int, int]:
+    return unpack(update.topology).order if update.topology else order_of(update.delta)

@@ -20,9 +20,9 @@ from operator import xor
 import msgspec
 import xxhash
 
-from agi.core.dht.errors import ClusterError
+from agi.core.dht.errors import ClusterError, StaleEpoch
 from agi.core.dht.protocol.wire.messages import Hello
-from agi.core.dht.ring.deltas import TopologyDeltas
+from agi.core.dht.ring import deltas
 from agi.core.dht.transport.base import Link, LinkHandler, Transport
 from agi.core.dht.transport.handshake import greet
 
@@ -38,7 +38,7 @@ class Greeter:
     def __init__(self, transport: Transport, hello: Callable[[], Hello]) -> None:
         self._transport = transport
         self.hello = hello
-        self.deltas = TopologyDeltas()
+        self.deltas = deltas.TopologyDeltas()
         self._values: dict[bytes, object] = {}
         """The values of fields by digest, least recently used first."""
         self._addresses: dict[int, str] = {}
@@ -77,11 +77,14 @@ class Greeter:
 
     def receive(self, theirs: Hello) -> None:
         """Restores the topology in the Hello of a connecting node. If it is unknown, that node gets a reply in full,
-        which tells it to repeat the handshake."""
+        which tells it to repeat the handshake. Raises StaleEpoch if this node is already fetching a large one, because
+        all peers connect at once to a node that has restarted."""
         if theirs.digests and "topology" in theirs.digests:
-            self._abbreviated(self.hello())
+            self._abbreviated(own := self.hello())
             self._restore(theirs, ("topology",))
             if not theirs.topology:
+                if theirs.digests["topology"] in self._fetches and len(own.topology) > deltas.WHOLE_BYTES_MAX:
+                    raise StaleEpoch(f"{own.name} is still fetching the current topology")
                 theirs.digests = None
 
     def reply(self, theirs: Hello, own: Hello) -> Hello:
