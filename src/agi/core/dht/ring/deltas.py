@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 from agi.core.dht.ring.topology import Topology, unpack
-from agi.core.dht.runtime.decoders import msgpack_decoder
 
 WHOLE_BYTES_MAX = 2048
 """A topology up to this size, about 20 members, has no delta."""
@@ -29,6 +28,9 @@ class _Delta(msgspec.Struct, array_like=True):
     digest: str
     changed: Topology
     removed: list[str]
+
+
+_decode = msgspec.msgpack.Decoder(_Delta).decode
 
 
 class _Known(NamedTuple):
@@ -80,7 +82,7 @@ class TopologyDeltas:
         if encoded == self._decoded[1]:
             return self._decoded[0]
         try:
-            delta = msgpack_decoder(_Delta)(encoded)
+            delta = _decode(encoded)
         except UNREADABLE:
             return b""
         if (base := next((each for each, known in self._known.items() if known.digest == delta.base), None)) is None:
@@ -97,9 +99,9 @@ class TopologyDeltas:
 
 def base_of(encoded: bytes) -> str:
     """Returns the digest of the topology to which a delta applies."""
-    return msgpack_decoder(_Delta)(encoded).base
+    return _decode(encoded).base
 
 
 def order_of(encoded: bytes) -> tuple[int, int]:
     """Returns the generation and epoch of the topology that a delta stands for."""
-    return msgpack_decoder(_Delta)(encoded).changed.order
+    return _decode(encoded).changed.order
