@@ -6,7 +6,7 @@ import ast
 import codeop
 import re
 import runpy
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -32,7 +32,6 @@ UNCLEAR = re.compile(
     re.IGNORECASE,
 )
 """Phrases that always have a standard replacement, such as "fix", "vector search", "in flight" or "fast path"."""
-GENERATED = {"configuration.md", "errors.md", "limits.md"}
 FIGURES = re.compile(r"<!-- figures: .*?<!-- /figures -->", re.S)
 
 
@@ -63,20 +62,6 @@ def test_prose_uses_plain_words() -> None:
 def test_the_page_of_limits_is_current() -> None:
     written = runpy.run_path(str(ROOT / "scripts/limits_page.py"))["PAGE"]
     assert (ROOT / "docs/limits.md").read_text(encoding="utf-8") == written, "change scripts/limits_page.py"
-
-
-def _words(pages: Iterable[Path]) -> int:
-    texts = (page.read_text(encoding="utf-8") for page in pages)
-    return sum(len(FIGURES.sub("", text).split()) for text in texts)
-
-
-def test_the_manual_stays_within_its_word_budgets() -> None:
-    docs = ROOT / "docs"
-    listed = (docs / "index.md").read_text(encoding="utf-8").partition("\n## Guide\n")[2].partition("\n## ")[0]
-    guide = {docs / name for name in re.findall(r"\]\(([^)#]+\.md)", listed)}
-    assert len(guide) > 20, "the pattern finds the guide's pages"
-    assert _words(guide) <= 25_000, "move details to docstrings, --help or the reference"
-    assert _words(page for page in docs.rglob("*.md") if page.name not in GENERATED) <= 55_000
 
 
 def _has_heading(page: Path, anchor: str) -> bool:

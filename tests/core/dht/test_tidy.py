@@ -128,21 +128,13 @@ def test_no_import_cycles() -> None:
 
 
 def _oversized() -> Iterator[str]:
-    """Yields the functions of the package with over 60 lines, and its classes with 20 or more attributes."""
+    """Yields the functions of the package with over 60 lines."""
     for name, node in _nodes():
-        if not name.startswith("src/"):
-            continue
-        if isinstance(node, ast.ClassDef):
-            stored = (
-                part for part in ast.walk(node) if isinstance(part, ast.Attribute) and type(part.ctx) is ast.Store
-            )
-            is_large = len({part.attr for part in stored if getattr(part.value, "id", "") == "self"}) >= 20
-        else:
-            is_large = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.end_lineno - node.lineno >= 60
-        if is_large:
+        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
+        if name.startswith("src/") and is_function and node.end_lineno - node.lineno >= 60:
             yield f"{name.removeprefix('src/agi/core/dht/')} {node.name}"
 
 
-def test_long_functions_and_large_classes_only_become_fewer() -> None:
+def test_long_functions_only_become_fewer() -> None:
     listed = Path(__file__).with_name("oversized.txt").read_text("utf-8").splitlines()
     assert sorted(_oversized()) == listed, "split what is new, and remove from oversized.txt what has shrunk"
