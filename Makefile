@@ -22,7 +22,7 @@ BY_TEST = -n $(WORKERS) --dist load --maxschedchunk 1
 # Setting up a file's fixtures in every worker would take longer than its fast tests.
 BY_FILE = -n $(FAST_WORKERS) --dist loadfile
 ONE_PART = -p tests.selection $(addprefix --part ,$(PART))
-SELECTION = $(ONE_PART) $(if $(ALL),$(BY_TEST) $(if $(filter few 0,$(MUTANTS)),--few-mutants),$(BY_FILE) --fast)
+SELECTION = $(ONE_PART) $(if $(ALL)$(SLOW),$(BY_TEST) $(if $(SLOW),--slow) $(if $(filter few 0,$(MUTANTS)),--few-mutants),$(BY_FILE) --fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
 NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
@@ -71,7 +71,7 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the fast tests; ALL=1 runs every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
+test: $(STAMP) system-packages  ## the fast tests; SLOW=1 runs the others, and ALL=1 every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
 	@$(PYTEST) $(if $(RECORD),$(BY_FILE) -p tests.fast_selection,$(SELECTION)) \
 	  $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
 
@@ -113,8 +113,8 @@ test-frameworks: dist/frameworks/.installed  ## the integrations, with their fra
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(ONE_PART) $(if $(ONLY),-k $(ONLY))
 
-test-releases: $(STAMP) system-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code
-	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py \
+test-releases: $(STAMP) system-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code: PART=1/3
+	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py $(addprefix --part ,$(PART)) \
 	  --frameworks dist/frameworks/bin/python --redis dist/redis/bin/python
 
 test-docs: $(STAMP) docs system-packages  ## build the site, and check its API reference, and its diagrams in a browser

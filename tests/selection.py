@@ -4,7 +4,7 @@
 in `slow.json`, so a new test runs until it is recorded. In a file with uncommitted changes, only tests marked
 `long` are left out.
 
-`--part K/N` keeps every Nth test, starting with the Kth, and those marked `smoke`.
+`--slow` runs exactly the others. `--part K/N` keeps every Nth test, starting with the Kth, and those marked `smoke`.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ def part_of(text):
 
 def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="leave out the slow tests")
+    parser.addoption("--slow", action="store_true", help="leave out the tests that --fast runs")
     parser.addoption("--few-mutants", action="store_true", help="leave out the long mutation tests")
     parser.addoption("--part", type=part_of, default=(1, 1), metavar="K/N", help="run the Kth of N parts of the tests")
 
@@ -41,8 +42,9 @@ def pytest_configure(config):
 @pytest.hookimpl(trylast=True)  # After conftest.py has added its marks.
 def pytest_collection_modifyitems(config, items):
     left_out = set()
-    if config.getoption("--fast"):
-        left_out.update(slow_tests(items, json.loads(SLOW_TESTS.read_text("utf-8")), changed_files(config.rootpath)))
+    if config.getoption("--fast") or config.getoption("--slow"):
+        slow = set(slow_tests(items, json.loads(SLOW_TESTS.read_text("utf-8")), changed_files(config.rootpath)))
+        left_out.update(slow if config.getoption("--fast") else set(items) - slow)
     if config.getoption("--few-mutants"):
         left_out.update(item for item in items if all(map(item.get_closest_marker, ("long", "mutation"))))
     part, parts = config.getoption("--part")
@@ -85,4 +87,5 @@ def pytest_testnodedown(node):
 @pytest.hookimpl(trylast=True)
 def pytest_unconfigure(config):
     if config.stash[LEFT_OUT] and not hasattr(config, "workerinput"):
-        print(f"{config.stash[LEFT_OUT]} tests were left out, because they are slow or in another part")
+        kind = "fast" if config.getoption("--slow") else "slow"
+        print(f"{config.stash[LEFT_OUT]} tests were left out, because they are {kind} or in another part")

@@ -22,6 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from public_tests import Suite, public_modules
+from tests.selection import part_of
 
 from lab.releases import RELEASES, export
 
@@ -126,6 +127,7 @@ def run_pytest(python: str, release: str, folder: Path, arguments: list[object])
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--release", choices=RELEASES, action="append")
+    parser.add_argument("--part", type=part_of, default=(1, 1), metavar="K/N", help="every Nth release, from the Kth")
     parser.add_argument("--frameworks", metavar="PYTHON", help="the interpreter of `make test-frameworks`")
     parser.add_argument("--redis", metavar="PYTHON", help="the interpreter of `make test-redis`")
     given, options = parser.parse_known_args()
@@ -134,7 +136,8 @@ def main() -> int:
     public = public_modules(ROOT)
     today = Suite(ROOT, public)
     covered = {module.fingerprint(test) for module in today.modules.values() for test in module.tests}
-    failed = []
+    part, parts = given.part
+    chosen, failed = (given.release or list(RELEASES))[part - 1 :: parts], []
     for release in RELEASES:
         with tempfile.TemporaryDirectory() as name:
             export(release, folder := Path(name))
@@ -142,7 +145,7 @@ def main() -> int:
             copy_harness(folder)
             tests = select(folder, public, covered)
             check_racy(release, tests, today)
-            if given.release and release not in given.release:
+            if release not in chosen:
                 continue  # Only now, so that a release has the same tests whether or not the others run.
             files = [*tests, COMMAND_LINES]
             shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
@@ -156,7 +159,7 @@ def main() -> int:
                 print(f"{release}, tests/{suite}:", run.result().stdout, sep="\n", flush=True)
                 if run.result().returncode:
                     failed.append(f"{release} tests/{suite}")
-    print(f"failed: {', '.join(failed)}" if failed else "the programs of every release work")
+    print(f"failed: {', '.join(failed)}" if failed else f"the programs of these releases work: {', '.join(chosen)}")
     return bool(failed)
 
 
