@@ -40,7 +40,7 @@ STORAGE ?= memory,rocksdb
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
 .PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
-  bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock system-packages help
+  bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock missing-packages system-packages help
 
 help:  ## show this list
 	@awk '/^##@ / {printf "\n%s\n", substr($$0, 5)} \
@@ -58,8 +58,8 @@ $(VENV)/.runs: requirements.lock pyproject.toml
 $(UV): | $(STAMP)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --target dist/uv "uv>=0.8"
 
-system-packages:
-	@scripts/system_packages
+missing-packages:
+	@scripts/system_packages --list
 
 ##@ Run
 
@@ -71,14 +71,17 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-test: $(STAMP) system-packages  ## the fast tests; SLOW=1 runs the others, and ALL=1 every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
+system-packages:  ## install Redis, Slurm and the other Debian packages without which some tests are skipped; needs root
+	@scripts/system_packages --require
+
+test: $(STAMP) missing-packages  ## the fast tests; SLOW=1 runs the others, and ALL=1 every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
 	@$(PYTEST) $(if $(RECORD),$(BY_FILE) -p tests.fast_selection,$(SELECTION)) \
 	  $(if $(COVERAGE),--cov --cov-report=term:skip-covered $(if $(ALL),,--cov-fail-under=85))
 
 test-quick: $(STAMP)  ## two minutes on 2 cores: node and client unit tests, without processes, stores or sockets
 	@$(PYTEST) $(BY_TEST) -m "not heavy" $(QUICK_TESTS)
 
-test-flaky: $(STAMP) system-packages  ## repeat the real-time tests beside a CPU hog: PASSES=3, HOGS=1; only some: FILES="a b", or SINCE=commit for the changed files
+test-flaky: $(STAMP) missing-packages  ## repeat the real-time tests beside a CPU hog: PASSES=3, HOGS=1; only some: FILES="a b", or SINCE=commit for the changed files
 	@$(BIN)/python scripts/test_flaky.py $(addprefix --passes ,$(PASSES)) $(addprefix --hogs ,$(HOGS)) \
 	  $(addprefix --since ,$(SINCE)) $(FILES) -- $(PYTEST) $(BY_TEST)
 
@@ -113,11 +116,11 @@ test-frameworks: dist/frameworks/.installed  ## the integrations, with their fra
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(ONE_PART) $(if $(ONLY),-k $(ONLY))
 
-test-releases: $(STAMP) system-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code: PART=1/3
+test-releases: $(STAMP) missing-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code: PART=1/3
 	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py $(addprefix --part ,$(PART)) \
 	  --frameworks dist/frameworks/bin/python --redis dist/redis/bin/python
 
-test-docs: $(STAMP) docs system-packages  ## build the site, and check its API reference, and its diagrams in a browser
+test-docs: $(STAMP) docs missing-packages  ## build the site, and check its API reference, and its diagrams in a browser
 	@$(BIN)/python -m pytest -n 0 tests/site
 
 test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is killed
@@ -165,7 +168,7 @@ aging: $(STAMP)  ## check that nothing grows under steady load: PROFILE=cluster 
 	    $(addprefix --set ,$(SET)) || status=1; \
 	done; exit $$status
 
-chaos: $(STAMP) system-packages  ## fault injection on real nodes, with history checking: NODES=3,5, CHAOS_SECONDS=180, SEED=k, REPORT=folder
+chaos: $(STAMP) missing-packages  ## fault injection on real nodes, with history checking: NODES=3,5, CHAOS_SECONDS=180, SEED=k, REPORT=folder
 	@$(BIN)/python -m lab.chaos --seconds $(or $(CHAOS_SECONDS),180) $(if $(NODES),--nodes $(call list,$(NODES))) \
 	  --report $(or $(REPORT),dist/chaos) $(if $(SEED),--seed $(SEED)) $(if $(WITHOUT),--without $(call list,$(WITHOUT))) \
 	  $(if $(NO_NETWORK),--no-network)
@@ -217,7 +220,7 @@ bench-peers: $(STAMP)  ## compare with Redis, Tarantool, etcd, NATS, ...: QUICK=
 	@dist/peers/bin/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) $(if $(FROM),--from $(FROM))
 
-bench-consensus: $(STAMP) system-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
+bench-consensus: $(STAMP) missing-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.consensus --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
 
 bench-variations: $(STAMP)  ## CPU time of gets and puts with a TTL, TLS, a node down and other variations: ROUNDS
@@ -249,7 +252,7 @@ bench-backup: $(STAMP)  ## snapshots and restores against dump and load: KEYS, N
 bench-redis:  ## server CPU per job of Redis task queues, and per command by collection size, in the environment of test-redis-backlog
 	@NODE_PATH=$(abspath dist/redis/node_modules) dist/redis/bin/python -m bench.redis_port
 
-bench-jobs: dist/redis/.installed system-packages  ## submit-to-result against RQ and Celery on a Redis that syncs: SECONDS, JSON
+bench-jobs: dist/redis/.installed missing-packages  ## submit-to-result against RQ and Celery on a Redis that syncs: SECONDS, JSON
 	@dist/redis/bin/python -m bench.jobs --seconds $(or $(SECONDS),5) $(if $(JSON),--json $(JSON))
 
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
