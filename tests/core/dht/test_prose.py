@@ -32,7 +32,6 @@ UNCLEAR = re.compile(
     re.IGNORECASE,
 )
 """Phrases that always have a standard replacement, such as "fix", "vector search", "in flight" or "fast path"."""
-FIGURES = re.compile(r"<!-- figures: .*?<!-- /figures -->", re.S)
 
 
 def _lines(paths: list[Path], pattern: re.Pattern[str]) -> Iterator[tuple[str, str]]:
