@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from agi.core.dht import system
+from agi.core.dht.protocol.invariants import observe_violations
 
 SYSTEMS = {"linux": ("Linux",), "posix": ("Linux", "macOS"), "root": ("Linux",)}
 """The systems on which the tests with each marker run."""
@@ -90,6 +91,15 @@ def first_property(_nothing: None) -> None:
 
 def pytest_collection_finish() -> None:
     first_property()
+
+
+@pytest.fixture(autouse=True)
+def _no_violations(request):
+    """Fails a test in which an invariant is violated, even if the code under test catches the exception."""
+    found = []
+    with observe_violations(found.append):
+        yield
+    assert not found or any(map(request.node.get_closest_marker, ("violates", "mutation"))), str(found[0])
 
 
 @pytest.fixture(autouse=True, scope="module")

@@ -35,6 +35,7 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
 )
+from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S, STARTED_TOO_LATE
 
 WAYS = """
@@ -97,13 +98,14 @@ def test_checker_detects_an_incorrect_transition() -> None:
             walk(way)
 
 
+@pytest.mark.violates
 def test_no_other_transition_is_allowed() -> None:
     known = {way[:2] for way in ways()}
     assert known == STEPS.keys()
     for state in BatchState:
         for event in BatchEvent:
             if (state, event) not in known:
-                with pytest.raises(RuntimeError, match=f"{event.name} is invalid .* state {state.name}"):
+                with pytest.raises(InvariantViolation, match=f"{event.name} is invalid .* state {state.name}"):
                     batch(state=state).take(event)
 
 

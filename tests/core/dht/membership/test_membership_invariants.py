@@ -16,6 +16,8 @@ from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.ring.transition import JointSet
 
+pytestmark = pytest.mark.violates
+
 
 def following(base: Topology, epochs: int = 1) -> Topology:
     return msgspec.structs.replace(base.next(base.members, "a note", 0), epoch=base.epoch + epochs)

@@ -14,6 +14,8 @@ from agi.core.dht.protocol.invariants import InvariantViolation, violated
 from agi.core.dht.testing import Simulation, SimulationError
 from lab.chaos.nodes import violated_invariants
 
+pytestmark = pytest.mark.violates
+
 
 def test_a_swallowed_violation_fails_the_simulation() -> None:
     async def body(sim: Simulation) -> None:

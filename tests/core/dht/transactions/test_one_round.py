@@ -209,6 +209,7 @@ def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:
     assert after.version > IN_DOUBT.version
 
 
+@pytest.mark.violates
 def test_a_key_in_doubt_is_neither_written_nor_reported_nor_reclaimed() -> None:
     with pytest.raises(InvariantViolation, match="X20"):
         apply(Op(b"p" * 16, b"k", PUT), b"k", IN_DOUBT, 1, lambda above: above + 1)

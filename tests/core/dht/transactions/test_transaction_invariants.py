@@ -17,7 +17,7 @@ from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 
-pytestmark = pytest.mark.usefixtures("two_phases")
+pytestmark = [pytest.mark.usefixtures("two_phases"), pytest.mark.violates]
 FIRST, SECOND = b"1" * 16, b"2" * 16
 START = State(10, b"old", 0, 1)
 WITH_INTENT = replace(START, intent=Intent(FIRST, b"anchor", 5, 5, b"new"))

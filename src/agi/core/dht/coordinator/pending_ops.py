@@ -34,11 +34,11 @@ class PendingOp:
             before the first check (`outcome` in protocol/registers/consensus.py).
         stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
         queued_at: when it entered its key's queue.
-        answered: whether `answer` has been called. The operation stays in its queues, which skip it.
+        answered: whether `PendingOps.answer` has been called. The operation stays in its queues, which skip it.
     """
 
     __slots__ = (
-        "answer",
+        "_answer",
         "answered",
         "deadline",
         "first_sent_version",
@@ -55,7 +55,7 @@ class PendingOp:
         self.queued_at = math.inf
         self.number = number
         self.op = op
-        self.answer = answer
+        self._answer = answer
         self.stale_after = stale_after
         self.newest_seen: Done | None = None
         self.first_sent_version = 0
@@ -89,7 +89,7 @@ class PendingOps:
         if not pending.answered:
             pending.answered = True
             del self._by_number[pending.number]
-            pending.answer(result)
+            pending._answer(result)
 
     def overdue(self, now: float) -> list[PendingOp]:
         return [self._by_number[number] for number in self.deadlines.advance(now) if number in self._by_number]

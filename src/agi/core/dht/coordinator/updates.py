@@ -13,6 +13,7 @@ from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.coordinator.requests import ReplyTo, refusal
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import LOOK_WITHIN_S, validate
 from agi.core.dht.protocol.replication.dedup import RequestTable
 from agi.core.dht.protocol.wire.messages import Op, OpResult, Update, UpdateReply
@@ -23,6 +24,7 @@ from agi.core.dht.types import BATCH_BYTES_MAX
 TIMEOUT_MS_MAX = 3_600_000
 CUT = OpResult(error=TRUNCATED.to_wire())
 """The result of a read whose record does not fit the reply."""
+_UNANSWERED = OpResult(error=OutcomeUnknown("the operation has no result").to_wire())
 
 
 class _InFlightBatch:
@@ -37,7 +39,7 @@ class _InFlightBatch:
         self.started = started
         self.deadline = started + min(request.timeout_ms, TIMEOUT_MS_MAX) / 1000
         self.cost = cost
-        self.results = [OpResult()] * len(request.ops)
+        self.results = [_UNANSWERED] * len(request.ops)
         self.unfinished = len(request.ops)
         self.reply_bytes = 0
 
@@ -104,6 +106,8 @@ class Updates:
         return requests.admit(now, "update", [op.key for op in request.ops], values)
 
     def _take_result(self, batch: _InFlightBatch, index: int, result: OpResult) -> None:
+        if batch.results[index] is not _UNANSWERED:
+            violated("P5", f"an operation must be answered once; got a second result for number {index} of its batch")
         if result.record is not None:
             size = len(result.record)
             # The first record is always included, so a client that asks again for the rest makes progress.

@@ -25,9 +25,16 @@ from agi.core.dht.client.api.search import (
     warn_nothing_indexed,
     with_weights,
 )
-from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch
+from agi.core.dht.errors import (
+    AccessDenied,
+    InvalidRequest,
+    NotFound,
+    ProtocolMismatch,
+    Reason,
+    reason_of,
+)
 from agi.core.dht.integrations.keyspace import OwnKeys
-from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, REPLY_TOO_LARGE, Definition, Vector, item_of
+from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, Definition, Vector, item_of
 from agi.core.dht.search.filters import AMONG, AND, NOT, Filter
 from agi.core.dht.search.queries import encode_text, encode_texts
 
@@ -251,7 +258,7 @@ class OwnCollection:
             try:
                 items = await self._keys.call_with_retries(partial(page, size, last))
             except InvalidRequest as error:
-                if size == 1 or REPLY_TOO_LARGE not in error.message:
+                if size == 1 or reason_of(error) is not Reason.REPLY_TOO_LARGE:
                     raise
                 size = most = size // 2
                 continue

@@ -12,6 +12,7 @@ The node keeps running, because the same bug would otherwise stop every replica.
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import NoReturn
@@ -35,13 +36,16 @@ class InvariantViolation(AssertionError):
         return f"safety rule {self.rule}: {self.detail}"
 
 
+violations: Counter[str] = Counter()
+"""How often this process has found each rule violated."""
 _observers: list[Callable[[InvariantViolation], None]] = []
 
 
 def violated(rule: str, detail: str) -> NoReturn:
-    """Logs and raises an InvariantViolation. `rule` is a rule of docs/protocol.md. `detail` states the requirement and
-    the actual value, but no stored values, because it is logged."""
+    """Counts, logs and raises an InvariantViolation. `rule` is a rule of docs/protocol.md. `detail` states the
+    requirement and the actual value, but no stored values, because it is logged."""
     violation = InvariantViolation(rule, detail)
+    violations[rule] += 1
     _log.critical("%s: %s", LOG_EVENT, violation, stack_info=True)
     for observer in _observers:
         observer(violation)

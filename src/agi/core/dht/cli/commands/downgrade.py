@@ -18,7 +18,7 @@ from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
-from agi.core.dht.errors import DHTError, InvalidRequest, NotReady
+from agi.core.dht.errors import DHTError, InvalidRequest, NotReady, Reason, reason_of
 from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.wire.snapshots import FORMATS
 from agi.core.dht.queues.keys import KEYS, QueueKeys
@@ -75,7 +75,7 @@ def check_downgrade(version: str, wait: float) -> None:
 def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
     """Yields what keeps each node from going back, given its answer or error."""
     for name, state in states.items():
-        if isinstance(state, InvalidRequest) and "unknown query" in state.message:
+        if isinstance(state, InvalidRequest) and reason_of(state) is Reason.UNKNOWN_QUERY:
             if target < OPENS_FULL_STORE:  # Later versions can read whatever it stores.
                 yield f"{name} runs a version that cannot check its data: upgrade it first"
         elif isinstance(state, DHTError):

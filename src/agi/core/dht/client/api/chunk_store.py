@@ -29,15 +29,17 @@ from agi.core.dht.errors import (
     DHTError,
     OutcomeUnknown,
     Overloaded,
+    Reason,
     StorageFull,
     TimedOut,
     Unavailable,
     VersionConflict,
+    reason_of,
 )
 from agi.core.dht.parts.large import ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PAST_DEADLINE, PUT, REMOVE
+from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PUT, REMOVE
 from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
 
@@ -156,7 +158,7 @@ class ChunkStore:
         try:
             return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
         except Unavailable as error:
-            if PAST_DEADLINE not in error.message:
+            if reason_of(error) is not Reason.PAST_DEADLINE:
                 raise
         deadline_ms = await self.renew_work_record(key, work.removeprefix(work_under(key)))
         terms = dataclasses.replace(terms, expires_ms=terms.expires_ms or lease.expires_ms)

@@ -20,9 +20,11 @@ from agi.core.dht.errors import (
     InvalidRequest,
     MakingRoom,
     OlderNode,
+    Reason,
     StorageFull,
     TimedOut,
     Unavailable,
+    reason_of,
 )
 from agi.core.dht.observability.cluster_state import damage, missing, unchecked
 from agi.core.dht.ring.hosts import host_of
@@ -64,7 +66,7 @@ async def request_change(session: ClientSession, names: list[str], order: dict[s
         except (Unavailable, StorageFull) as error:
             last = error
         except InvalidRequest as error:
-            if not order.keys() & {"nodes", "hosts"} or "no node ''" not in error.message:
+            if not order.keys() & {"nodes", "hosts"} or reason_of(error) is not Reason.NO_NODE_NAMED:
                 raise
             last = OlderNode(f"{name} needs version 0.12.0 or later to remove several nodes at once")
         else:

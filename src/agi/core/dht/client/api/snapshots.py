@@ -31,9 +31,11 @@ from agi.core.dht.errors import (
     DHTError,
     InvalidRequest,
     OlderNode,
+    Reason,
     StorageCorrupt,
     StorageError,
     Unavailable,
+    reason_of,
 )
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.snapshots import (
@@ -65,8 +67,6 @@ RECONNECT_S, RECONNECT_POLL_S = 3.0, 0.05
 """How long a snapshot waits if the client has no link, as after the restart of a single node."""
 READS_AT_ONCE, CHECKS_AT_ONCE = 8, 2
 """How many nodes' files a backup fetches and verifies at a time, which bounds its memory and open files."""
-_UNKNOWN_QUERY = "unknown question"
-"""How nodes up to 0.7.1 refuse a query."""
 
 OnBytes = Callable[[int, int], object]
 
@@ -124,7 +124,7 @@ class SnapshotCalls(CallGroup):
 
 def node_error(doing: str, errors: dict[str, DHTError]) -> DHTError:
     """Combines the errors of nodes into the one that a caller can act on."""
-    older = sorted(node for node, error in errors.items() if _UNKNOWN_QUERY in error.message)
+    older = sorted(node for node, error in errors.items() if reason_of(error) is Reason.UNKNOWN_QUERY)
     if older:
         return OlderNode(f"{doing}: {', '.join(older)} must run version 0.8.0 or later; finish the upgrade")
     for error in errors.values():

@@ -14,9 +14,8 @@ from agi.core.dht.client.batching.direct_puts import BYTES_MAX, stamp
 from agi.core.dht.client.batching.state_machine import PUT
 from agi.core.dht.client.batching.write_lease import WriteLease
 from agi.core.dht.client.cluster.remote_node import Remote
-from agi.core.dht.errors import DHTError
+from agi.core.dht.errors import DHTError, Reason, reason_of
 from agi.core.dht.protocol.registers import consensus
-from agi.core.dht.protocol.replication.quorum import SUPERSEDED
 from agi.core.dht.protocol.wire.messages import Delete, Get, Put, Update
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.types import Consistency
@@ -41,7 +40,7 @@ def assign_versions(batch: Batch, lease: WriteLease, node: Remote, clock: Clock,
 def needs_higher_versions(batch: Batch, error: DHTError) -> bool:
     """Whether a put under a lease may be resent with higher versions (V2). It may if a stored version was higher than
     its own, and no earlier attempt can have taken effect."""
-    return batch.lease is not None and not batch.unsure and SUPERSEDED in error.message
+    return batch.lease is not None and not batch.unsure and reason_of(error) is Reason.SUPERSEDED
 
 
 def set_deadline(message: Get | Put | Delete | Update, lease: WriteLease, node: Remote, clock: Clock) -> None:

@@ -20,6 +20,8 @@ from agi.core.dht.errors import (
     InvalidRequest,
     NotReady,
     Overloaded,
+    Reason,
+    with_reason,
 )
 from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.auth.audit_witnesses import HEAD
@@ -235,7 +237,7 @@ class Queries:
         if key:
             answers["locate"] = lambda: self.locate(key)
         if what not in answers:
-            raise InvalidRequest(f"unknown query {what!r}")
+            raise with_reason(Reason.UNKNOWN_QUERY, InvalidRequest(f"unknown query {what!r}"))
         answer = answers[what]()
         if isawaitable(answer):
             answer = await answer

@@ -7,7 +7,7 @@ from typing import TypeAlias
 
 from msgspec.structs import replace
 
-from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, Unavailable, VersionConflict
+from agi.core.dht.errors import DHTError, InvalidRequest, NotACounter, VersionConflict
 from agi.core.dht.protocol.formats.record import LARGE_MANIFEST_PREFIX
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import (
@@ -20,20 +20,20 @@ from agi.core.dht.protocol.registers.consensus import (
     IF_EQUALS,
     IF_VERSION,
     LOOK,
-    PAST_DEADLINE,
     PUT,
     QUEUE,
     REMOVE,
     TOUCH,
     UNCONDITIONAL,
-    UNKNOWN_OPERATION,
     Done,
     State,
     append_to_history,
     expiry_after,
     fence_after,
     highest_version,
+    past_deadline_error,
     plain_of,
+    unknown_operation_error,
     with_refusal,
 )
 from agi.core.dht.protocol.registers.fences import KeyFence
@@ -71,7 +71,7 @@ def apply(
     result_record = None
     try:
         if _is_past_deadline(op, now_ms):
-            raise Unavailable(f"{PAST_DEADLINE}; nothing was written")
+            raise past_deadline_error()
         fence = fence_after(op, state)
         _check(op, state)
         if op.kind == QUEUE:
@@ -86,6 +86,8 @@ def apply(
     if state.intent is not None:
         # The proposer should have parked this write, whose new state would drop the intent.
         violated("X4", f"a write must wait until the key's intent is resolved; got one of kind {op.kind}")
+    if fence is None and state.fence is not None:
+        violated("L3", f"a write must keep the key's fence; got one of kind {op.kind} that drops it")
     version = tick(highest_version(op, state))
     done = append_to_history(state, Done(op.name, version, number))
     # Other keys may still have intents that depend on the commit records (X5). The abort marker can go, because the
@@ -180,7 +182,7 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Co
     if op.kind == EDIT:
         return (op.value, state.expires_ms, created_ms), int(bool(op.turn))
     if op.kind not in (ADD, ADD_IN_WINDOW):
-        raise InvalidRequest(f"{UNKNOWN_OPERATION} {op.kind}")
+        raise unknown_operation_error(op)
     number = _counter(state.value) + op.delta
     if not COUNTER_MIN <= number <= COUNTER_MAX:
         raise NotACounter(f"the counter would overflow 64 bits: the result would be {number}")

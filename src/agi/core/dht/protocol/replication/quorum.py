@@ -30,6 +30,7 @@ from agi.core.dht.errors import (
     StorageFull,
     Unavailable,
 )
+from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
@@ -110,6 +111,8 @@ class WriteQuorum:
 
     def step(self) -> Written | DHTError | None:
         """Returns the write's outcome, `Written` or an error, or None if more replies are needed to decide it."""
+        if self.acks + self.failures > self.replicas:
+            violated("P1", f"each of {self.replicas} replicas must count once; got {self.acks + self.failures} results")
         if self.acks < self.needed:
             if not self.cannot_succeed:
                 return None
@@ -276,6 +279,9 @@ class ReadQuorum:
         self._holders: dict[int, set[str]] = {}
 
     def add_reply(self, replica: str, records: list[bytes | None]) -> None:
+        for earlier, _ in self.replies:
+            if earlier == replica:
+                violated("P2", f"a replica must count once towards a read; got two replies from {replica}")
         self.replies.append((replica, records))
 
     def add_failure(self, replica: str, error: DHTError) -> None:
