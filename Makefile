@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock missing-packages system-packages help
 
 help:  ## show this list
@@ -152,10 +152,13 @@ format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples
 	@$(BIN)/ruff check --fix src lab tests bench examples
 
-sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, QUEUES=1, SUBMITTED=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
+sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, ROUTES=1, QUEUES=1, SUBMITTED=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
 	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
-	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(PROGRAMS),--programs) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+	  $(if $(FORMATION),--formation) $(if $(TRANSACTIONS),--transactions) $(if $(COMMITS),--commits) $(if $(ROUTES),--routes) $(if $(QUEUES),--queues) $(if $(SUBMITTED),--submitted) $(if $(PROGRAMS),--programs) $(if $(SEARCHES),--searches) $(if $(SNAPSHOTS),--snapshots) $(if $(PROFILE),--profile $(PROFILE)) $(if $(TURN),--turn $(TURN)) $(if $(TRACE),--trace $(TRACE))
+
+sim-failover: $(STAMP)  ## failed calls and pauses of every kind of call when one simulated node fails: SEED, ROWS="put incr"
+	@$(BIN)/python -m lab.failover $(addprefix --seed ,$(SEED)) $(if $(ROWS),--rows $(ROWS))
 
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
 	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
+from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.testing.cluster import SimCluster
@@ -11,6 +13,8 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, address_of
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
+
+T = TypeVar("T")
 
 FORM_S = 20.0
 SMALL: Mapping[str, object] = {"ring.virtual_nodes": 8, "network.connection_pool_size": 1}
@@ -50,3 +54,26 @@ async def client_on(cluster: SimCluster, host: Host) -> DHTClient:
     client = cluster.client(host, cluster.sim.stream(f"client/{host.name}/{host.incarnation}"))
     await client.connect(list(cluster.scenario.addresses))
     return client
+
+
+def in_new_process(
+    cluster: SimCluster,
+    name: str,
+    program: Callable[[DHTClient], Awaitable[T]],
+    *,
+    delay_s: float = 0.0,
+    **options: Any,
+) -> asyncio.Future[T]:
+    """Runs a program on a host of its own, with a client that has default settings and connects after the delay."""
+
+    async def run() -> T:
+        settings = cluster.client_settings(host, cluster.sim.stream(name))
+        del settings["connection_pool_size"]
+        await asyncio.sleep(delay_s)
+        async with DHTClient(**settings | options) as client:
+            await client.connect(list(cluster.scenario.addresses))
+            return await program(client)
+
+    host = cluster.client_host(name)
+    host.boot(asyncio.Event().wait)
+    return host.spawn(run())

@@ -31,6 +31,7 @@ from lab.workloads.formation import run_formation
 from lab.workloads.one_round import run_commits
 from lab.workloads.queue_programs import run_program
 from lab.workloads.queues import run_queues
+from lab.workloads.routes import run_routes
 from lab.workloads.search import run_searches
 from lab.workloads.snapshots import run_snapshots
 from lab.workloads.submitted_jobs import run_submitted
@@ -42,6 +43,7 @@ WORKLOADS: dict[str, tuple[Callable[..., Report], str]] = {
     "formation": (run_formation, "the bootstrap"),
     "transactions": (run_transactions, "transactions"),
     "commits": (run_commits, "one-round commits"),
+    "routes": (run_routes, "the routes of a write"),
     "queues": (run_queues, "a job queue"),
     "submitted": (run_submitted, "submitted jobs"),
     "programs": (run_program, "queue programs beside their specification"),

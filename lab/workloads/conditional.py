@@ -16,6 +16,7 @@ from enum import StrEnum
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.base import core_of
+from agi.core.dht.client.cluster.health import HealthEvent
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, Unavailable, VersionConflict
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.history import Function, OpenOperation, OperationHistory
@@ -274,10 +275,10 @@ class ConditionalWork:
         for create in (False, True, False):
             usual = view.decider(key.encode())
             if usual is not None:  # Delete through another node, so that the usual coordinator has a stale value.
-                view.mark_silent(usual)
+                view.note(usual, HealthEvent.FELL_SILENT)
             deleted = await self._delete(client, key, timeout)
             if usual is not None:
-                view.mark_heard(usual)
+                view.note(usual, HealthEvent.HEARD)
             if not deleted:
                 return f"{key} cannot be deleted"
             if create:

@@ -6,6 +6,7 @@ from cluster import Cluster
 
 from agi.core.dht import DHTClient, SyncDHTClient
 from agi.core.dht.client.batching.batch import Batch, Futures
+from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.sync.locks import SyncLock
 from agi.core.dht.observability.client_stats import ClientCalls
@@ -39,7 +40,9 @@ def test_repr_of_blocking_clients_and_locks() -> None:
 
 
 def test_repr_of_a_batch_shows_its_possible_outcome() -> None:
-    batch = Batch(BatchKind.PUT, Consistency.QUORUM, 1.0, 0, Futures(BatchKind.PUT, 0.0, lambda *_: 0.0, ClientCalls()))
+    batch = Batch(
+        BatchKind.PUT, CallOptions(Consistency.QUORUM), 1.0, Futures(BatchKind.PUT, 0.0, lambda *_: 0.0, ClientCalls())
+    )
     batch.keys += [b"secret", b"k"]
     assert repr(batch) == "<Batch: PUT of 2 keys at QUORUM, waiting, tries 0>"
     batch.tries = 1

@@ -11,6 +11,7 @@ from waiting import until
 from agi.core.dht import BatchError, OutcomeUnknown, TimedOut, Unavailable
 from agi.core.dht.client.batching.batch import BATCH_KEYS_MAX, Batch
 from agi.core.dht.client.batching.bulk import PARTS_MAX, in_parts
+from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Delete, Get, Message, Put, ReplicaPut, ReplicaRead
@@ -37,10 +38,9 @@ class Nodes:
         return asyncio.create_task(
             in_parts(
                 BatchKind.GET,
-                Consistency.QUORUM,
+                CallOptions(Consistency.QUORUM),
                 keys,
                 None,
-                ttl_ms=0,
                 timeout_s=2.0,
                 now=lambda: self.now,
                 submit=self.submit,

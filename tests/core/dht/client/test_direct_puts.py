@@ -10,15 +10,17 @@ import pytest
 from cluster import CLOCK, LOST, Cluster
 from waiting import until
 
-from agi.core.dht.client.batching.direct_puts import APART, BYTES_MAX, LATE_S
-from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest, OutcomeUnknown, StaleEpoch, from_wire
+from agi.core.dht.client.batching.direct_puts import BYTES_MAX
+from agi.core.dht.client.batching.versions import APART_MS
+from agi.core.dht.client.timing import PUT_LATE_S
+from agi.core.dht.errors import ClockSkew, DHTError, InvalidKey, InvalidRequest, StaleEpoch, from_wire
 from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, created_ms_of, expires_ms_of, hlc_of
 from agi.core.dht.protocol.hlc import from_ms, physical_ms
 from agi.core.dht.protocol.wire.messages import Message, Put, ReplicaDelete, ReplicaPut, ReplicaPutReply, Update
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX
 
-SOON_S = LATE_S / 2
+SOON_S = PUT_LATE_S / 2
 """This is long before the client gives up on a replica."""
 
 
@@ -191,7 +193,7 @@ async def test_put_is_idempotent_when_a_coordinator_resends_it() -> None:
 
 
 async def test_retried_put_does_not_overwrite_a_later_write() -> None:
-    """The put was stored before another one arrived. It is unknown whether it was read in between."""
+    """The put was stored before another one arrived. The replicas remember that, so it is not written again."""
     async with Cluster(3) as cluster:
         client, other = await cluster.client(timeout=8.0), await cluster.client(host="other")
         silent(cluster, "n0", "n1")
@@ -199,8 +201,7 @@ async def test_retried_put_does_not_overwrite_a_later_write() -> None:
         await until(lambda: 0 not in versions(cluster, "k"))
         cluster.rule(lambda src, dst, m: (0.0,) if dst == "other" else None)
         await other.put("k", b"later")
-        with pytest.raises(OutcomeUnknown, match="a newer value"):
-            await put
+        assert await put < (await other.get_entry("k")).version
         assert await other.get("k") == b"later"
 
 
@@ -219,7 +220,7 @@ async def test_background_repair_of_a_put_does_not_overwrite_a_later_put() -> No
 
 
 async def test_after_a_failure_all_puts_use_coordinators_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.batching.direct_puts.PAUSE_S", 0.3)
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_puts.DETOUR_S", 0.3)
     async with Cluster(4) as cluster:
         client = await cluster.client()
         heard = silent(cluster, "n0", "n1", "n2", "n3")
@@ -252,7 +253,7 @@ async def test_puts_that_cannot_use_the_fast_path() -> None:
         await client.put_many({f"k{i}": b"1" for i in range(40)})  # These keys have several replica sets.
         assert not any(isinstance(message, ReplicaPut) and len(message.keys) > 1 for _, message in seen)
         assert any(isinstance(message, Put) for _, message in seen)
-        cluster.see_ahead(cluster.holders("k")[0], physical_ms(APART) + 1000)
+        cluster.see_ahead(cluster.holders("k")[0], APART_MS + 1000)
         assert await directly()  # The client knows now how far the clocks are apart.
         await until(lambda: not client._core.live().dispatcher.puts.pending)
         assert not await directly(ttl_seconds=60)

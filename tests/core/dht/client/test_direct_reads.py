@@ -12,6 +12,7 @@ from waiting import until
 
 from agi.core.dht.client.batching.batch import Batch, Futures
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead, DirectReads
+from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import readers
@@ -391,9 +392,8 @@ def test_headers_confirm_only_their_own_records() -> None:
         for order in ((whole, other), (other, whole)):
             batch = Batch(
                 BatchKind.GET,
-                Consistency.QUORUM,
+                CallOptions(Consistency.QUORUM),
                 1.0,
-                0,
                 Futures(BatchKind.GET, 0.0, lambda count, done: 0.0, ClientCalls()),
             )
             batch.keys = names

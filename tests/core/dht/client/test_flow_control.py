@@ -12,6 +12,7 @@ from cluster import Cluster
 
 from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.batching.flow_control import PACED_BYTES, PART_BYTES, WINDOW_BYTES, Pacing
+from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError, Overloaded, Unavailable, from_wire
 from agi.core.dht.protocol.formats.record import pack
@@ -41,7 +42,7 @@ class Heard:
 
 
 def batch(keys: int, sink: Heard, deadline: float = 10.0) -> Batch:
-    made = Batch(BatchKind.GET, Consistency.QUORUM, deadline, 0, sink)
+    made = Batch(BatchKind.GET, CallOptions(Consistency.QUORUM), deadline, sink)
     made.keys = [b"k%d" % i for i in range(keys)]
     return made
 

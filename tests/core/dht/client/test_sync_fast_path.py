@@ -204,7 +204,7 @@ def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> No
 
 
 def test_the_event_loop_inherits_the_deadline_of_a_put(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_fast_path(client), "_stored", lambda put: False)
+    monkeypatch.setattr(_fast_path(client)._wires, "receive", lambda timeout_ms: [])
     take_over, allowed_s = DirectPuts.take_over, []
 
     def record(puts: DirectPuts, batch: Any, nodes: Any, sent: float, replies: Any) -> None:

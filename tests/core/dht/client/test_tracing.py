@@ -225,13 +225,13 @@ def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> Non
 
             def takes_fast_path() -> bool:
                 client.get("k")
-                return client._blocking is not None and client._blocking._number > 0
+                return client._blocking is not None and client._blocking._calls.number > 0
 
             blocking_until(takes_fast_path, every_s=0)
-            taken = client._blocking._number
+            taken = client._blocking._calls.number
             with program.tracer.start_as_current_span("work"):
                 client.get("k")
-            assert client._blocking._number == taken and len(program.spans()) == 1
+            assert client._blocking._calls.number == taken and len(program.spans()) == 1
     finally:
         cluster.stop()
 

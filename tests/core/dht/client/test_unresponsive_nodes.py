@@ -13,8 +13,9 @@ from still_time import StillLoop
 from waiting import until
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.cluster.liveness import SILENT_S
+from agi.core.dht.client.cluster.health import HealthEvent
 from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.client.timing import SILENT_S
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Overloaded, TimedOut, Unavailable, VersionConflict, from_wire
 from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
 from agi.core.dht.protocol.wire.messages import (
@@ -125,7 +126,7 @@ async def test_avoided_node_is_still_avoided_when_all_seem_unresponsive() -> Non
     async with Cluster(3) as cluster:
         view = (await connected(cluster))._core.live().cluster
         for remote in view.up:
-            view.mark_silent(remote)
+            view.note(remote, HealthEvent.FELL_SILENT)
         assert {remote.node_id for remote in view.coordinators({"n1"})} == {"n0", "n2"}
 
 

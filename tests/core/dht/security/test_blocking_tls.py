@@ -68,7 +68,7 @@ async def test_a_thread_reads_over_its_own_socket(cluster: Cluster, reader: Sync
 
 
 async def test_the_socket_has_the_permissions_of_its_user(cluster: Cluster, reader: SyncDHTClient) -> None:
-    (session,) = (session for session in cluster.node(0).sessions if session.name == _fast_path(reader)._trace)
+    (session,) = (session for session in cluster.node(0).sessions if session.name == _fast_path(reader)._wires.name)
     assert [link.principal and link.principal.name for link in session.links] == ["ann"]
     with pytest.raises(AccessDenied):
         await asyncio.to_thread(reader.put, "k", b"2")

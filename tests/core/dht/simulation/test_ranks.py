@@ -9,9 +9,8 @@ from functools import partial
 
 import pytest
 
-from agi.core.dht.client.batching.direct_puts import LATE_S
-from agi.core.dht.client.cluster.liveness import SILENT_S
 from agi.core.dht.client.cluster.view import LINK_AFTER_CALLS
+from agi.core.dht.client.timing import PUT_LATE_S, SILENT_S
 from agi.core.dht.coordinator import consensus
 from agi.core.dht.protocol.registers.consensus import MOVE_AFTER_S
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
@@ -190,7 +189,7 @@ def test_scans_that_busy_replicas_refuse_are_retried_until_the_deadline(monkeypa
 
 @pytest.mark.parametrize(("nodes", "slow_disks"), [(3, 2), (3, 3), (6, 6)])
 def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
-    sync_s = 0.8 * LATE_S
+    sync_s = 0.8 * PUT_LATE_S
 
     async def connect(cluster, host):
         await (client := default_client(cluster, host)).connect(list(cluster.scenario.addresses))
@@ -236,7 +235,9 @@ def test_occasional_slow_syncs_hide_no_outcome(seed):
     async def program(cluster):
         def slow_down():  # A put may wait for two syncs.
             for disk in cluster.disks.values():
-                disk.faults = replace(disk.faults, slow_sync_chance=0.1, slow_sync_s=(0.3 * LATE_S, 0.45 * LATE_S))
+                disk.faults = replace(
+                    disk.faults, slow_sync_chance=0.1, slow_sync_s=(0.3 * PUT_LATE_S, 0.45 * PUT_LATE_S)
+                )
 
         hosts = [new_process(cluster, f"rank{number}") for number in range(4)]
         await asyncio.gather(*(host.spawn(rank(cluster, host, slow_down)) for host in hosts))

@@ -12,8 +12,8 @@ from cluster import Cluster, ThreadedCluster
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.transactions import Transaction
-from agi.core.dht.client.cluster.liveness import SILENT_S
 from agi.core.dht.client.sync.transactions import SyncTransaction
+from agi.core.dht.client.timing import SILENT_S
 from agi.core.dht.errors import (
     FenceRejected,
     InvalidRequest,

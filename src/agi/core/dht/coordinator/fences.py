@@ -87,7 +87,11 @@ class TokenChecks:
         others.append(waiting)
         if len(others) == 1:
             read = partial(self._read, fence, self._now_ms, self._clock.boottime())
-            self._run(Op(LOOK_NAME, fence[0], LOOK), self._clock.monotonic() + LOCK_READ_TIMEOUT_S, read)
+            self._run(
+                Op(LOOK_NAME, fence[0], LOOK),
+                max(self._clock.monotonic() + LOCK_READ_TIMEOUT_S, waiting.deadline),
+                read,
+            )
 
     def _read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
         if result.error is None:

@@ -23,7 +23,7 @@ import asyncio
 from functools import partial
 from typing import NamedTuple
 
-from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, ROUND_S, RegisterProposer
+from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, RegisterProposer, phase_deadline
 from agi.core.dht.coordinator.pending_ops import Answer, KeyRounds, PendingOp
 from agi.core.dht.errors import DHTError, Overloaded, StorageFull, TransportError
 from agi.core.dht.protocol.invariants import InvariantViolation
@@ -390,7 +390,8 @@ class OneRoundCommits:
     def _ask(self, commits: list[_Commit]) -> None:
         """Sends one Accept with the records of these commits to their replicas."""
         requests, frame = self._requests, _CommitFrame(self._proposer, commits)
-        frame.id = requests.enter(frame, self._node.clock.monotonic() + ROUND_S)
+        deadline = max(commit.pending.deadline for commit in frame.commits)
+        frame.id = requests.enter(frame, phase_deadline(self._node.clock.monotonic(), deadline))
         keys = [key for commit in commits for key in commit.records]
         records = [record for commit in commits for record in commit.records.values()]
         groups = [len(commit.records) for commit in commits]

@@ -120,6 +120,7 @@ class KeyRounds:
         unlinked_transaction: the transaction whose link the proposal drops, or empty.
         borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
+        began, last_arrival: when the current round began, and when an operation last arrived.
         backoff_timer: starts the next round. No other round begins while it is set.
         wait_queue: the clients that wait for their turn to update a contended key. Created on first use.
         wait_queue_timer: fires at the next deadline of `wait_queue`.
@@ -128,8 +129,10 @@ class KeyRounds:
     __slots__ = (
         "attempts",
         "backoff_timer",
+        "began",
         "borrower",
         "key",
+        "last_arrival",
         "queue",
         "results",
         "round",
@@ -152,9 +155,14 @@ class KeyRounds:
         self.borrower: KeyBorrower | None = None
         self.round: Round | None = None
         self.attempts = 0
+        self.began = self.last_arrival = 0.0
         self.backoff_timer: asyncio.TimerHandle | None = None
         self.wait_queue: WaitQueue[PendingOp] | None = None
         self.wait_queue_timer: asyncio.TimerHandle | None = None
+
+    def deadline(self) -> float:
+        """Returns until when any operation of the current round waits for it."""
+        return max([pending.deadline for pending in self.round_ops], default=0.0)
 
     def crowded_since(self) -> float | None:
         """Returns when the longest-waiting operation arrived, or None if only a few are waiting."""

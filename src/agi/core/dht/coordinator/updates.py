@@ -11,7 +11,7 @@ import msgspec
 
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.reads import TRUNCATED
-from agi.core.dht.coordinator.requests import ReplyTo, refusal
+from agi.core.dht.coordinator.requests import ReplyTo, check_time_left, refusal
 from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import LOOK_WITHIN_S, validate
@@ -93,6 +93,7 @@ class Updates:
         # The table is bounded and is lost in a restart, so an unknown retry may have run here all the same.
         if request.retry and not self._dedup.never_came(client, request.id):
             raise OutcomeUnknown(f"the request was resent, and {requests.me} cannot tell if it ran the first time")
+        check_time_left(request)
         if not request.ops:
             raise InvalidRequest("a batch must contain at least one operation; got none")
         limit = requests.replica.limit()

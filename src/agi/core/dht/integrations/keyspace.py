@@ -22,7 +22,6 @@ import asyncio
 import contextlib
 import copy
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from dataclasses import replace
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -324,7 +323,7 @@ class OwnKeys:
             return self.owns_key(entry.key) and only(entry.key[len(start) :])
 
         return await self.call_with_retries(
-            lambda client, timeout: PartsStore(client).delete_prefix(start + under, chosen, timeout)
+            lambda client, timeout: PartsStore(client, needs_quorum=True).delete_prefix(start + under, chosen, timeout)
         )
 
     # --- internals
@@ -359,7 +358,7 @@ class OwnKeys:
 
         def put(client: DHTClient, timeout: float | None) -> Awaitable[int]:
             values = LargeValues(client)
-            terms = replace(values.write_terms(key, ttl_seconds, timeout), chunks_without_ttl=is_collectable(key))
+            terms = values.write_terms(key, ttl_seconds, timeout).replace(chunks_without_ttl=is_collectable(key))
             return values.put(key, value, terms)
 
         return await self.call_with_retries(put)

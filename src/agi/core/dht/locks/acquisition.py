@@ -14,13 +14,14 @@ from agi.core.dht.errors import DHTError, OutcomeUnknown, Unavailable, VersionCo
 from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS
 from agi.core.dht.protocol.registers.locks import LockRecord, holder_s, pack_lock, unpack_lock
 from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply
+from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.retry import is_transient
 
 _log = logging.getLogger("agi.core.dht.locks")
 
-WATCH_S_MAX = 5.0
-"""A waiter rereads the lock at least this often, because the wait queue may have moved to another node."""
+WATCH_S_FIRST, WATCH_S_MAX = 1.0, 5.0
+"""A waiter rereads the lock at growing intervals, because the wait queue may have moved to another node."""
 PAUSE_S = 0.05
 """The backoff after an error, capped at a twentieth of the lease."""
 ANSWER_S = 0.5
@@ -28,7 +29,7 @@ ANSWER_S = 0.5
 TURN_S = 0.5
 """A waiter that was refused because another one is next checks the lock again after this time at most."""
 STEP_S_MAX = 5.0
-"""The maximum timeout of one read or write of a lock's record."""
+"""The maximum timeout of one read or write of a lock's record, unless half of its lease is longer."""
 WAIT_S_MAX = 366 * 24 * 3600.0
 
 
@@ -92,6 +93,10 @@ async def write_released_record(store: LockStore, key: str, token: int, version:
     return await store.write_record(key, pack_lock(LockRecord("", 0, token)), TOKEN_RETENTION_MS, version, timeout)
 
 
+def step_s_max(lease_s: float) -> float:
+    return max(STEP_S_MAX, lease_s / 2)
+
+
 async def pause(lease_ms: int) -> None:
     await asyncio.sleep(min(PAUSE_S, lease_ms / 20_000))
 
@@ -108,6 +113,8 @@ class Acquisition:
         self._store, self._clock = store, store.clock
         self._key, self._holder = key, holder
         self._lease_ms, self._lease_s = lease_ms, lease_ms / 1000
+        self._backoff = Backoff(PAUSE_S, self._lease_s / 4)
+        self._watch_s = Backoff(WATCH_S_FIRST, WATCH_S_MAX)
         self.attempt: tuple[int, float] | None = None
 
     async def compete(self, timeout: float | None, *, wait: bool, free_at: int = 0) -> Grant | None:
@@ -116,7 +123,7 @@ class Acquisition:
         lock is probably free."""
         until = None if timeout is None else self._clock.monotonic() + timeout
         if not wait:
-            until = self._clock.monotonic() + 2 * STEP_S_MAX  # Allow time to resolve an unknown outcome.
+            until = self._clock.monotonic() + 2 * step_s_max(self._lease_s)  # Allow time to resolve an unknown outcome.
         while True:
             try:
                 version, free_at = free_at, 0
@@ -157,7 +164,7 @@ class Acquisition:
 
     def _step_s(self, until: float | None) -> float:
         """Returns the timeout for the next read or write: the remaining time, but at least enough for a reply."""
-        return min(STEP_S_MAX, max(self._left_s(until), min(1.0, self._lease_s)))
+        return min(step_s_max(self._lease_s), max(self._left_s(until), min(1.0, self._lease_s)))
 
     def _held_s(self, seen: ObservedLock) -> float:
         """Returns how long another holder's lease has left, or 0 if there is no other holder."""
@@ -202,7 +209,7 @@ class Acquisition:
     async def _wait_for_release(self, version: int, left_s: float) -> int:
         """Waits up to `left_s` for a release. Returns the version at which the lock is free, or 0 if the record must be
         read again."""
-        left_s = min(left_s, WATCH_S_MAX)
+        left_s = min(left_s, self._watch_s.next_s())
         over = self._clock.monotonic() + left_s
         try:
             reply = await self._ask(version, max(1, int(left_s * 1000)), left_s + ANSWER_S)
@@ -210,8 +217,9 @@ class Acquisition:
             if not self._outlasts(error):
                 raise
             _log.debug("%s cannot be watched: %s", self._key, error)
-            await asyncio.sleep(max(0.0, min(over - self._clock.monotonic(), self._lease_s / 4)))
+            await asyncio.sleep(max(0.0, min(over - self._clock.monotonic(), self._backoff.next_s())))
             return 0
+        self._backoff.reset()
         return reply.version if reply.free else 0
 
     async def _backdate(self, seen: ObservedLock) -> ObservedLock:
@@ -240,7 +248,7 @@ class Acquisition:
         write succeeded; otherwise changes the record's version, so that the write can no longer succeed."""
         assert self.attempt is not None
         bound_to, until = self.attempt[0], self._clock.boottime() + self._lease_s
-        within_s = min(self._lease_s, STEP_S_MAX)
+        within_s = min(self._lease_s, step_s_max(self._lease_s))
         # At worst the attempt takes effect later and blocks the lock for one lease.
         while self._clock.boottime() < until:
             try:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 
 from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.node.isolation import IsolationWatch
 from agi.core.dht.node.stats import NodeStats
 from agi.core.dht.protocol.timers import TICK_S
 
@@ -20,11 +21,12 @@ LATE_S = 0.001
 
 
 class PeriodicTasks:
-    def __init__(self, node: NodeComponents, stats: NodeStats) -> None:
+    def __init__(self, node: NodeComponents, stats: NodeStats, isolation: IsolationWatch) -> None:
         self._node = node
         self._stats = stats
         self._nap: asyncio.Future[None] | None = None
         self._requests = -1
+        self._isolation = isolation
 
     async def run(self) -> None:
         """Runs the node's periodic work, such as timing out requests and sampling statistics, until cancelled."""
@@ -36,6 +38,7 @@ class PeriodicTasks:
             node.metrics.loop_lag.observe(max(0.0, now - due))
             node.stall.sample(now)
             self._stats.tick(now)
+            self._isolation.tick(now)
             node.feeds.tick(now)
             node.indexes.tick(now)
             if node.coordinator is not None:
@@ -47,7 +50,7 @@ class PeriodicTasks:
         otherwise when the next deadline or statistics snapshot is due."""
         node, metrics = self._node, self._node.metrics
         before, self._requests = self._requests, metrics.replica_reads + metrics.replica_writes
-        if self._requests != before or node.acceptor.promises:
+        if self._requests != before or node.acceptor.promises or self._isolation.is_in_doubt:
             return now + TICK_S
         until = min(now + IDLE_S, max(now, self._stats.due))
         return until if node.coordinator is None else node.coordinator.sleep(until, self._wake)

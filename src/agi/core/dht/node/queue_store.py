@@ -102,10 +102,10 @@ class NodeQueueStore:
 
         return await self._known(attempt)
 
-    async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None) -> None:
+    async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None, level: Consistency = LEVEL) -> None:
         async def attempt(timeout: float) -> m.PutReply:
             keys, ttl_ms = [key.encode() for key in items], int((ttl_s or 0) * 1000)
-            message = m.Put(next(self._numbers), LEVEL, int(timeout * 1000), keys, list(items.values()), ttl_ms)
+            message = m.Put(next(self._numbers), level, int(timeout * 1000), keys, list(items.values()), ttl_ms)
             reply: m.PutReply = await replied(self._node.ready_coordinator().write, message, self._name)
             return reply
 

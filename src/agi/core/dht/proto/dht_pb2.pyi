@@ -927,7 +927,7 @@ class PutStreamRequest(_message.Message):
     @_builtins.property
     def put(self) -> Global___PutRequest:
         """The key, conditions and idempotency key. `value` is the start of the value, and may be empty. `consistency` is
-        ignored, and `ttl_ms` counts from this message.
+        a majority unless it is ALL, and `ttl_ms` counts from this message.
         """
 
     def __init__(

@@ -284,6 +284,11 @@ class _MemoryLink(Link):
 
     # --- Link
 
+    def last_heard(self) -> float:
+        """A real link would be reporting the progress of a large message that is in flight."""
+        is_transferring = max(self._in_flight_bytes, self.other._in_flight_bytes) >= BULK_VALUE_BYTES
+        return self._network.now() if is_transferring else self._heard_at
+
     def send_frame(self, frame: bytes) -> None:
         if self.closed:
             raise LinkClosed(f"the link to {self.peer} is closed")

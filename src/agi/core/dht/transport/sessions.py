@@ -193,12 +193,15 @@ class PeerSessions:
 
     def say_goodbye(self) -> None:
         """Notifies clients that this node is stopping. They close their links once their requests are answered."""
+        self.notify_clients(Goodbye())
+
+    def notify_clients(self, notice: Message) -> None:
         for session in self:
             if session.kind == "client":
                 for link in session.links.copy():
                     # If this fails, the client is gone, or so far behind that it will notice anyway.
                     with contextlib.suppress(TransportError, Overloaded):
-                        link.send(Goodbye())
+                        link.send(notice)
 
     def close_links(self) -> None:
         for session in self:

@@ -165,11 +165,12 @@ def put(
     encode_key(key)
     _check_version(if_version)
     terms = {"ttl_seconds": ttl, "if_version": if_version, "if_absent": if_absent, "fence": _fence(fence)}
-    _warn_if_consistency_all_ignored(uses_consensus)
+    if is_whole := keep_ttl or (uses_consensus and _level_if_all()):  # A writer has neither option.
+        terms |= {"keep_ttl": keep_ttl, "consistency": _level_if_all()}
     with _open_value(value, file) as source:
-        data = _read(source, file, -1 if keep_ttl else VALUE_BYTES_MAX + 1)
+        data = _read(source, file, -1 if is_whole else VALUE_BYTES_MAX + 1)
         with connected(create=True) as client, _report_conflict(key, if_version):
-            version, size = _store(client, key, data, source, terms, keep_ttl=keep_ttl, large=large)
+            version, size = _store(client, key, data, source, terms, large=large)
     if not large:
         _print_stored(key, version, size)
     elif output.as_json():
@@ -177,7 +178,7 @@ def put(
 
 
 def _store(
-    client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any], *, keep_ttl: bool, large: bool
+    client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any], *, large: bool
 ) -> tuple[int, int]:
     """Stores a value that starts with `data` and continues in `rest`.
 
@@ -186,20 +187,24 @@ def _store(
     from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
 
     # A writer also escapes a value that looks like a manifest.
-    if not keep_ttl and (len(data) > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
+    if "keep_ttl" not in terms and (len(data) > VALUE_BYTES_MAX or data.startswith(MANIFESTS)):
         writer = client.open_writer(key, **terms)
         streams.upload(writer, data, rest, _known_size(rest))
         return writer.version, writer.size
     if large:
         client.put_large(key, data, ttl_seconds=terms["ttl_seconds"])
         return 0, len(data)
-    return client.put(key, data, keep_ttl=keep_ttl, **terms), len(data)
+    return client.put(key, data, **terms), len(data)
+
+
+def _level_if_all() -> str | None:
+    """Returns the level for a conditional write, which takes none from its client's defaults."""
+    return "ALL" if (connection_options().consistency or "").upper() == "ALL" else None
 
 
 def _warn_if_consistency_all_ignored(uses_consensus: bool) -> None:
-    """Warns that `--consistency ALL` has no effect on a request that uses consensus. Consensus satisfies all other
-    levels."""
-    if uses_consensus and (connection_options().consistency or "").upper() == "ALL":
+    """Warns that `--consistency ALL` has no effect on a fenced read. Consensus satisfies all other levels."""
+    if uses_consensus and _level_if_all():
         options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
 
 
@@ -442,7 +447,6 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
         encode_key(key)
     _check_version(if_version)
     shown = _fence(fence)
-    _warn_if_consistency_all_ignored(if_version is not None or fence is not None)
     with connected(create=True) as client:
         if large:
             existed = {key: client.delete_large(key) for key in dict.fromkeys(keys)}
@@ -450,7 +454,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
             existed = client.delete_many(dict.fromkeys(keys))
         else:
             with _report_conflict(keys[0], if_version):
-                existed = {keys[0]: client.delete(keys[0], if_version=if_version, fence=shown)}
+                existed = {keys[0]: client.delete(keys[0], _level_if_all(), if_version=if_version, fence=shown)}
     if output.as_json():
         output.document({"existed": existed})
         return

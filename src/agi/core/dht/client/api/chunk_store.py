@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import itertools
 import secrets
 from dataclasses import dataclass
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.client.core.base import conflicting_record, fence_of, new_op
+from agi.core.dht.client.batching.options import CallOptions
+from agi.core.dht.client.core.base import conflicting_record
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -39,9 +39,9 @@ from agi.core.dht.errors import (
 from agi.core.dht.parts.large import ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.consensus import IF_ABSENT, IF_VERSION, PUT, REMOVE
+from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.runtime.retry import is_transient
-from agi.core.dht.types import TTL_MS_MAX, Consistency, Fencing
+from agi.core.dht.types import TTL_MS_MAX, Consistency, encode_key, ttl_to_ms
 
 ABANDONED_MS = 3_600_000
 """The age at which a work record (the key that marks a running write or delete of chunks) counts as abandoned. An open
@@ -56,28 +56,21 @@ ATTEMPTS, PAUSE_S = 4, 0.1
 backoff between attempts. A write to busy nodes is also retried until its timeout has passed."""
 
 
-@dataclass(frozen=True, slots=True)
-class WriteTerms:
-    """The validated arguments of a write.
+class WriteTerms(CallOptions, frozen=True):
+    """The options of a write that may take several steps. `timeout` applies to each.
 
     Attributes:
         until: when the value expires, by the client's monotonic clock, or 0 for never.
-        version: the version that the key must have: 0 for absent, None for any.
         expires_ms: the exact expiry time that `until` approximates, if it is known.
         chunks_without_ttl: whether the chunks are stored without a TTL. The nodes collect them once the manifest has
             expired.
         allows_plain_put: whether a small value may be written as a plain put, which leaves the old chunks to the nodes.
-        level: ALL if every replica must have the value, and otherwise QUORUM.
     """
 
-    until: float
-    timeout: float | None
-    version: int | None = None
-    fence: Fencing | None = None
+    until: float = 0.0
     expires_ms: int = 0
     chunks_without_ttl: bool = False
     allows_plain_put: bool = False
-    level: Consistency = Consistency.QUORUM
 
 
 @dataclass(slots=True)
@@ -110,7 +103,11 @@ class ChunkStore:
             return
         with contextlib.suppress(AccessDenied):  # The user may only write the key.
             entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, self._timeout)
-            if (version := 0 if entry is None else entry.version) != terms.version:
+            version = 0 if entry is None else entry.version
+            if version != terms.version and terms.fence is not None:  # The fence counts although the write fails (L3).
+                record = await self._core.read_linearizable(key, self._timeout, terms.fence)
+                version = 0 if record is None else hlc_of(record)
+            if version != terms.version:
                 found = f"the key is at version {version}" if version else "the key is absent"
                 message = f"{found}, not at {terms.version}" if terms.version else "the key exists"
                 raise VersionConflict(message, version=version)
@@ -125,7 +122,8 @@ class ChunkStore:
                 left_s, ttl_seconds = self.left_s(terms), None
                 if left_s is not None and not terms.chunks_without_ttl:
                     ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
-                versions = await self._store(chunks, ttl_seconds, terms.level)
+                level = terms.level if terms.level is Consistency.ALL else Consistency.QUORUM
+                versions = await self._store(chunks, ttl_seconds, level)
         except DHTError as error:
             kind = type(error) if isinstance(error, StorageFull | AccessDenied | Overloaded) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
@@ -161,20 +159,23 @@ class ChunkStore:
             if reason_of(error) is not Reason.PAST_DEADLINE:
                 raise
         deadline_ms = await self.renew_work_record(key, work.removeprefix(work_under(key)))
-        terms = dataclasses.replace(terms, expires_ms=terms.expires_ms or lease.expires_ms)
+        terms = terms.replace(expires_ms=terms.expires_ms or lease.expires_ms)
         return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
 
     async def commit_unchunked(self, key: str, stored: bytes, terms: WriteTerms) -> int:
         """Stores a value that has no chunks, and returns the version."""
         if not (terms.allows_plain_put and is_collectable(key)):
             return (await self.replace(key, stored, "", terms))[0]
-        left_s = self.left_s(terms)
-        if terms.version is None and terms.fence is None and not terms.expires_ms:
-            return await self._client.put(key, stored, left_s, timeout=self._timeout)
-        result = await self._core.write(
-            key, stored, left_s, terms.version, self._timeout, terms.fence, expires_ms=terms.expires_ms
-        )
-        return result.version
+        if not terms.is_conditional and not terms.expires_ms:
+            return await self._client.put(key, stored, self.left_s(terms), timeout=self._timeout)
+        return (await self._core.execute(self._op(key, stored, terms), self._timeout)).version
+
+    def _op(self, key: str, stored: bytes | None, terms: WriteTerms) -> Op:
+        """Returns the consensus operation that stores a value with what is left of its TTL, or deletes the key."""
+        terms = terms.replace(ttl_ms=ttl_to_ms(self.left_s(terms)))
+        op = terms.delete_op(encode_key(key)) if stored is None else terms.put_op(encode_key(key), stored)
+        op.expires_ms = terms.expires_ms
+        return op
 
     async def discard(self, chunks: list[str], work: str) -> None:
         """Deletes the chunks of a write that was not committed. If that fails, they are garbage-collected later."""
@@ -239,7 +240,7 @@ class ChunkStore:
             record, is_blind = None, True
         while True:
             found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
-            if stored is None and old is None and terms.version is None:
+            if stored is None and old is None and terms.version is None and terms.level is not Consistency.ALL:
                 version, chunks = 0, []
                 break
             version = found if terms.version is None else terms.version
@@ -248,11 +249,8 @@ class ChunkStore:
                 work, _ = await self._announce_delete(key)
                 own_work = True
             try:
-                op = new_op(key, REMOVE if stored is None else PUT, self.left_s(terms))
-                op.value, op.fence, op.turn = stored or b"", fence_of(terms.fence), turn
-                op.expires_ms, op.deadline_ms = terms.expires_ms, deadline_ms
-                if (required := terms.version if is_blind else version) is not None:
-                    op.condition, op.version = IF_VERSION if required else IF_ABSENT, required
+                op = self._op(key, stored, terms if is_blind else terms.replace(version=version))
+                op.turn, op.deadline_ms = turn, deadline_ms
                 version = (await core.execute(op, seconds)).version
                 break
             except DHTError as error:
@@ -267,19 +265,7 @@ class ChunkStore:
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)
         with contextlib.suppress(DHTError):  # The value is stored; the nodes collect the rest.
             await self._remove(chunks, work)
-        if terms.level is Consistency.ALL:
-            await self._replicate(key)
         return version, old
-
-    async def _replicate(self, key: str) -> None:
-        """Brings all replicas of a key up to date after a consensus write, which waits only for a majority. It does so
-        with a read at ALL, which repairs the others before it returns (P2)."""
-        try:
-            await self._core.read_entry(key, Consistency.ALL, self._timeout)
-        except AccessDenied:  # The user may only write the key.
-            return
-        except DHTError as error:
-            raise OutcomeUnknown(f"the value is stored, but perhaps not on all replicas: {error.message}") from None
 
     async def _announce_delete(self, key: str) -> tuple[str, int]:
         """Writes a work record before a key's chunks are deleted, as `write_work_record` does. If the store is full, it
@@ -319,7 +305,7 @@ class ChunkStore:
         async for other in client.iterate_entries(work_under(key), consistency=level, timeout=timeout):
             if other.key != work and now_ms - other.updated_at > ABANDONED_MS:
                 with contextlib.suppress(VersionConflict):  # Its writer was only paused.
-                    await self._core.write(other.key, None, None, other.version, timeout)
+                    await client.delete(other.key, if_version=other.version, timeout=timeout)
                     continue
             needed.add(other.key.rpartition(":")[2])
         # A consensus round, because a read would miss a manifest that a failed node has accepted, and that may yet win.

@@ -54,7 +54,7 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
     if prefix.startswith(ENTRY_PREFIX):
         await _strip_vectors(client, prefix, is_marked, timeout)
     else:
-        await PartsStore(client).delete_prefix(prefix, is_own, timeout, is_marked)
+        await PartsStore(client, needs_quorum=True).delete_prefix(prefix, is_own, timeout, is_marked)
     emptied = msgspec.structs.replace(definition_of(marked), emptied=True).packed
     if await client.update(key, lambda stored: emptied if stored == marked else stored, timeout=timeout) == emptied:
         await outlast_leases()  # An overlapping drop may still be deleting a page (M13).
@@ -72,7 +72,7 @@ async def _strip_vectors(
     async def strip(key: str) -> None:
         await client.update(key, lambda value: b"" if value == items[key] else value, timeout=timeout, keep_ttl=True)
 
-    cursor = start_scan(core, prefix, page_size=CONCURRENT_UPDATES, timeout=timeout)
+    cursor = start_scan(core, prefix, page_size=CONCURRENT_UPDATES, consistency=Consistency.QUORUM, timeout=timeout)
     while not cursor.over:
         items = {entry.key: entry.value for entry in await next_entries(core, cursor) if entry.value.startswith(MARK)}
         if items and not await proceeds():

@@ -15,6 +15,7 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.large_values import LargeValues, ValueReader
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
+from agi.core.dht.client.batching.state_machine import DELETE, GET, BatchKind
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
 from agi.core.dht.parts import SHARED_PREFIXES, claims_on, declared, is_inner, is_part, parts_below, parts_of
 from agi.core.dht.parts.large import MARK, size_of
@@ -168,11 +169,15 @@ class PartsStore:
             (`SpooledParts`), instead of through memory.
     """
 
-    def __init__(self, client: KeyValueClient) -> None:
+    def __init__(self, client: KeyValueClient, *, needs_quorum: bool = False) -> None:
         self.spool: IO[bytes] | None = None
         self._places: dict[str, tuple[int, int]] = {}
         self._client = client
         self._core = core_of(client)
+        self._needs_quorum = needs_quorum
+
+    def _level(self, kind: BatchKind) -> Consistency:
+        return self._core.strong_level(kind) if self._needs_quorum else self._core.level(kind, None)
 
     async def delete_prefix(
         self,
@@ -192,7 +197,8 @@ class PartsStore:
                 break
             failure: BatchError | None = None
             try:
-                count += sum((await self._client.delete_many(named, timeout=timeout)).values())
+                existed = await self._client.delete_many(named, consistency=self._level(DELETE), timeout=timeout)
+                count += sum(existed.values())
             except BatchError as error:
                 failure = error
                 for key in error.failed:
@@ -234,7 +240,9 @@ class PartsStore:
         unless the prefix selects them."""
         if prefix != "":
             encode_key(prefix)  # A scan would take None for the empty prefix, which matches every key.
-        span = replace(start_scan(self._core, prefix, timeout=timeout), wants_manifests=True)
+        span = replace(
+            start_scan(self._core, prefix, consistency=self._level(GET), timeout=timeout), wants_manifests=True
+        )
         parts = [encode_key(each.prefix) for each in declared() if not prefix.startswith(each.prefix)]
         shared = [encode_key(each) for each in SHARED_PREFIXES if each.startswith(prefix) and each != prefix]
         listed = deque(replace(span, low=low, high=prefix_end(low)) for low in shared)
@@ -338,9 +346,9 @@ class PartsStore:
         return found
 
     async def _read_current_entry(self, key: str, timeout: float | None) -> list[EntryWithParts]:
-        entry = await self._core.read_entry(key, Consistency.LINEARIZABLE, timeout)
+        entry = await self._core.read_entry(key, level := self._level(GET), timeout)
         if entry is None or self.spool is None or size_of(entry.value) <= VALUE_BYTES_MAX:
-            whole = await LargeValues(self._client).whole(entry, timeout)
+            whole = await LargeValues(self._client).whole(entry, timeout, level)
             return [] if whole is None else [EntryWithParts(whole)]
         self.spool.seek(0)
         self.spool.truncate()

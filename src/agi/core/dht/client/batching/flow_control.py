@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from agi.core.dht.client.batching.batch import Batch, Sink
+from agi.core.dht.client.batching.batch import Batch
+from agi.core.dht.client.batching.sinks import Sink
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.record_sizes import RecordSizes
 from agi.core.dht.types import BATCH_BYTES_MAX

@@ -6,14 +6,11 @@ from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
 from agi.core.dht.client.batching.batch import Batch
-from agi.core.dht.client.cluster.liveness import SILENT_S, Liveness
+from agi.core.dht.client.cluster.liveness import Liveness
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
+from agi.core.dht.client.timing import REPLY_S, SILENT_S
 from agi.core.dht.errors import TimedOut
-
-REPLY_S = 0.5
-"""A batch stops waiting this long before its deadline, or with a quarter of its time left if that is less. Sent any
-later, it might end with an unknown outcome."""
 
 
 class _LinkWait(NamedTuple):

@@ -24,10 +24,15 @@ class ClusterTime:
         now = self._clock.boottime()
         return max((node.wall_ms_at(now) for node in self._cluster.up), default=0)
 
+    def expiry_bound_ms(self) -> int:
+        """Returns a time that no node's clock has passed. A value that expires later is still live."""
+        now = self._clock.boottime()
+        return int(1000 * max((node.wall.bounds(now)[1] for node in self._cluster.up), default=0))
+
     def latest_expiry_ms(self) -> int:
-        """Returns the later of `expiry_ms` and this machine's time. It is for TTL renewals, which may safely be
+        """Returns the later of `expiry_bound_ms` and this machine's time. It is for TTL renewals, which may safely be
         early."""
-        return max(self.expiry_ms(), self._clock.wall_ms())
+        return max(self.expiry_bound_ms(), self._clock.wall_ms())
 
     def version_ms(self) -> int:
         """Returns the cluster's current time, for comparison with a version or with an entry's `updated_at`."""

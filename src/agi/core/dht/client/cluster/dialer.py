@@ -30,11 +30,12 @@ CLOSE_TIMEOUT_S = 2.0
 
 
 class Greeted(NamedTuple):
-    """A new link, the node's handshake message, and the monotonic time of its arrival."""
+    """A new link, the node's handshake message, the monotonic time of its arrival, and how long that took."""
 
     link: Link
     hello: Hello
     heard: float
+    took_s: float
 
 
 Dial: TypeAlias = "asyncio.Task[Greeted]"
@@ -99,7 +100,11 @@ class Dialer:
 
         handler = self._handler if pool_of is None else _Handler(receive_from_pool, self._link_closed)
 
+        began = 0.0
+
         async def greet_at(place: str) -> tuple[Link, Hello]:
+            nonlocal began
+            began = self._clock.monotonic()
             if place == NOWHERE:
                 raise ConnectFailed("this node listens only on its local-mode socket")
             reader = self.local_mode.reader
@@ -117,7 +122,7 @@ class Dialer:
             link, hello = await greet_at(address)
         if not link.closed:
             self._links[link] = None
-        return Greeted(link, hello, self._clock.monotonic())
+        return Greeted(link, hello, now := self._clock.monotonic(), now - began)
 
     def dial(self, address: str, timeout_s: float = HANDSHAKE_S_MAX) -> Dial:
         """Starts a handshake. The caller takes its link, or passes it to `discard`."""

@@ -18,26 +18,19 @@ import math
 from collections.abc import Callable
 from operator import attrgetter
 
+from agi.core.dht.client.cluster.health import SILENT, HealthEvent
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import KEPT, ClusterView
 from agi.core.dht.client.ticker import Ticker
+from agi.core.dht.client.timing import ANSWER_S_MAX, BUSY_S_MAX, OVERTAKEN_S, SILENT_S, SILENT_WRITES, STALLS_S_MAX
 from agi.core.dht.errors import Overloaded, TransportError
 from agi.core.dht.protocol.access import BUSY
 from agi.core.dht.protocol.wire.messages import Delays, Query, QueryReply
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
 
-SILENT_S, SILENT_WRITES = 0.25, 4
-"""A node is gone after SILENT_S at the earliest, or SILENT_WRITES times the latency of a write or of the witness."""
-BUSY_S_MAX = 4.0
-"""The longest that one answer of a witness is trusted."""
 DELAY_FACTOR = 3
 """A silence this many times longer than the node's delays has another cause, such as a firewall or a partition."""
-STALLS_S_MAX = 2.0
-"""How long the client's own stalls can postpone a witness's verdict."""
-OVERTAKEN_S = 0.5
-"""How long a large reply may take from a node that is sending others and is not busy."""
-ANSWER_S_MAX = 10.0
 _heard = attrgetter("heard")
 
 
@@ -70,7 +63,7 @@ class Liveness:
         doubt_since = max(quiet_since + half_s, node.busy_until)
         if now < doubt_since:
             return False
-        others = [other for other in self._cluster.up if other is not node and not other.silent]
+        others = [other for other in self._cluster.up if other is not node and other.health is not SILENT]
         witnesses = [other for other in others if other.hello.knows_busy_nodes]
         if not witnesses:
             expects_witness = not others and not self._cluster.linking <= {node.node_id}
@@ -123,16 +116,18 @@ class Liveness:
         self._known_at, self._answer_s = asked_at, now - asked_at
         busy = msgpack_decoder(dict[str, Delays])(reply.body) if reply.error is None else {}
         for name, delays in busy.items():
-            if (node := self._cluster.nodes.get(name)) is None or (node.silent and name not in self._quiet_since):
+            if (node := self._cluster.nodes.get(name)) is None or (
+                node.health is SILENT and name not in self._quiet_since
+            ):
                 continue
             waited_s = asked_at - max(node.heard, self._quiet_since.get(name, asked_at))
             delay_s = delays.reply_s if node.links else delays.link_s
             if delay_s and waited_s < SILENT_S + DELAY_FACTOR * (delay_s + self._answer_s):
                 node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s / 2)))
-                self._cluster.mark_heard(node)
+                self._cluster.note(node, HealthEvent.HEARD)
         self._quiet_since.clear()
         for node, since in self._witnesses.items():  # Calls must not fail over to a node that is gone too.
             if node.links and max(node.heard, node.busy_until) < since <= asked_at - self.silent_s:
-                self._cluster.mark_silent(node)
+                self._cluster.note(node, HealthEvent.FELL_SILENT)
         self._witnesses.clear()
         return True

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import contextlib
 
+from agi.core.dht.client.cluster.clock_estimate import ClockEstimate
+from agi.core.dht.client.cluster.health import SERVING
 from agi.core.dht.errors import LinkClosed, Overloaded
 from agi.core.dht.protocol.hlc import from_ms
 from agi.core.dht.protocol.wire.messages import Hello, Ping
@@ -23,6 +25,7 @@ DRIFT = 1 / 8
 HLC_PER_S = from_ms(1000) * (1 - 1 / 2000)
 """The minimum advance of a hybrid logical clock per second. An overestimate would feed back through each put's version
 and push all clocks further ahead."""
+PROMPT_REPLY_S = 0.02
 
 _PING = encode(Ping())
 _NO_HELLO = Hello(0, "node", "")
@@ -52,15 +55,14 @@ class Remote:
             down (client/core/session.py) or they were replaced.
         disk_id: identifies the node's data, according to the topology.
         hello: its last handshake message.
-        searches: whether the node supports vector search.
-        filters: whether it supports the whole filter language, listing and paging.
-        filters_match_lists: whether its equality and membership filters look at the elements of a list.
-        keywords: whether it supports keyword search.
+        searches, filters, filters_match_lists, keywords: as in `Hello`.
         heard: the approximate time at which the node last sent or received part of a message.
         transfers: how long its links have been busy with slow messages.
-        silent: whether the node has outstanding requests and has stopped responding (client/batching/dispatcher.py).
+        health: changed only by `ClusterView.note`.
         busy_until: until when its silence means that it is busy (client/cluster/liveness.py).
         hlc: the node's hybrid logical clock in its last consensus reply; 0 if unknown.
+        wall: its wall clock, by which it expires records, as a function of this machine's `Clock.boottime`.
+        uptime: its boot clock, on which requests state their deadlines, likewise.
     """
 
     def __init__(self, node_id: str, address: str) -> None:
@@ -72,10 +74,12 @@ class Remote:
         self.hello = _NO_HELLO
         self.heard = self._asked = 0.0
         self.transfers = TransferTime()
-        self.silent = self.searches = self.filters = self.filters_match_lists = self.keywords = False
+        self.health = SERVING
+        self.searches = self.filters = self.filters_match_lists = self.keywords = False
         self.busy_until = 0.0
         self.hlc = 0
-        self._boottime = self._version = self._wall = (0, 0.0)
+        self.wall, self.uptime = ClockEstimate(), ClockEstimate()
+        self._boottime = self._version = (0, 0.0)
 
     @property
     def run_id(self) -> str:
@@ -141,8 +145,10 @@ class Remote:
         """Returns whether `boottime_us` may be well behind the node's clock, because the reading is old."""
         return now - self._boottime[1] > BLURRED_S
 
-    def set_version(self, hlc: int, now: float) -> None:
-        """Stores a recent reading of the node's hybrid logical clock, for the versions of direct puts."""
+    def set_version(self, hlc: int, sent: float, now: float) -> None:
+        """Stores a reading of the node's hybrid logical clock from the reply to a request of the time `sent`."""
+        if now - sent > PROMPT_REPLY_S:  # It may have lain unread, so keep the estimate as far as it can be right.
+            hlc = max(hlc, min(self.version_at(now), hlc + int((now - sent) * HLC_PER_S)))
         self._version = (hlc, now)  # One assignment: threads may read it (client/sync/fast_path.py).
 
     def version_at(self, now: float) -> int:
@@ -150,13 +156,6 @@ class Remote:
         known, read_at = self._version
         return known and known + int((now - read_at) * HLC_PER_S)
 
-    def set_wall_ms(self, wall_ms: int, boottime: float) -> None:
-        """Stores a recent reading of the node's wall clock, by which it expires records. `boottime` is this machine's
-        boot clock, which keeps running during a suspend."""
-        self._wall = (wall_ms, boottime)
-
     def wall_ms_at(self, boottime: float) -> int:
-        """Estimates the node's wall clock, by which it expires records; 0 if unknown. The node's versions may be far
-        ahead of this clock."""
-        known, read_at = self._wall
-        return known and known + int((boottime - read_at) * 1000)
+        """Returns a time that the node's wall clock has reached; 0 if unknown. Its versions may be far ahead."""
+        return int(1000 * self.wall.bounds(boottime)[0])

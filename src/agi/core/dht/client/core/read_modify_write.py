@@ -16,17 +16,19 @@ import asyncio
 import contextvars
 import math
 import random
+import secrets
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from datetime import timedelta
 from typing import NamedTuple, TypeAlias
 
-from agi.core.dht.client.batching.state_machine import MAYBE, WAKE_S
-from agi.core.dht.client.ticker import STALL_S
+from agi.core.dht.client.batching.state_machine import MAYBE
+from agi.core.dht.client.timing import STALL_S, WAKE_S
 from agi.core.dht.errors import OutcomeUnknown, Overloaded, TimedOut, VersionConflict, from_wire
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
+from agi.core.dht.protocol.registers.consensus import IF_EQUALS
 from agi.core.dht.protocol.registers.fair_queue import BACK_MAX_S
-from agi.core.dht.protocol.wire.messages import OpResult
+from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.types import VALUE_BYTES_MAX, check_value
 
@@ -141,8 +143,8 @@ class Updates:
         read: returns the key's record, reflecting all acknowledged writes. It takes a timeout, and whether this client
             is first in the key's wait queue. If so, the read gives up that place, so that other clients do not wait for
             a write.
-        write: stores a value, or deletes the key for None. It takes the value, its TTL, the expected version (0 for
-            absent) and a timeout.
+        write: starts to store a value, or to delete the key for None, and returns the operation with its future
+            result. It takes the value, its TTL, the expected version (0 for absent) and a timeout.
         on_idle: called when no update is pending any more.
         traced: whether reads and writes get spans (client/tracing.py).
     """
@@ -152,7 +154,7 @@ class Updates:
         key: bytes,
         memory: RecentValues,
         read: Callable[[float, bool], Awaitable[bytes | None]],
-        write: Callable[[bytes | None, float | timedelta | None, int, float], Awaitable[OpResult]],
+        write: Callable[[bytes | None, float | timedelta | None, int, float], tuple[Op, Awaitable[OpResult]]],
         clock: Clock,
         rng: random.Random,
         on_idle: Callable[[], object],
@@ -169,6 +171,7 @@ class Updates:
         self._next_until = -math.inf
         """Until this time, this client is first in the key's wait queue."""
         self._waiting: deque[_Update] = deque()
+        self._in_flight: Op | None = None
         self._task = asyncio.get_running_loop().create_task(self._work())
 
     async def run(self, change: Change, ttl_seconds: float | timedelta | None, seconds: float) -> bytes | None:
@@ -201,7 +204,8 @@ class Updates:
                 async with asyncio.timeout(2 * WAKE_S):  # This process stalled, so allow a grace period.
                     await asyncio.shield(ended)
         finally:
-            ended.cancel()
+            if ended.cancel() and update.writes and self._in_flight is not None:
+                _withdraw(self._in_flight)
 
     async def _work(self) -> None:
         try:
@@ -232,11 +236,12 @@ class Updates:
             return
         error: Exception | None
         try:
-            result = await self._write(after, _ttl_after(writers), version, timeout)
+            self._in_flight, written = self._write(after, _ttl_after(writers), version, timeout)
+            result = await written
             error = None if result.error is None else from_wire(*result.error)
         except Exception as failure:  # noqa: BLE001  # Re-raised in every caller that shares the write.
             error = failure
-        self._next_until = -math.inf
+        self._next_until, self._in_flight = -math.inf, None
         if error is None:
             for update in taken:
                 update.end()
@@ -304,6 +309,12 @@ class Updates:
         for update in reversed(taken):
             update.writes, update.conflict = False, conflict or update.conflict
             self._waiting.appendleft(update)
+
+
+def _withdraw(op: Op) -> None:
+    """Keeps further attempts of a write from taking effect, because one of its callers has given up. They still learn
+    whether an earlier one did (R4). If not, they report a conflict, and the other callers' updates run again."""
+    op.condition, op.expected, op.value = IF_EQUALS, secrets.token_bytes(16), b""
 
 
 def _ttl_after(writers: list[_Update]) -> float | timedelta | None:

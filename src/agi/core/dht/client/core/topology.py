@@ -154,14 +154,17 @@ class TopologyTracker:
             self._session.dialer.drop_seeds()
 
     async def _poll(self, node: Remote) -> None:
-        report = self._reports.packed_for(node.node_id, self._is_up)
+        report, sent = self._reports.packed_for(node.node_id, self._is_up), self._clock.boottime()
         answer = await self._session.requests.query(
             node.links[0], node.node_id, "topology", report, QUERY_TIMEOUT_S, self._etag
         )
         self._reports.answered(node.node_id, answer.pop("calls_counted", 0))
-        node.set_version(answer["hlc"], self._clock.monotonic())
+        now, boottime = self._clock.monotonic(), self._clock.boottime()
+        node.set_version(answer["hlc"], now - (boottime - sent), now)
         wall_ms = answer.get("kept_ms") or physical_ms(answer["hlc"])  # Older nodes omit it.
-        node.set_wall_ms(wall_ms, self._clock.boottime())
+        node.wall.observe(wall_ms / 1000, boottime - sent, boottime)
+        if boottime_us := answer.pop("boottime_us", 0):
+            node.uptime.observe(boottime_us / 1e6, boottime - sent, boottime)
         self._cluster.polled_hlc = answer["hlc"]
         if "members" in answer:
             self.adopt(answer)

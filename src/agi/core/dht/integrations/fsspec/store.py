@@ -15,7 +15,6 @@ import os
 import posixpath
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
-from dataclasses import replace
 from datetime import UTC, datetime
 from operator import itemgetter
 from typing import Any, TypeAlias, TypeVar
@@ -40,7 +39,7 @@ from agi.core.dht.parts.large import is_collectable, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.runtime.tasks import all_of
-from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, Entry
+from agi.core.dht.types import KEY_BYTES_MAX, SCAN_LIMIT_MAX, Consistency, Entry
 
 T = TypeVar("T")
 Expiry: TypeAlias = float | datetime | None
@@ -195,8 +194,8 @@ class FileStore(KeepsValues):
             return self._dht.open_writer(key, ttl_seconds=expiry, if_absent=version == 0, if_version=version or None)
         expires_ms = round(expiry.timestamp() * 1000)
         left_s = max(1, expires_ms - core_of(self._dht).time.expiry_ms()) / 1000
-        terms = LargeValues(self._dht).write_terms(key, left_s, None, version)
-        return ValueWriter(self._dht, key, replace(terms, expires_ms=expires_ms, allows_plain_put=True))
+        terms = LargeValues(self._dht).write_terms(key, left_s, None)
+        return ValueWriter(self._dht, key, terms.replace(version=version, expires_ms=expires_ms, allows_plain_put=True))
 
     async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> None:
         """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
@@ -226,7 +225,9 @@ class FileStore(KeepsValues):
                 if is_collectable(key):
                     await client.delete(key, if_version=version, timeout=timeout)
                 else:
-                    await ChunkStore(client, timeout).replace(key, None, "", WriteTerms(0, timeout, version))
+                    await ChunkStore(client, timeout).replace(
+                        key, None, "", WriteTerms(Consistency.QUORUM, timeout, version=version)
+                    )
 
         await self._keys.call_with_retries(attempt)
 

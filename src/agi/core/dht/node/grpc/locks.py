@@ -32,7 +32,6 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.locks.acquisition import (
-    STEP_S_MAX,
     WAIT_S_MAX,
     Acquisition,
     Grant,
@@ -288,7 +287,7 @@ class LockCall:
 
     @property
     def _step_s(self) -> float:
-        return min(STEP_S_MAX, self._call.timeout_ms / 1000)
+        return self._call.timeout_ms / 1000
 
     def _lease(self, grant: Grant, lease_ms: int) -> pb.LockLease:
         """Builds the response for a granted lock. The caller counts `held_ms` on its own clock from when it sent the

@@ -19,9 +19,11 @@ from agi.core.dht.errors import (
     InvalidRequest,
     InvalidTTL,
     OutcomeUnknown,
+    Reason,
     StorageError,
     Unavailable,
     from_wire,
+    reason_of,
 )
 from agi.core.dht.node.grpc.receipts import Claim
 from agi.core.dht.observability.tracing import Parent
@@ -39,7 +41,6 @@ from agi.core.dht.protocol.registers.consensus import (
     PUT,
     REMOVE,
     TOUCH,
-    is_forgotten,
 )
 from agi.core.dht.protocol.wire.messages import KeyError_, Op, OpResult, UpdateReply, WireError
 from agi.core.dht.runtime.transfer_window import TransferWindow
@@ -231,7 +232,7 @@ def error_to_report(error: DHTError, *, wrote: bool, resent: bool, repeatable: b
     earlier attempts may have succeeded.
     """
     if isinstance(error, OutcomeUnknown):
-        return error, repeatable and not is_forgotten(error)
+        return error, repeatable and reason_of(error) is not Reason.OUTCOME_FORGOTTEN
     if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
         cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
         what = f"{cause}; an earlier step or attempt may have taken effect"
@@ -308,6 +309,7 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
     elif isinstance(request, pb.TouchRequest):
         op.kind = TOUCH
     elif isinstance(request, pb.PutRequest | pb.DeleteRequest):
+        op.needs_all = level_of(request.consistency) == Consistency.ALL
         if request.HasField("if_version"):
             op.condition, op.version = IF_VERSION, request.if_version
         if isinstance(request, pb.PutRequest):

@@ -46,8 +46,6 @@ GROUP = 4
 """The number of chunks that a stream reads or stores at a time."""
 IDLE_S = 60.0
 """How long a caller may take to send or accept a message."""
-STEP_S = 15.0
-"""The maximum timeout of one read or write, however distant the call's deadline is."""
 WORK_RENEWAL_S = 900.0
 """How often an upload renews its work record. Python clients consider the record abandoned after an hour."""
 UPLOAD_LEASE_MS = 2_700_000
@@ -75,7 +73,7 @@ async def put_stream(gateway: Gateway, message: Update, call: ServiceCall) -> pb
     async def commit(content: bytes) -> int:
         now = gateway.new_call(call.request, call.context)  # Recompute the timeouts after the upload.
         call.stage = Stage.WRITING
-        message.timeout_ms = call.timeout_ms = min(now.timeout_ms, int(STEP_S * 1000))
+        message.timeout_ms = call.timeout_ms = now.timeout_ms
         call.budget_s = now.budget_s
         if not call.request.idempotency_key:
             return (await write(content)).version
@@ -89,7 +87,7 @@ async def put_stream(gateway: Gateway, message: Update, call: ServiceCall) -> pb
 async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None) -> None:
     """Streams the requested byte range of a key's value, reading its chunks if `record` is a manifest."""
     request: pb.GetStreamRequest = call.request
-    key, call.timeout_ms = request.key, min(call.timeout_ms, int(STEP_S * 1000))
+    key = request.key
     read = parts_reader(node, call)
     head = None if record is None or key.startswith(large.CHUNK_PREFIX) else large.head_of(record[HEADER:])
     if head is None:  # A Redis collection can only be reassembled whole, so Get's size limit applies.
@@ -129,7 +127,7 @@ async def _send(call: ServiceCall, response: pb.GetStreamResponse) -> None:
 
 
 async def _record(node: ClusterNode, call: ServiceCall, key: str) -> bytes | None:
-    message = Get(0, Consistency.LINEARIZABLE, min(call.timeout_ms, int(STEP_S * 1000)), [key.encode()])
+    message = Get(0, Consistency.LINEARIZABLE, call.timeout_ms, [key.encode()])
     reply: GetReply = await replied(node.ready_coordinator().get, message, call.trace)
     return reply.records[0]
 
@@ -186,7 +184,7 @@ class Upload:
     def __init__(self, node: ClusterNode, call: ServiceCall, op: Op) -> None:
         self._node, self._call, self._op = node, call, op
         self._key: str = call.request.key
-        self._step_s = min(STEP_S, call.timeout_ms / 1000)
+        self._step_s = call.timeout_ms / 1000
         self._store = NodeQueueStore(node, self._step_s)
         self._expires = node.clock.monotonic() + op.ttl_ms / 1000 if op.ttl_ms else None
         self._head = LargeHead(0, CHUNK_BYTES)
@@ -264,7 +262,8 @@ class Upload:
         async with self._call.uploads.reserve_bytes(len(data), self._step_s):
             ttl_s = None if self._expires is None else min(TTL_MS_MAX / 1000, self._left_s() + OUTLIVE_S)
             named = dict(zip(self._head.chunk_names(self._key, head.size), chunks, strict=True))
-            await self._store.put(named if head.size else named | large.owner_records(self._key, head.id), ttl_s)
+            level = Consistency.ALL if self._op.needs_all else Consistency.QUORUM
+            await self._store.put(named if head.size else named | large.owner_records(self._key, head.id), ttl_s, level)
 
     @property
     def _work(self) -> str:
@@ -287,7 +286,7 @@ class Upload:
             op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
             op.version, self._renew_at = hlc_of(record), now + WORK_RENEWAL_S
             with contextlib.suppress(VersionConflict):
-                return decided(await self._node.ready_coordinator().proposer.operate(op, STEP_S)).version
+                return decided(await self._node.ready_coordinator().proposer.operate(op, self._step_s)).version
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")
 
     async def _delete_unused_chunks(self, old: LargeHead | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 from typing import Any
 
@@ -123,6 +124,9 @@ class ClientRequests:
             raise self._node.not_ready()
         if refused and (coordinator.never_had(*name) if request.retry else not coordinator.knows(*name)):
             raise self._node.not_ready()
+        if request.deadline_us:  # The request may have been waiting while this process was paused.
+            left_s = request.deadline_us / 1e6 + link.slow_transfer_s - self._node.clock.boottime()
+            request.timeout_ms = min(request.timeout_ms, math.floor(left_s * 1000))
         if isinstance(request, Update):
             trace, reply = self._begin_trace(session, request, partial(session.send, link))
             for op in request.ops if request.trace else ():

@@ -176,7 +176,8 @@ class Queries:
             self._etag_of, self._etag_until = node.topology, now + ETAG_S
             if request.etag != self._etag:
                 return {**whole, **counted, "etag": self._etag}
-        return {"hlc": node.replica.hlc(), "kept_ms": node.clock.wall_ms(), **counted}
+        boottime_us = int(node.clock.boottime() * 1e6)
+        return {"hlc": node.replica.hlc(), "kept_ms": node.clock.wall_ms(), "boottime_us": boottime_us, **counted}
 
     def _count(self, session: PeerSession, packed: bytes) -> int:
         """Adds a client's call counts and latencies to this node's metrics, unless they have been added before. Clients

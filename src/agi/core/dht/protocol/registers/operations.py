@@ -55,10 +55,10 @@ def apply(
     `tick` returns a version above its argument. A TTL counts from `now_ms + uncertainty_ms`, the latest that the true
     time may be; an absolute expiry time is used unchanged.
 
-    A failed operation changes nothing, unless another coordinator received it first. The refusal is then recorded,
+    A failed operation leaves the value alone. If another coordinator received it first, the refusal is recorded,
     because that coordinator might otherwise apply the operation once its condition is true again. So is a write that
-    finds no value to change. A fenced operation raises the key's fence, and with it the version, even if the value is
-    unchanged.
+    finds no value to change. A fenced operation raises the key's fence even if its condition fails, because its caller
+    has learned something about the value (L3).
     """
     if state.link is not None and op.kind not in KINDS_ALLOWED_IN_DOUBT:
         violated("X20", f"an operation must wait while its key is in doubt; got one of kind {op.kind}")
@@ -68,7 +68,7 @@ def apply(
     if op.tx is not None:
         return apply_step(op, op.tx, state, now_ms, tick, lives_from_ms, floor)
 
-    result_record = None
+    result_record, fence = None, state.fence
     try:
         if _is_past_deadline(op, now_ms):
             raise past_deadline_error()
@@ -79,7 +79,7 @@ def apply(
             op = replace(op, kind=EDIT, value=value)
         after, number = _changed(op, state, now_ms, lives_from_ms)
     except DHTError as error:
-        return _refused(op, key, state, now_ms, tick, error)
+        return _refused(op, key, _with_fence(state, fence, now_ms), now_ms, tick, error)
     if after is None:
         return _complete_without_change(op, key, state, now_ms, tick, fence)
 
@@ -127,15 +127,19 @@ def _refused(
     return state, result
 
 
+def _with_fence(state: State, fence: KeyFence | None, now_ms: int) -> State:
+    if fence == state.fence:
+        return state
+    # A tombstone's age counts from the last update of its fence.
+    return replace(state, fence=fence, created_ms=now_ms if state.value is None else state.created_ms)
+
+
 def _complete_without_change(
     op: Op, key: bytes, state: State, now_ms: int, tick: Callable[[int], int], fence: KeyFence | None
 ) -> tuple[State, OpResult]:
     """Completes a read, or a write that found no value to change."""
     record = plain_of(key, state)
-    if fence != state.fence:
-        # A tombstone's age counts from the last update of its fence.
-        created_ms = now_ms if state.value is None else state.created_ms
-        state = replace(state, fence=fence, created_ms=created_ms)
+    state = _with_fence(state, fence, now_ms)
     if _is_retried_write(op):
         applied = Done(op.name, tick(highest_version(op, state)), 0)
         state = replace(state, done=append_to_history(state, applied), created_ms=now_ms)

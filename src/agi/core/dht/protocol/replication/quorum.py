@@ -35,8 +35,9 @@ from agi.core.dht.protocol.registers.consensus import is_register
 
 NOT_STORED = frozenset(kind.code for kind in (AccessDenied, ClockSkew, NotReady, Overloaded, StaleEpoch, StorageFull))
 """Error codes which prove that the replica did not store the write (D3)."""
-SUPERSEDED = "the key already has a newer value"
-"""The error text by which a client recognizes that the versions which it gave a write were too low."""
+TIE_S = 0.05
+"""If the first replies disagree about a write being superseded, the others get this much longer, or as long again as
+those took. They may save a rewrite, but they may also hang."""
 SPLIT_REQUEST_BYTES_MIN = 16 * 1024
 """If a replica has no room for a request smaller than this, it is simply full, so splitting the request cannot help."""
 
@@ -84,6 +85,11 @@ class WriteQuorum:
     def complete(self) -> bool:
         """Whether every replica has answered or failed."""
         return self.acks + self.failures >= self.replicas
+
+    @property
+    def has_enough_replies(self) -> bool:
+        """Whether a quorum has replied. If `step` has no outcome yet, it is waiting for a tie to be broken."""
+        return self.acks >= self.needed
 
     def absent(self, replica: str) -> None:
         """Counts a replica as failed because the write was never sent to it."""
@@ -197,6 +203,10 @@ class JointWriteQuorum(WriteQuorum):
     def cannot_succeed(self) -> bool:
         return any(half.cannot_succeed for _, half in self._halves)
 
+    @property
+    def has_enough_replies(self) -> bool:
+        return all(half.has_enough_replies for _, half in self._halves)
+
     def add_ack(self, replica: str, superseded: list[tuple[int, int]] | None) -> None:
         WriteQuorum.add_ack(self, replica, superseded)
         for names, half in self._halves:
@@ -213,7 +223,7 @@ class JointWriteQuorum(WriteQuorum):
         halves = [half for _, half in self._halves]
         if self.cannot_succeed:
             return None if self._may_be_unstored() else self.shortfall("too few replicas")
-        if any(half.acks < half.needed for half in halves):
+        if not self.has_enough_replies:
             return None
         again: set[int] = set()
         waiting: set[int] = set()

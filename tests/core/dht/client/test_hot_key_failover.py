@@ -1,4 +1,4 @@
-"""Operations on a busy key fail over from a stalled coordinator, which alone can then tell their outcome."""
+"""Operations on a busy key fail over from a stalled coordinator, after they have left the key's stored history."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ import asyncio
 import pytest
 from cluster import LOST, Cluster
 
-from agi.core.dht.errors import ClientClosed, OutcomeUnknown, VersionConflict
+from agi.core.dht.errors import OutcomeUnknown, VersionConflict
 from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import Update
-from agi.core.dht.transport.base import IDLE_TIMEOUT_S
 from agi.core.dht.types import LOCK_PREFIX
 
 STALL_S = 2.0
@@ -42,7 +42,6 @@ async def test_each_operation_of_a_batch_takes_effect_once(direction):
         total = 1101 + 2 * WINDOW
         assert await calls == ([5, 101, 1101] if direction == "reply" else [5, total - 1000, total])
         assert await other.incr("hot", 0) == total and await other.incr("cold", 0) == 5
-        assert not client._core.live().dispatcher._late_replies._attempts
 
 
 @pytest.mark.parametrize("direction", ["request", "reply"])
@@ -56,30 +55,15 @@ async def test_a_conditional_write_gets_its_true_result(direction):
         assert await other.incr("hot", 0) == 2 * WINDOW + (1 if direction == "request" else 100)
 
 
-@pytest.mark.parametrize(("timeout", "waits_s"), [(1.25, 1.25), (20.0, IDLE_TIMEOUT_S)])
-async def test_the_wait_ends_at_the_deadline_or_with_the_links(timeout, waits_s):
-    now, retries = asyncio.get_running_loop().time, []
+async def test_the_outcome_is_unknown_if_no_node_has_the_lineage(monkeypatch):
+    monkeypatch.setattr(Lineage, "note", lambda *_: None)
     async with Cluster(3) as cluster:
         client, other = await stalled(cluster, "reply", LOST)
-        cluster.rule(lambda src, dst, m: retries.append(m) if type(m) is Update and m.ops[0].retry else None)
-        began, call = now(), asyncio.ensure_future(client.incr("hot", timeout=timeout))
+        call = asyncio.ensure_future(client.incr("hot"))
         await displace(other)
         with pytest.raises(OutcomeUnknown, match="hidden its result"):
             await call
-        assert now() - began == pytest.approx(waits_s, rel=0.3)
-        assert len(retries) == 1, "further retries would only compete with the key's coordinator"
-
-
-async def test_closing_the_client_ends_the_wait():
-    async with Cluster(3) as cluster:
-        client, other = await stalled(cluster, "reply")
-        call = asyncio.ensure_future(client.incr("hot"))
-        await displace(other)
-        await asyncio.sleep(STALL_S / 2)
-        assert client._core.live().dispatcher._late_replies.waiting
-        await client.close()
-        with pytest.raises(ClientClosed):
-            await call
+        assert await other.incr("hot", 0) == 2 + 2 * WINDOW
 
 
 async def test_a_lock_does_not_wait_for_the_first_coordinator():

@@ -1,0 +1,149 @@
+"""One cell of the matrix: a kind of call, a fault and a cluster size.
+
+The failing node is the first replica of the keys, so these are the worst keys and not average ones. Old clients have
+made some calls, and are calling at the moment of the failure. Each new client connects and makes one call, and both
+count as its pause. Half of the new clients start around the failure, and the others over the next seconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import zlib
+from collections import Counter
+from dataclasses import dataclass, field
+from functools import cache, partial
+
+from agi.core.dht.client import DHTClient
+from agi.core.dht.errors import BatchError, DHTError
+from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
+from agi.core.dht.testing.simulation import Simulation
+from lab.failover.calls import CONTENDED, COUNTERS, ITEMS, QUEUES, Caller
+from lab.healthy import healthy_cluster, in_new_process
+
+VICTIM, AFTER_S, GIVE_UP_S = "n1", 7.0, 40.0
+FAULTS = ("killed", "hung", "vanished", "restarted", "client-cut", "peer-cut")
+PAUSE_S, CONTENDED_PAUSE_S = 1.3, 3.0
+_CLIENTS = {"incr-hot": 32, "update-hot": 32, "chunked": 2}
+
+
+@dataclass
+class Cell:
+    row: str
+    calls: int = 0
+    pause_s: float = 0.0
+    errors: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def meets_goal(self) -> bool:
+        return not self.errors and self.pause_s <= (CONTENDED_PAUSE_S if self.row in CONTENDED else PAUSE_S)
+
+
+async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
+    host, nodes = cluster.sim.hosts[victim], set(cluster.scenario.nodes)
+    if fault == "killed":
+        host.kill(power_loss=False)
+    elif fault == "vanished":
+        host.kill(power_loss=True)
+        cluster.network.partition([victim])
+    elif fault == "hung":
+        host.pause()
+    elif fault == "restarted":
+        await host.spawn(cluster.running[victim].stop(10))
+        host.kill(power_loss=False)
+        await asyncio.sleep(1)
+        cluster.boot(victim)
+    else:
+        others = {"peer-cut": nodes - {victim}, "client-cut": cluster.sim.hosts.keys() - nodes}[fault]
+        cluster.network.block(pair for other in sorted(others) for pair in ((victim, other), (other, victim)))
+
+
+class _Run:
+    def __init__(self, cluster: SimCluster, row: str) -> None:
+        self._cluster, self._sim, self._row = cluster, cluster.sim, row
+        self._rng, self._ring = cluster.sim.stream("load"), cluster.running[VICTIM].ring
+        self._key_of = cache(self._find_key)
+        self._cell, self._at = Cell(row), 0.0
+
+    def _find_key(self, name: str, prefix: str) -> str:
+        def is_victims(key: bytes) -> bool:
+            assert self._ring is not None
+            return (
+                self._ring.replicas(key)[0] == VICTIM
+                if len(self._cluster.scenario.nodes) > 3
+                else zlib.crc32(key) % 3 == 0
+            )
+
+        return next(key for number in itertools.count() if is_victims((prefix + (key := f"{name}.{number}")).encode()))
+
+    async def run(self, fault: str) -> Cell:
+        start, sim, cell = partial(in_new_process, self._cluster), self._sim, self._cell
+        await asyncio.sleep(3)
+        await start("prepare", self._prepare)
+        self._at, half = sim.now + 2.5 + self._rng.random(), 2 if self._row == "chunked" else 12
+        background = start("background", self._serve)
+        times = [self._at - self._rng.uniform(0.003, 0.012) for _ in range(half)]
+        times += [self._at + 0.05 + AFTER_S * number / half for number in range(half)]
+        tasks = [start(f"old{n}", partial(self._old, f"old{n}")) for n in range(_CLIENTS.get(self._row, 6))]
+        tasks += [
+            start(f"new{n}", partial(self._new, f"new{n}", at), delay_s=at - sim.now) for n, at in enumerate(times)
+        ]
+        await asyncio.sleep(self._at - sim.now)
+        await fail(self._cluster, fault)
+        await asyncio.gather(*tasks)
+        background.cancel()
+        if self._row in COUNTERS and not cell.errors:
+            total = await start("total", lambda client: client.get(self._key_of("all", ""), timeout=30))
+            assert total == b"%d" % cell.calls, f"{cell.calls} increments must add up; got {total!r}"
+        assert not self._cluster.findings, self._cluster.findings
+        return cell
+
+    async def _measure(self, caller: Caller, began: float) -> None:
+        try:
+            await asyncio.wait_for(caller.call(self._sim.now), GIVE_UP_S)
+        except (DHTError, TimeoutError) as error:
+            self._cell.errors[repr(next(iter(error.failed.values())) if isinstance(error, BatchError) else error)] += 1
+        self._cell.calls += 1
+        if self._sim.now >= self._at:
+            self._cell.pause_s = max(self._cell.pause_s, self._sim.now - began)
+
+    async def _old(self, name: str, client: DHTClient) -> None:
+        sim, at, caller = self._sim, self._at, Caller(self._row, name, client, self._key_of)
+        is_large = self._row in ("chunked", "put-1MB")
+        for _ in range(2 if self._row == "chunked" else 6):
+            await self._measure(caller, sim.now)
+            await asyncio.sleep(0.06)
+        await asyncio.sleep(at - self._rng.uniform(0.002, 0.01 if is_large else 0.05) - sim.now)
+        while sim.now < at + AFTER_S:
+            await self._measure(caller, sim.now)
+            if sim.now > at + 0.02:
+                await asyncio.sleep(self._rng.uniform(0, 4 if is_large else 0.2 if sim.now < at + 1.5 else 1.5))
+
+    async def _new(self, name: str, began: float, client: DHTClient) -> None:
+        await self._measure(Caller(self._row, name, client, self._key_of), began)
+
+    async def _prepare(self, client: DHTClient) -> None:
+        await client.put_many({self._key_of("all", ""): b"0"} | {f"item:{number}": b"x" for number in range(ITEMS)})
+        if self._row == "search":
+            notes = await client.collection("notes:", dims=2)
+            for number in range(ITEMS):
+                await notes.put(str(number), [1, number], b"x")
+
+    async def _serve(self, client: DHTClient) -> None:
+        async def echo(body: bytes) -> bytes:
+            return body
+
+        async with asyncio.TaskGroup() as tasks:
+            for number in range(QUEUES if self._row == "job" else 0):
+                tasks.create_task(client.queue(f"jobs{number}").work(echo, concurrency=4))
+            while self._row == "watch":
+                tasks.create_task(client.put(self._key_of("all", ""), b"%f" % self._sim.now))
+                await asyncio.sleep(0.1)
+
+
+def measure(row: str, fault: str, nodes: int, seed: int) -> Cell:
+    async def main(sim: Simulation) -> Cell:
+        return await _Run(await healthy_cluster(sim, nodes, {"ring.virtual_nodes": 8}), row).run(fault)
+
+    with quiet_logs():
+        return run_simulation(main, seed=seed).value

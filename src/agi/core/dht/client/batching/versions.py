@@ -1,0 +1,75 @@
+"""Assigns versions to plain writes, so that a write is the same at every node that it is sent to.
+
+A version is the highest time that a majority of the given nodes have reached, by their last replies. Every earlier
+write was seen by a quorum, so it is usually lower, and otherwise the replicas say so (V2). Neither a single wrong clock
+nor the client's own has any effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from agi.core.dht.client.cluster.remote_node import Remote
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.runtime.clock import Clock
+
+APART_MS = 2500
+"""The maximum skew between replicas, and between their versions and wall clocks, at which the client computes a value's
+expiry time itself."""
+TTL_ERROR_MS, TTL_ERROR_SHARE = 50, 0.01
+"""It also has to know their wall clocks to within this time, or this share of the TTL."""
+
+
+class Stamp(msgspec.Struct, frozen=True, gc=False):
+    """What the client has assigned to a batch of plain writes: a version for each key, the id that breaks ties with
+    other writers, and the expiry time or 0."""
+
+    versions: list[int]
+    writer: int
+    expires_ms: int
+
+
+class Versions:
+    """The versions of one writer, for use by one thread at a time.
+
+    Attributes:
+        last: the highest version that it has assigned, or has been told to exceed.
+        sibling: the client's other writer. Its writes may still be in flight after their calls have ended, and must
+            lose to later ones.
+    """
+
+    def __init__(self, writer: int, clock: Clock) -> None:
+        self._writer = writer
+        self._clock = clock
+        self.last = 0
+        self.sibling = self
+
+    def stay_above(self, version: int) -> None:
+        self.last = max(self.last, version)
+
+    def jump_above(self, version: int) -> None:
+        """Like `stay_above`, for a version that other writers try to exceed too. All would pick the next one."""
+        self.stay_above(version + self._writer % 1024)
+
+    def stamp(self, nodes: Sequence[Remote], count: int, ttl_ms: int, now: float) -> Stamp | None:
+        """Returns None if the nodes' clocks are unknown, or not known well enough for a TTL. A coordinator then assigns
+        the versions."""
+        shown = sorted([node.version_at(now) for node in nodes])
+        if not shown[0]:
+            return None
+        first, expires_ms = max(shown[(len(shown) - 1) // 2], self.last + 1, self.sibling.last + 1), 0
+        if ttl_ms:
+            boottime = self._clock.boottime()
+            walls = [node.wall.bounds(boottime) for node in nodes]
+            wall_ms = int(1000 * max([high for _, high in walls]))
+            known_ms = max(physical_ms(max(first, shown[-1])), int(1000 * max(walls)[0]))
+            latest_ms = max(known_ms, wall_ms)  # The value may outlive its TTL, but never expires early.
+            if latest_ms - known_ms > max(TTL_ERROR_MS, TTL_ERROR_SHARE * ttl_ms):
+                return None
+            if latest_ms - min(physical_ms(shown[0]), wall_ms) > APART_MS:
+                return None
+            expires_ms = latest_ms + ttl_ms
+        self.last = first + count - 1
+        return Stamp(list(range(first, first + count)), self._writer, expires_ms)

@@ -1,0 +1,28 @@
+"""Estimates another machine's clock from readings that may have waited for any time to be sent or read."""
+
+from __future__ import annotations
+
+DRIFT = 1e-4
+"""The relative drift between two working clocks. A clock that drifts faster is corrected by its next reading."""
+RESOLUTION_S = 0.001
+
+
+class ClockEstimate:
+    """An interval that contains a node's clock, in seconds, as in Cristian's algorithm. Any thread may read it."""
+
+    def __init__(self) -> None:
+        self._known = (0.0, 0.0, 0.0)
+
+    def observe(self, reading: float, took_s: float, now: float) -> None:
+        """Adds a reading that was taken within the last `took_s` seconds. It narrows the interval, so a slow reply does
+        no harm. It replaces the interval if they contradict each other, because then a clock has been set."""
+        low, high = reading, reading + took_s + RESOLUTION_S
+        known_low, known_high = self.bounds(now)
+        if known_low <= high and low <= known_high:
+            low, high = max(low, known_low), min(high, known_high)
+        self._known = (low, high, now)
+
+    def bounds(self, now: float) -> tuple[float, float]:
+        """Returns the earliest and the latest that the clock may show, or zeros if it is unknown."""
+        low, high, at = self._known
+        return (low + (now - at) * (1 - DRIFT), high + (now - at) * (1 + DRIFT)) if low else (0.0, 0.0)

@@ -1,0 +1,91 @@
+"""Lets a replica answer a plain write that is sent again as it answered the first time (V5).
+
+By then the key may have a newer record, or the delete's own tombstone. Judged by those, a put that was already read and
+overwritten would be written again, and a delete would report that the key was absent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from agi.core.dht.protocol.formats.record import FLAGS, REGISTERED, TOMBSTONE, created_ms_of, hlc_of, pack
+from agi.core.dht.protocol.hlc import physical_ms
+from agi.core.dht.protocol.recent import RecentMap
+
+REMEMBERED_WRITES = 20_000
+"""A replica remembers at least this many replaced records and as many deletes, in up to 5 MiB together."""
+_ID_BYTES = 16
+"""A record begins with its version and writer, which identify a write of its key (V1)."""
+
+
+class RecentWrites:
+    """One replica's memory of plain writes.
+
+    Attributes:
+        is_only_replica: whether keys have no other replica, which could answer for this one after a crash.
+    """
+
+    def __init__(self) -> None:
+        self._replaced: RecentMap[int, bool] = RecentMap(REMEMBERED_WRITES)
+        self._deleted: RecentMap[int, bool] = RecentMap(REMEMBERED_WRITES)
+        self.is_only_replica = False
+
+    def forget_replaced(self) -> None:
+        """Call it when replica sets change, because an acknowledgement counts only for the set that gave it (T3)."""
+        self._replaced.clear()
+
+    def note_replaced(self, keys: Sequence[bytes], headers: Sequence[bytes | None]) -> None:
+        for index, header in enumerate(headers):
+            if header is not None and header[0] < 0x80:  # It is not a register.
+                self._replaced.add(hash(keys[index] + header[:_ID_BYTES]), True)
+
+    def still_superseded(
+        self,
+        superseded: list[tuple[int, int]],
+        keys: Sequence[bytes],
+        records: Sequence[bytes],
+        headers: Sequence[bytes | None],
+        *,
+        is_rewrite: bool,
+    ) -> list[tuple[int, int]]:
+        """Returns those of a batch's unstored records that need a higher version, each with the version to exceed.
+        A rewrite is above all writes that ended before its call began, so it may lose to any other (V2)."""
+        last_of_key, left = dict(zip(keys, records, strict=True)), []
+        for index, newer in superseded:
+            key, header = keys[index], headers[index]
+            if header is not None:
+                write, newer = last_of_key[key][:_ID_BYTES], max(newer, hlc_of(header))
+                was_stored = header.startswith(write) or self._replaced.get(hash(key + write))
+                if was_stored or (is_rewrite and newer < REGISTERED and hlc_of(header) > hlc_of(records[index])):
+                    continue
+            left.append((index, newer))
+        return left
+
+    def existed(
+        self,
+        live: list[int],
+        keys: Sequence[bytes],
+        tombstones: Sequence[bytes],
+        headers: Sequence[bytes | None],
+        to_store: dict[bytes, bytes],
+    ) -> list[int]:
+        """Returns the indexes of the keys that had a value when a delete first arrived. `live` have one now. A key's
+        only replica also notes the result in the tombstones `to_store`. Others cannot, as theirs must be identical."""
+        found = set(live)
+        for index, (key, tombstone, header) in enumerate(zip(keys, tombstones, headers, strict=True)):
+            write = tombstone[:_ID_BYTES]
+            if index in found:
+                self._deleted.add(hash(key + write), True)
+                if self.is_only_replica and to_store.get(key) is tombstone and tombstone[FLAGS] == TOMBSTONE:
+                    writer = int.from_bytes(write[8:])
+                    to_store[key] = pack(key, b"", hlc_of(tombstone), writer, _mark_of(tombstone), flags=TOMBSTONE)
+            elif self._deleted.get(hash(key + write)) or (
+                header is not None and header.startswith(write) and created_ms_of(header) == _mark_of(header)
+            ):
+                found.add(index)
+        return sorted(found)
+
+
+def _mark_of(tombstone: bytes) -> int:
+    """Returns the creation time that says that a tombstone replaced a value. No other is later than its version."""
+    return physical_ms(hlc_of(tombstone)) + 1
