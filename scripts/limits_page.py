@@ -206,7 +206,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 
 | resource | limit | when exceeded |
 |---|---|---|
-| Accepted links | half of the process's open files (it asks for {limits.OPEN_FILES:,}). Peers and `agi-dht status` have links beyond that | `Overloaded` |
+| Accepted links | half of the process's open files (it asks for {limits.OPEN_FILES:,}), and one per 64 KiB of its memory limit above 96 MiB, but at least 512. Peers and `agi-dht status` have links beyond that | `Overloaded` |
 | gRPC connections | {descriptors.DESCRIPTORS_PER_GRPC_CONNECTION} open files each, until they and the links use {descriptors.GRPC_BUDGET_FRACTION:.1%} of that half: {int(limits.OPEN_FILES // 2 * descriptors.GRPC_BUDGET_FRACTION // descriptors.DESCRIPTORS_PER_GRPC_CONNECTION):,} with the default | the connection is closed, and the node logs `link_refused` |
 | Time until a new native link sends its handshake | {base.HELLO_TIMEOUT_S:g} s | the link is closed |
 | Partial handshakes of all new links | {size(native.HELLOS_BYTES_MAX)} | the link is closed |

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import itertools
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
@@ -16,7 +16,9 @@ from lab.healthy import in_new_process
 EPISODES, EPISODE_S = 4, 3.0
 
 
-async def _under_faults(cluster: SimCluster, calls: list[Callable[[DHTClient], Awaitable[None]]], at_once: int) -> None:
+async def _under_faults(
+    cluster: SimCluster, calls: Sequence[Callable[[DHTClient], Awaitable[None]]], at_once: int
+) -> None:
     """Repeats each call in a process of its own, most often around the faults, of which `at_once` overlap."""
     sim, rng, nodes = cluster.sim, cluster.sim.stream("faults"), cluster.scenario.nodes
     first = sim.now + 1

@@ -161,7 +161,7 @@ def pod_of(nodes: dict[str, Any], number: int) -> list[dict[str, Any]]:
     for key in ("ports", "startupProbe", "livenessProbe", "readinessProbe"):  # podman would publish the ports
         container.pop(key)
     for variable in container["env"]:  # podman has no machines or their labels, and does not expand $(NAME)
-        if variable["name"] in ("DHT_NODE_ZONE", "DHT_NODE_RACK"):
+        if variable["name"] == "DHT_NODE_ZONE":
             del variable["valueFrom"]
             variable["value"] = ""
         elif "value" in variable:

@@ -33,12 +33,12 @@ def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, cou
         assert {*Counter(map(machines.get, chosen)).values()} == {count // len({*zones})}, chosen
 
 
-def test_the_machine_is_the_rack_unless_one_is_set() -> None:
+def test_a_pod_has_no_rack_unless_one_is_set() -> None:
     def racks(*options: str) -> list[object]:
         variables = pod_template(*options)["spec"]["containers"][0]["env"]
         return [each.get("value") or each["valueFrom"] for each in variables if each["name"] == "DHT_NODE_RACK"]
 
-    assert racks() == racks("--set", "settings=null") == [{"fieldRef": {"fieldPath": "spec.nodeName"}}]
+    assert racks() == racks("--set", "settings=null") == []
     assert racks("--set", "settings.DHT_NODE_RACK=r1") == ["r1"]
 
 
@@ -59,7 +59,7 @@ done
 
 
 def test_racks_move_no_data_of_an_existing_cluster(tmp_path: Path) -> None:
-    """The nodes get the environment of the earlier chart, then that of today's, and then a fifth pod joins."""
-    said = run_privately(tmp_path, "bash", "-ec", UPGRADE, "bash", "- - - -", "a a b c", f"a a b c {'d' * 253}")
+    """The nodes get the environment of the chart of 0.12, then that of today's, and then two more pods join."""
+    said = run_privately(tmp_path, "bash", "-ec", UPGRADE, "bash", f"a b {'c' * 253}", "- - -", "- - - - -")
     before, after, grown = ([each["replica_share"] for each in json.loads(ring)["nodes"]] for ring in said.splitlines())
     assert before == after and max(grown) < 1.3 * min(grown)

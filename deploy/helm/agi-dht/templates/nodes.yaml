@@ -91,10 +91,6 @@ spec:
             - {name: DHT_NODE_ADVERTISE, value: $(DHT_NODE_ID).{{ $domain }}:7000}
             # Kubernetes 1.35 and later set this label on pods. Without it the node has no zone.
             - {name: DHT_NODE_ZONE, valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}}
-            {{- if not (hasKey (.Values.settings | default dict) "DHT_NODE_RACK") }}
-            # A node keeps the rack with which it joined, so neither an upgrade nor rescheduling moves data.
-            - {name: DHT_NODE_RACK, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            {{- end }}
             - {name: DHT_PEERS, value: {{ join "," $seeds | quote }}}
             - {name: DHT_CLUSTER_NAME, value: {{ $name }}}
             {{- if .Values.certs }}

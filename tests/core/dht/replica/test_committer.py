@@ -85,5 +85,5 @@ async def test_write_during_a_sync_joins_the_next_group() -> None:
     committer = Committer(store, SystemClock(), Metrics())
     committer.commit({b"a": b"record"}, [b"a"], lambda error: None)
     await asyncio.sleep(0)
-    assert not committer.waiting, "the first group is being synced"
+    assert not committer._open.records, "the first group is being synced"
     assert await _told(committer, b"b") == [None]

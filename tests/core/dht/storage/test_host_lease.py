@@ -114,7 +114,8 @@ def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: S
         assert lease.is_lost
 
 
-def test_an_unreachable_lease_is_trusted_only_until_another_host_could_take_over(site: Site) -> None:
+@pytest.mark.parametrize("is_taken", [False, True])
+def test_an_unreachable_lease_is_in_doubt_until_its_file_is_back(site: Site, is_taken: bool) -> None:
     lease, failure = site.acquire("a"), OSError(errno.EIO, "Input/output error")
     with mock.patch.object(os, "utime", side_effect=failure):
         site.now += 2 * SILENT_S
@@ -123,10 +124,16 @@ def test_an_unreachable_lease_is_trusted_only_until_another_host_could_take_over
         mock.patch.object(host_lease, "open_shared", side_effect=failure),
         mock.patch.object(os, "utime", side_effect=failure),
     ):
-        site.now += SILENT_S - 0.1
-        assert not lease.is_lost
-        site.now += 0.2
-        assert lease.is_lost
+        assert not lease.is_in_doubt
+        site.now += 10 * SILENT_S
+        assert not lease.is_lost and lease.is_in_doubt
+        lease.stop_waiting()
+        with pytest.raises(OSError, match="cannot be read"):
+            lease.await_certainty()
+    if is_taken:
+        site.acquire("b")
+    lease.await_certainty()
+    assert lease.is_lost == is_taken and not lease.is_in_doubt
 
 
 def test_a_renewal_just_before_the_takeover_is_waited_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -531,7 +531,7 @@ async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
     rng, groups = random.Random(1), list[list[bytes]]()
 
     async def write(store: RocksStore, batch: RecordBatch) -> None:
-        await until(lambda: not store.is_making_room, "writes may continue")
+        await until(lambda: not store.defers_writes, "writes may continue")
         store.check_room(len(batch.inserts))
         await store.apply(batch)
 
@@ -544,7 +544,7 @@ async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
     async with opened(sudden_disk / "a", WalSync.GROUP) as store:
         deletions = [RecordBatch({key: rec(key, b"", hlc=9, flags=1) for key in keys}) for keys in groups]
         for batch in (*deletions, *(RecordBatch(purges=keys) for keys in groups)):
-            await until(lambda: not store.is_making_room, "writes may continue")
+            await until(lambda: not store.defers_writes, "writes may continue")
             await taken(store, batch)
         await until(lambda: not store.stuck(), "it takes values again")
         assert await all_by_key(store, 100) == []
@@ -739,8 +739,8 @@ async def test_writes_wait_for_an_overdue_flush_only_on_a_low_disk(
         await store._keeper.check()
         for key in (b"%d" % number for number in range(1200)):
             store.write(inserts({key: rec(key, bytes(4000))}))
-        assert store.is_making_room == is_low
-        await until(lambda: not store.is_making_room, "the flush")
+        assert store.defers_writes == is_low
+        await until(lambda: not store.defers_writes, "the flush")
         assert (wal_check.wal_bytes(tmp_path) < reserve_keeper.LOW_SPACE_WAL_BYTES_MAX) == is_low
 
 

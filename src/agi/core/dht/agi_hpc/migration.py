@@ -23,6 +23,7 @@ from agi.core.dht.agi_hpc.entries import NewEntry, copy_of
 from agi.core.dht.agi_hpc.storage_backends import StorageBackend
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import InvalidRequest, StorageError, VersionConflict
+from agi.core.dht.parts.reserved import is_internal
 from agi.core.dht.protocol.entry import DHTEntry
 from agi.core.dht.ring import HashRing, Node
 from agi.core.dht.runtime.clock import SystemClock
@@ -106,9 +107,11 @@ class ClusterBackend(StorageBackend):
         return sum([1 async for _ in self._client.iterate_keys("")])
 
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
+        """Yields the application's entries. Chunks, locks and queues work only in the cluster that has made them."""
         page: list[DHTEntry] = []
         async for entry in self._client.iterate(""):
-            page.append(copy_of(entry))
+            if not is_internal(entry.key, entry.value):
+                page.append(copy_of(entry))
             if len(page) == size:
                 yield page
                 page = []

@@ -76,7 +76,9 @@ class StorageBackend(abc.ABC):
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
         """Yields all entries in pages of up to `size`; entries may change in the meantime. This default implementation
         reads the whole store into memory."""
-        entries = await self.scan("", max(1, await self.count()))
+        limit = await self.count() + 1
+        while len(entries := await self.scan("", limit)) >= limit:  # Others have added entries since the count.
+            limit *= 2
         for first in range(0, len(entries), size):
             yield entries[first : first + size]
 

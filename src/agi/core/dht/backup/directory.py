@@ -27,6 +27,7 @@ from agi.core.dht.errors import UNREADABLE, FolderUnusable, InvalidRequest, Stor
 from agi.core.dht.protocol.wire.snapshots import FileName, ReplicaSets, SnapshotInfo
 from agi.core.dht.ring.topology import unpack
 from agi.core.dht.runtime.decoders import json_decoder
+from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 from agi.core.dht.storage.files import file_checksum, is_system_file
 
@@ -99,7 +100,7 @@ class BackupDirectory:
     """A backup directory, locked from `open` to `close`. Every method may raise StorageError kinds."""
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
-        self.path = Path(path).absolute()
+        self.path = expand_home(path).absolute()
         self._files, self._manifests = self.path / "files", self.path / "snapshots"
         self._lock = -1
         self._created: list[Path] = []

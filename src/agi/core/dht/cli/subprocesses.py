@@ -65,10 +65,12 @@ def run(
     grace_s: float,
     leader_first: Collection[int] = (),
     prepare: Callable[[], object] | None = None,
+    must_exit: Callable[[], bool] = bool,
 ) -> CommandResult:
     """Runs a command, forwarding this process's signals to the command's process group. The signals in
     `leader_first` go to the command alone, and reach the rest of its group only when it has exited. `prepare` runs in
-    the child before its exec, and must take no lock.
+    the child before its exec, and must take no lock. Once `must_exit` returns True, the group gets SIGTERM, unless it
+    has been told to exit already.
 
     The call returns only once the whole group has exited. The exception is a command that succeeds without having been
     signalled, whose remaining processes are left running as daemons. See `_drain` for when the rest of a group is
@@ -78,6 +80,12 @@ def run(
     call returns once the group is empty. Processes that have left the group are out of reach. Raises OSError.
     """
     group = _ProcessGroup(leader_first)
+
+    def poll() -> bool:
+        if not group.told_to_exit and must_exit() and not group.told_to_exit:  # A signal may arrive during the call.
+            signal.raise_signal(signal.SIGTERM)
+        return allowed()
+
     with group.forwarding_signals():
         # The command gets the descriptors that we inherited, such as that of `<(...)`. Our own are close-on-exec.
         child = subprocess.Popen(command, env=environment, process_group=0, close_fds=False, preexec_fn=prepare)
@@ -86,7 +94,7 @@ def run(
         try:
             group.begin(child.pid)
             terminal.open()
-            if _wait_while_allowed(child, terminal, allowed):
+            if _wait_while_allowed(child, terminal, poll):
                 terminal.close()  # So that Ctrl-C reaches us again.
                 group.send_withheld_signals()
                 exited = (child.returncode == 0 and not group.signalled) or _drain(group, child, allowed, grace_s)

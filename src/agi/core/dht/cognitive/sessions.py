@@ -11,6 +11,7 @@ Only the head has a TTL, so a session expires as a whole. The nodes then delete 
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
 from collections import Counter, OrderedDict
@@ -36,7 +37,7 @@ from agi.core.dht.cognitive.turns import (
     opened,
     unknown,
 )
-from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, VersionConflict
+from agi.core.dht.errors import AlreadyExists, DHTError, InvalidRequest, NotFound, TimedOut, VersionConflict
 from agi.core.dht.parts.sessions import HEAD_PREFIX, chunk_key, chunk_names, index, indexes, named
 from agi.core.dht.proto.dht_cognitive_pb2 import Session, Turn, TurnIds, Turns
 from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
@@ -197,7 +198,8 @@ class Sessions:
 
         async def attempt(timeout: float) -> bytes | None:
             nonlocal older, verified
-            while True:
+            until = asyncio.get_running_loop().time() + timeout
+            while asyncio.get_running_loop().time() < until:
                 try:
                     return await self._client.update(key, added, ttl_seconds=self._ttl, timeout=timeout)
                 except _NothingNew:
@@ -213,6 +215,7 @@ class Sessions:
                     current = await self._head(session_id)
                     if current is not None and _count_movable_turns(current):
                         await self._move(current)
+            raise TimedOut("timed out reading or moving the session's older turns; nothing was appended")
 
         with self._track_append(session_id):
             stored = await retry_until_known(attempt, timeout)
@@ -241,6 +244,8 @@ class Sessions:
             self._appending[session_id] -= 1
             if not self._appending[session_id]:
                 del self._appending[session_id]
+                if session_id in self._older:
+                    self._older[session_id].trim()
 
     async def turns(self, session_id: str, limit: int | None = None) -> list[Turn]:
         """Returns the newest `limit` turns of a conversation (default: all), oldest first. The newest 20 turns,

@@ -154,4 +154,4 @@ BOOLEAN = Kind("`true` or `false`", _boolean)
 LEVEL = Kind("`ONE`, `QUORUM`, `ALL` or `LINEARIZABLE`", _consistency)
 NODE_ID = text("up to 128 printable ASCII characters without spaces, or empty", r"[!-~]{0,128}")
 LABEL = text("up to 253 letters, digits, '.', '_' and '-', or empty", r"[A-Za-z0-9._-]{0,253}")
-"""As long as a DNS name, because the Helm chart uses a machine's name as the rack."""
+"""As long as a DNS name, so that a machine's name can be a rack."""

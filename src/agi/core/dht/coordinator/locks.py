@@ -195,7 +195,8 @@ class LockWaitQueues:
         def report(_: OpResult | None = None) -> None:
             state = self._state(request.key)
             age_ms = self._ages.age_ms(state) if state.version == request.version else None
-            deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0))
+            is_wanted = request.key in self._lines or bool(holder_of(state.value))
+            deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0, is_wanted=is_wanted))
 
         if request.key.startswith(LOCK_PREFIX) and self._state(request.key).version < request.version:
             self._run(Op(LOOK_NAME, request.key, LOOK), self._clock.monotonic() + LOCK_AGE_TIMEOUT_S, report)

@@ -336,7 +336,7 @@ class OneRoundCommits:
 
     def _propose(self, commit: _Commit) -> OpResult | None:
         """Checks the read set, and makes the records. Returns a result if the commit ends here."""
-        if commit.pending.answered:  # It was reported as timed out, so it must not take effect.
+        if commit.pending.answered or self._node.clock.monotonic() > commit.pending.deadline:  # Its caller has gone.
             return DECLINED
         clock, states = self._node.clock, {key: base.state for key, base in commit.bases.items()}
         now_ms, uncertainty_ms = clock.wall_ms(), clock.uncertainty_ms()

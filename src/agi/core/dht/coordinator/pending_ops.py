@@ -120,6 +120,7 @@ class KeyRounds:
         unlinked_transaction: the transaction whose link the proposal drops, or empty.
         borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
+        abandoned_s: how long the last abandoned round had run.
         began, last_arrival: when the current round began, and when an operation last arrived.
         backoff_timer: starts the next round. No other round begins while it is set.
         wait_queue: the clients that wait for their turn to update a contended key. Created on first use.
@@ -127,6 +128,7 @@ class KeyRounds:
     """
 
     __slots__ = (
+        "abandoned_s",
         "attempts",
         "backoff_timer",
         "began",
@@ -155,7 +157,7 @@ class KeyRounds:
         self.borrower: KeyBorrower | None = None
         self.round: Round | None = None
         self.attempts = 0
-        self.began = self.last_arrival = 0.0
+        self.abandoned_s = self.began = self.last_arrival = 0.0
         self.backoff_timer: asyncio.TimerHandle | None = None
         self.wait_queue: WaitQueue[PendingOp] | None = None
         self.wait_queue_timer: asyncio.TimerHandle | None = None

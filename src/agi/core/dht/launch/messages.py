@@ -7,6 +7,8 @@ import msgspec
 from agi.core.dht.runtime.working_directory import module_command
 from agi.core.dht.storage.directory_kinds import LAUNCHED_NODE_PREFIX
 
+TERMINATED = b'{"signal": "TERM"}'
+"""The line with which a member reports a SIGTERM. The launcher may be outside the job, and get none."""
 MEMBER = tuple(module_command("agi.core.dht.launch.member"))
 """The command that starts a member."""
 
@@ -86,12 +88,14 @@ class Members(msgspec.Struct):
     Attributes:
         certificates: the contents of the certificate files by name, if they were generated just for this launch.
         zones: the zones of the nodes that have one, by node id.
+        racks: the racks of a stored cluster's nodes. In a new cluster, a node's rack is its host.
     """
 
     cluster: str
     places: list[MemberPlace]
     certificates: dict[str, str] = {}
     zones: dict[str, str] = {}
+    racks: dict[str, str] = {}
 
 
 class NodeFailed(msgspec.Struct, tag="failed"):

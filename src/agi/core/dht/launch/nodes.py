@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import shlex
 import signal
@@ -25,8 +26,9 @@ import msgspec
 from agi.core.dht import system
 from agi.core.dht.config import is_loopback
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
+from agi.core.dht.launch import slurm
 from agi.core.dht.launch.hosts import LaunchPlan
-from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, Members, NodeFailed, node_id
+from agi.core.dht.launch.messages import TERMINATED, LaunchCommand, MemberPlace, Members, NodeFailed, node_id
 from agi.core.dht.launch.signals import shielding_children
 from agi.core.dht.launch.stored import StoredCluster, cluster_name
 from agi.core.dht.launch.supervisor import STOP_S
@@ -42,6 +44,7 @@ END_S = STOP_S + 5.0
 STOPPED_S = 5.0
 POLL_S = 0.5
 """How often to check whether a command that starts nodes, such as `srun` or `ssh`, has exited without output."""
+SIGNAL_WAIT_S, ASK_AGAIN_S = 2.0, 15.0
 CONNECT_MAX = 256
 """The maximum number of node addresses in AGI_DHT_CONNECT. Every task connects to one of them first, so they
 share that load."""
@@ -59,7 +62,10 @@ class LaunchedNodes:
     def __init__(self, places: LaunchPlan, order: LaunchCommand) -> None:
         self.members: list[MemberPlace] = []
         self._places = places
-        self._has_started_nodes = False
+        self._has_started_nodes = self._has_job_ended = False
+        self._unread, self._failed = b"", set[int]()
+        self._are_all_gone = False
+        self._ask_at = math.inf
         self._logs, self._is_open = order.logs, order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
@@ -110,9 +116,9 @@ class LaunchedNodes:
             if warning := self._stored.check_hosts(self.members):
                 sys.stderr.write(f"{warning}\n")
             certificates, zones = self._certificates(), self._stored.zones(self.members, self._places.zones)
-            self._has_started_nodes = True
+            racks, self._has_started_nodes = self._stored.racks(self.members), True
             for starter in self._starters:
-                _send(starter, Members(self.cluster, self.members, certificates, zones))
+                _send(starter, Members(self.cluster, self.members, certificates, zones, racks))
             names = [place.node_id for place in self.members]
             remaining = max(0.0, deadline - time.monotonic())
             set_plaintext_nodes(self.connect if self._is_open else "")
@@ -147,12 +153,30 @@ class LaunchedNodes:
         return [found[rank] for rank in sorted(found)]
 
     async def ended(self) -> None:
-        """Waits until all nodes have exited."""
-        left = {place.rank for place in self.members}
-        async with self._listening() as messages:
-            while left and (line := await messages.readline()):
-                with contextlib.suppress(msgspec.MsgspecError):  # The node writes to the same pipe.
-                    left.discard(json_decoder(NodeFailed)(line).rank)
+        """Waits until all nodes have exited, or their job has ended."""
+        while not (self.has_job_ended() or self._are_all_gone):  # noqa: ASYNC110  # Slurm must be polled too.
+            await asyncio.sleep(POLL_S)
+
+    def has_job_ended(self) -> bool:
+        """Whether the nodes' Slurm job has ended. Slurm is asked only after it has signalled them."""
+        for line in self._new_lines():
+            if line == TERMINATED:  # If this process is in the job, its own signal comes first.
+                self._ask_at = min(self._ask_at, time.monotonic() + SIGNAL_WAIT_S)
+            with contextlib.suppress(msgspec.MsgspecError):  # The node writes to the same pipe.
+                self._failed.add(json_decoder(NodeFailed)(line).rank)
+        self._are_all_gone |= len(self._failed) == len(self.members)
+        if time.monotonic() >= self._ask_at and not self._has_job_ended:
+            self._has_job_ended = slurm.has_ended(self._places.environment)
+            self._ask_at = time.monotonic() + ASK_AGAIN_S
+        return self._has_job_ended
+
+    def _new_lines(self) -> list[bytes]:
+        with contextlib.suppress(BlockingIOError):
+            os.set_blocking(self._read_fd, False)
+            self._unread += (data := os.read(self._read_fd, 1 << 16))
+            self._are_all_gone |= not data
+        *lines, self._unread = self._unread[-LINE_BYTES_MAX:].split(b"\n")
+        return lines
 
     def end(self) -> None:
         """Stops all nodes and waits for them to exit. If it is interrupted, it kills the commands that started them."""

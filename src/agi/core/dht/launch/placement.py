@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import math
+import re
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
@@ -31,6 +32,31 @@ def balanced_zones(hosts: Collection[str], switches: Mapping[str, str], replicas
     zones = {host: switches[host] for host in hosts}
     sizes = Counter(zones.values()).values()
     return zones if len(sizes) >= replicas and highest_load(sizes, replicas) <= TOLERATED_LOAD else {}
+
+
+def label_of(name: str) -> str:
+    return re.sub(r"[^A-Za-z0-9._-]", "_", name)[-64:]
+
+
+def grown(labels: Mapping[str, str], hosts: Mapping[str, str], replicas: int, *, prefers_new: bool) -> dict[str, str]:
+    """Extends the racks or zones of a stored cluster to all nodes in `hosts`. Both are by node id.
+
+    A node joins the other nodes of its host. New hosts either get labels of their own, or join the smallest ones. The
+    stored labels describe the hosts of an earlier launch, so an even load comes before the preference.
+    """
+
+    def plan(is_new: bool) -> dict[str, str]:
+        found, sizes = dict(labels), Counter(labels.values())
+        by_host = {host: labels[name] for name, host in hosts.items() if name in labels}
+        for name, host in hosts.items():
+            if name not in found:
+                own = label_of(f"{host}.{name}" if label_of(host) in sizes else host)
+                found[name] = by_host.setdefault(host, own if is_new else min(sizes, key=sizes.__getitem__))
+                sizes[found[name]] += 1
+        return found
+
+    plans = plan(prefers_new), plan(not prefers_new)
+    return min(plans, key=lambda each: max(TOLERATED_LOAD, highest_load(Counter(each.values()).values(), replicas)))
 
 
 def highest_load(sizes: Collection[int], replicas: int) -> float:

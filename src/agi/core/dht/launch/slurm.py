@@ -24,6 +24,7 @@ SRUN = (
     "--distribution=block",
 )  # fmt: skip
 QUERY_S = 5.0
+_ENDED = {"COMPLETING", "COMPLETED", "CANCELLED", "FAILED", "TIMEOUT", "PREEMPTED", "DEADLINE", "NODE_FAIL"}
 _SRUN_OPTIONS = re.compile(
     r"SRUN_\w+|SLURMD_DEBUG|SLURM_(?!(CLUSTER|CONF|HET|JOB|JWT|NNODES|NODE|PACK|SACK|SPANK|WORKING_CLUSTER))\w+"
 )
@@ -77,6 +78,14 @@ def switches(environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the leaf switch or block of each host, as far as the site has described its topology."""
     leaves = _LEAF.findall(_output(["scontrol", "show", "topology"], environ))
     return {host: name for name, hosts in leaves for host in expand(hosts)}
+
+
+def has_ended(environ: Mapping[str, str]) -> bool:
+    """Whether Slurm is ending this job. Returns False if it does not say."""
+    job = environ["SLURM_JOB_ID"]
+    own = {name: value for name, value in environ.items() if not name.startswith("SQUEUE_")}
+    found = _output(["squeue", "--noheader", "--states=all", "--format=%A %T", f"--jobs={job}"], own)
+    return any(f"{job} {state}" in found.splitlines() for state in _ENDED)  # It also lists the other jobs of an array.
 
 
 def _output(command: list[str], environ: Mapping[str, str]) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
 from operator import attrgetter
@@ -14,6 +13,7 @@ import xxhash
 from agi.core.dht.config import pairs_of
 from agi.core.dht.errors import ConfigError, FolderMismatch, StorageError
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, node_id
+from agi.core.dht.launch.placement import grown
 from agi.core.dht.replica.identity import stored_cluster
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import majority
@@ -51,19 +51,19 @@ class StoredCluster:
         return 0 if self._topology is None else len(self._topology.members)
 
     def zones(self, places: Sequence[MemberPlace], proposed: Mapping[str, str]) -> dict[str, str]:
-        """Returns the nodes' zones, by node id. Only a new cluster gets those that are `proposed` for its hosts. A
-        stored one keeps its own, and an additional host joins the smallest, because a new zone would draw too much
-        data."""
+        """Returns the nodes' zones, by node id. Only a new cluster gets those that are `proposed` for its hosts."""
         if self._topology is None:
             return {each.node_id: proposed[each.host] for each in places if each.host in proposed}
         zones = {each.node_id: each.zone for each in self._topology.members}
-        sizes = Counter(zones.values())
-        by_host = {each.host: zones[each.node_id] for each in places if each.node_id in zones}
-        for each in places:
-            if each.node_id not in zones:
-                zones[each.node_id] = by_host.setdefault(each.host, min(sizes, key=sizes.__getitem__))
-                sizes[zones[each.node_id]] += 1
+        zones = grown(zones, {each.node_id: each.host for each in places}, self._topology.factor, prefers_new=False)
         return {name: zone for name, zone in zones.items() if zone}
+
+    def racks(self, places: Sequence[MemberPlace]) -> dict[str, str]:
+        """Returns the racks of a stored cluster's nodes, by node id."""
+        if self._topology is None:
+            return {}
+        racks = {each.node_id: "" if each.has_host_label else each.rack for each in self._topology.members}
+        return grown(racks, {each.node_id: each.host for each in places}, self._topology.factor, prefers_new=True)
 
     def check_node_count(self, count: int) -> str:
         """Raises FolderMismatch if `count` nodes cannot serve all of the data. Returns a warning if they can, but are

@@ -3,11 +3,12 @@
 The general collector (node/orphan_gc.py) waits for hours, because it cannot tell an orphan from a part whose manifest
 is still to be written. This one takes only chunks that meet three conditions, and leaves the rest to it:
 
-    - They have no work record, which a writer keeps until it has stored the manifest (parts/large.py).
+    - They have no work record, which a writer keeps until it has stored the manifest (parts/large.py). A record that
+      has not been renewed for ABANDONED_MS is deleted first, unless its writer resumes during the grace period.
     - The key's value, read after the work record, does not reference them. The last such read is a consensus round,
       because a quorum read misses an unfinished write that may still take effect.
-    - The key was written or deleted after they were stored. That spares a copy of raw records, as from `agi-dht load`,
-      which has no work record and whose manifest may follow much later.
+    - The key was written or deleted after they were stored, or their upload was abandoned. That spares a copy of raw
+      records, as from `agi-dht load`, which has no work record and whose manifest may follow much later.
 
 Polling costs the write path nothing, and finds orphans whichever client, port or version has caused them.
 """
@@ -27,8 +28,9 @@ import xxhash
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.sweep import ReadKeys, Sweep
-from agi.core.dht.parts.large import CHUNK_PREFIX, CHUNKS, MARK, head_of
+from agi.core.dht.parts.large import ABANDONED_MS, CHUNK_PREFIX, CHUNKS, MARK, head_of
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of, is_live
+from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.replica.chores import Chore
 from agi.core.dht.runtime.tasks import all_of
 
@@ -116,7 +118,7 @@ class ChunkCollector(Sweep):
         for first in range(0, len(led), READ_KEYS):
             began, some = clock.monotonic(), led[first : first + READ_KEYS]
             try:
-                orphans = await self._find_orphans(some, self._read)
+                orphans = await self._find_orphans(some, is_final=False)
                 self._searched_s += clock.monotonic() - began
                 for chunks, version in orphans:
                     await self._collect(chunks, version)
@@ -141,9 +143,10 @@ class ChunkCollector(Sweep):
             if abs(now_ms - since_ms) >= GRACE_S * 1000:
                 await self._delete_older_chunks(list(filter(self._node.leads, chunks)), version)
 
-    async def _find_orphans(self, values: list[list[bytes]], read_heads: ReadKeys) -> list[tuple[list[bytes], int]]:
+    async def _find_orphans(self, values: list[list[bytes]], *, is_final: bool) -> list[tuple[list[bytes], int]]:
         """Returns the values that have neither a running writer nor a manifest. Each of `values` is a list of chunk
-        keys, and is returned with the version of the user key that it belonged to, or 0."""
+        keys, and is returned with a version below which its chunks are orphans, or 0. Only a result that
+        `is_final` permits their deletion."""
         assert CHUNKS.kept_by is not None
         owners = {
             CHUNKS.kept_by(chunk): (key, chunks)
@@ -151,8 +154,15 @@ class ChunkCollector(Sweep):
             if (key := CHUNKS.head(chunk := chunks[0].decode(errors="replace"))) is not None
         }
         now_ms = self._node.clock.wall_ms()
-        finished = [work for work, record in (await self._read(list(owners))).items() if not is_live(record, now_ms)]
-        records = await read_heads([owners[work][0] for work in finished])
+        finished: dict[str, int] = {}  # The version that the writer's chunks are below, if it is known.
+        for work, record in (await self._read(list(owners))).items():
+            if record is None or not is_live(record, now_ms):
+                finished[work] = hlc_of(record) if record else 0
+            elif now_ms - physical_ms(hlc_of(record)) > ABANDONED_MS and (
+                not is_final or await self._revoke(work, record)
+            ):
+                finished[work] = hlc_of(record) + (ABANDONED_MS << 16)
+        records = await (self._decide if is_final else self._read)([owners[work][0] for work in finished])
         orphans = []
         for work in finished:
             key, chunks = owners[work]
@@ -160,8 +170,13 @@ class ChunkCollector(Sweep):
             head = head_of(stored)
             # What only looks like a manifest is left to the general collector.
             if head.id != work.rpartition(":")[2] if head else not stored.startswith(MARK):
-                orphans.append((chunks, hlc_of(record) if record else 0))
+                orphans.append((chunks, max(finished[work], hlc_of(record) if record else 0)))
         return orphans
+
+    async def _revoke(self, work: str, record: bytes) -> bool:
+        """Deletes a work record, and returns False if its writer has renewed it first."""
+        await self._delete(work.encode(), hlc_of(record))
+        return not is_live((await self._decide([work]))[work], self._node.clock.wall_ms())
 
     async def _delete_older_chunks(self, chunks: list[bytes], version: int) -> None:
         """Deletes the orphaned chunks that are older than `version`, a version of the user key that they
@@ -174,7 +189,7 @@ class ChunkCollector(Sweep):
                 for key, header in zip(some, self._node.replica.headers(some), strict=True)
                 if header and is_live(header, now_ms) and hlc_of(header) < version  # The store lists tombstones too.
             }
-            if older and not is_certain and not (is_certain := bool(await self._find_orphans([chunks], self._decide))):
+            if older and not is_certain and not (is_certain := bool(await self._find_orphans([chunks], is_final=True))):
                 return
             await all_of(itertools.starmap(self._delete, older.items()))
             await asyncio.sleep(0)

@@ -111,6 +111,13 @@ class NodeQueueStore:
 
         await self._known(attempt)
 
+    async def put_if_room(self, items: Mapping[str, bytes], ttl_s: float) -> bool:
+        try:
+            await self.put(items, ttl_s)
+        except StorageFull:
+            return False
+        return True
+
     async def delete(self, keys: Collection[str]) -> None:
         async def attempt(timeout: float) -> m.DeleteReply:
             message = m.Delete(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from agi.core.dht.observability.humanize import left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
-from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, shares_hosts, spare_hosts
+from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, overloaded, shares_hosts, spare_hosts
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority, spare_replicas
 from agi.core.dht.types import NOWHERE, MemberStatus
@@ -293,8 +293,14 @@ class ClusterState:
             yield f"{name} waits: {node['waiting_for']}"
 
     def _host_advice(self) -> Iterator[str]:
-        """Yields what to do if replicas share hosts."""
+        """Yields what to do if replicas share hosts, and a warning if their placement overloads a node."""
         placed = self._placed
+        if placed is not None and (loads := overloaded(placed)):
+            name = max(loads, key=loads.__getitem__)
+            yield (
+                f"the ring is uneven: {name} stores {loads[name]:.1f} times its share, because racks or zones differ "
+                "in size (agi-dht ring)"
+            )
         if placed is None or not self._shares_hosts or placed.in_transition:
             return
         if can_spread(placed):

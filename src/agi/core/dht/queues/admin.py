@@ -23,7 +23,6 @@ from agi.core.dht.protocol.registers.queues import (
     job_of,
     pack,
 )
-from agi.core.dht.queues.additions import enqueued_at
 from agi.core.dht.queues.keys import ID_SIZE, MISSING
 from agi.core.dht.queues.leases import lease_of
 from agi.core.dht.queues.operations import QueueSteps, dead_record_of
@@ -231,7 +230,7 @@ async def retry_dead(steps: QueueSteps) -> int:
     async def retry(found: dict[str, bytes], head: QueueHead, sweep: int) -> int | None:
         nonlocal retried
         jobs: dict[str, StoredJob] = {}
-        count, now_ms = 0, steps.store.arrival_ms(is_submitted=bool(steps.keys.priority))
+        count = 0
         for key, value in found.items():
             if key in retried:  # It has already failed again.
                 continue
@@ -244,11 +243,9 @@ async def retry_dead(steps: QueueSteps) -> int:
             if key != current:  # A worker up to 0.7.1 wrote this key, and would write it again.
                 await steps.store.put({current: value})
                 await steps.store.delete([key])
-            jobs[current] = enqueued_at(msgspec.structs.replace(job, tries=0), now_ms)
+            jobs[current] = steps.revived(job)
         if jobs:
-            await all_of(map(steps.before_retry, jobs.values()))
-            await steps.store_retry_markers(list(jobs.values()))
-            if not await steps.enqueue_stored({key: pack(job) for key, job in jobs.items()}, head, sweep):
+            if not await steps.requeue_dead(jobs, head, sweep):
                 return None
             retried = set(map(steps.keys.dead_job, jobs.values()))
         return count + len(jobs)

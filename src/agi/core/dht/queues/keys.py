@@ -20,7 +20,7 @@ their order:
 
     queue:NAME:~PRIORITY:...         a lane, which has the keys above except for the workers' (queues/lanes.py)
     queue:NAME:~PRIORITY:job-cancelled:JOB   the body of a cancelled job that has left its lane, for `retry`
-    queue:NAME:~PRIORITY:job-failed:full     until when the store was last known to be full (J7)
+    queue:NAME:~PRIORITY:job-failed:retrying the range of dead letters that `retry_dead` is moving (J9)
     queue:NAME:~paused               exists while the queue is paused
     queue:NAME:~schedule:NAME        a periodic job
     queue:NAME:~settings             the limits, and when the schedules are due
@@ -81,7 +81,7 @@ class QueueKeys:
         self.cancelled = f"{self.prefix}job-cancelled:"
         self.dead = f"{self.prefix}job-dead:"
         self.failed = f"{self.prefix}job-failed:"
-        self.full = f"{self.failed}full"
+        self.retrying = f"{self.failed}retrying"
         self.later = f"{self.prefix}job-later:"
         self.outbox = f"{self.prefix}job-outbox:"
         self.relay = f"{self.prefix}job-relay:"

@@ -26,11 +26,12 @@ from agi.core.dht.protocol.registers.queues import (
     JobClaim,
     NextJobs,
     QueueAnswer,
+    QueueHead,
     StoredJob,
     job_of,
     pack,
 )
-from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW, RETRY_MARK_S
+from agi.core.dht.queues.additions import ADDED, DONE, KEY_S, NEW, RETRY_MARK_S, enqueued_at
 from agi.core.dht.queues.keys import ID_SIZE, MISSING, QueueKeys
 from agi.core.dht.queues.leases import SPARED_CRASHES, LeaseSteps
 from agi.core.dht.queues.outbox import OutboxSteps
@@ -118,8 +119,15 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         """Returns the id by which users know a job."""
         return job.id.hex()
 
-    async def before_retry(self, job: StoredJob) -> None:
-        """A hook that runs before a dead-lettered job is enqueued again."""
+    def revived(self, dead: StoredJob) -> StoredJob:
+        """Returns a dead-lettered job as it is enqueued again."""
+        now_ms = self.store.arrival_ms(is_submitted=bool(self.keys.priority))
+        return enqueued_at(msgspec.structs.replace(dead, tries=0), now_ms)
+
+    async def requeue_dead(self, jobs: dict[str, StoredJob], head: QueueHead, sweep: int) -> bool:
+        """Moves revived jobs from their dead letters into the queue, like `enqueue_stored`."""
+        await self.store_retry_markers(list(jobs.values()))
+        return await self.enqueue_stored({key: pack(job) for key, job in jobs.items()}, head, sweep)
 
     async def before_drop(self, job: StoredJob) -> None:
         """A hook that runs before a dead-lettered job is deleted."""

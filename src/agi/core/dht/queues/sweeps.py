@@ -42,8 +42,7 @@ class SweepSteps(AdditionSteps):
 
         async def sweep() -> None:
             head = await self.head()
-            if head.swept_keys is not None:
-                await self._delete_swept(head.swept_keys)
+            await self.finish_interrupted(head, name)
             if first is not None:
                 await first(head)
             while found := await self.store.scan(later, f"{later}{now_ms + 1:013d}", SWEEP_JOBS):
@@ -74,8 +73,10 @@ class SweepSteps(AdditionSteps):
         await self.store.delete(list(jobs))
         return True
 
-    async def _delete_swept(self, swept_keys: SweptKeys) -> None:
+    async def finish_interrupted(self, head: QueueHead, sweep: int) -> None:
         """Deletes the keys of a batch that an interrupted sweep has already enqueued."""
+        if (swept_keys := head.swept_keys) is None:
+            return
         hashes = set(swept_keys.hashes)
         async for found in self.pages(swept_keys.first, swept_keys.last + "\0", SWEEP_JOBS):
             if keys := [key for key, _ in found if _hash_of(key) in hashes]:

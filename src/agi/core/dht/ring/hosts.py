@@ -28,6 +28,7 @@ from agi.core.dht.ring import Ring
 from agi.core.dht.ring.topology import HOST_LABEL, Member, Topology
 from agi.core.dht.ring.transition import JointRing, JointSet, least_spare, majority
 
+UNEVEN_LOAD = 1.3
 _LOCALHOST = frozenset(("localhost", "127.0.0.1", "127.0.1.1", "::1"))
 
 
@@ -115,6 +116,18 @@ def spread_hosts(topology: Topology) -> int:
     """Returns how many hosts hold the data while the misplaced members have left."""
     leaving = set(misplaced(topology.members))
     return len(by_host(member for member in topology.members if member.node_id not in leaving))
+
+
+@lru_cache(maxsize=1)
+def overloaded(topology: Topology) -> dict[str, float]:
+    """Returns the members on which racks or zones of unequal size put too much data, relative to an even share."""
+    members = topology.members
+    sizes = Counter(m.zone for m in members), Counter((m.zone, m.rack) for m in members)
+    if topology.in_transition or all(len({*each.values()}) == 1 for each in sizes):
+        return {}
+    shares = topology.ring_of_all().ownership(topology.replica_count)
+    even = sum(shares.values()) / sum(m.weight for m in members)
+    return {m.node_id: load for m in members if (load := shares[m.node_id] / m.weight / even) > UNEVEN_LOAD}
 
 
 def shares_hosts(topology: Topology) -> bool:

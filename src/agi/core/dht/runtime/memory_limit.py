@@ -19,6 +19,8 @@ LEAST_BYTES = 4 * MIB
 PLENTY_BYTES = 1024 * MIB
 LARGE_BYTES = 256 * 1024
 """Before a node accepts a request of at least this size, it checks that enough memory is free (`has_room`)."""
+LINK_BYTES, LINKS_MIN = 64 * 1024, 512
+"""An idle TLS link takes about 46 KiB."""
 COPIES = 4
 """The maximum number of in-memory copies of a value during a write."""
 SPARE_BYTES = 24 * MIB
@@ -70,6 +72,11 @@ def within_memory(most: int) -> int:
     small fraction of the memory, because a write copies a large value several times, and several buffers may be full
     together."""
     return min(most, max(LEAST_BYTES, (private_bytes() - BASE_BYTES) // SHARE))
+
+
+def links_allowed() -> int:
+    """Returns how many inbound links fit in memory."""
+    return max(LINKS_MIN, (private_bytes() - BASE_BYTES) // LINK_BYTES)
 
 
 def is_short() -> bool:

@@ -32,6 +32,11 @@ def leave() -> None:
                 _start_cwd = None
 
 
+def expand_home(path: str | os.PathLike[str]) -> Path:
+    """Expands `~`, unless the path exists as it is, because earlier releases created a directory of that name."""
+    return Path(path if os.access(path, os.F_OK) else os.path.expanduser(path))  # noqa: PTH111  # Path's may raise
+
+
 def absolute(path: str | Path) -> Path:
     """Makes a user's path absolute, relative to the original working directory, and expands `~`."""
     return Path(_start_cwd or "", os.path.expanduser(path)).absolute()  # noqa: PTH111  # Path's fails for unknown users

@@ -9,10 +9,12 @@ from typing import NamedTuple
 import numpy as np
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.search.analysis import FREQUENCY_MAX, HASH_SHIFT
+from agi.core.dht.search.analysis import FREQUENCY_MAX, GROUP_MAX, GROUP_SHIFT, HASH_SHIFT, WEAK
 from agi.core.dht.search.columns import Array
 
 K1, B = 1.2, 0.75
+WEAK_WEIGHT = 0.2
+"""With it, a word in a text of five times the mean length still outranks a weak term in the shortest."""
 LOW_BITS, FREQUENCY = np.uint64((1 << HASH_SHIFT) - 1), np.uint64(FREQUENCY_MAX)
 _HEAD = struct.Struct("<dd")
 
@@ -33,6 +35,7 @@ class KeywordQuery(NamedTuple):
         terms: the hashes of the query's terms, ascending.
         ceiling: an upper bound on the BM25 scores, which scales them for a hybrid search.
         share: the weight of the keywords in a hybrid search.
+        words: a number for each term that the spellings of one word share, if the query has any.
     """
 
     terms: Array
@@ -40,6 +43,7 @@ class KeywordQuery(NamedTuple):
     mean_length: float
     ceiling: float
     share: float
+    words: Array | None
 
     @classmethod
     def of(cls, terms: bytes, weights: bytes, share: float) -> KeywordQuery:
@@ -47,14 +51,18 @@ class KeywordQuery(NamedTuple):
         if len(weights) == _HEAD.size + len(terms) // 2:
             (mean_length, ceiling), idf = _HEAD.unpack_from(weights), np.frombuffer(weights, "<f4", offset=_HEAD.size)
             if all(1e-12 < number < 1e12 for number in (mean_length, ceiling, idf.min(initial=1), idf.max(initial=1))):
-                return cls(hashes_of(terms), idf.astype(float), mean_length, ceiling, share)
+                return cls(hashes_of(terms), idf.astype(float), mean_length, ceiling, share, _words_of(terms))
         raise InvalidRequest("`after` must be a hit of the same search's previous page; got one of another text")
 
     def scores(self, found: Matches, lengths: Array) -> Array:
         """Returns the score of each of the rows with these lengths, which is 0 without a match."""
         damping = K1 * (1 - B) + K1 * B / self.mean_length * lengths[found.rows]
-        parts = self.idf[found.terms] * (K1 + 1) * found.frequencies / (found.frequencies + damping)
-        return np.bincount(found.rows, parts, len(lengths))
+        frequencies = np.maximum(found.frequencies, 1)
+        rows, parts = found.rows, self.idf[found.terms] * (K1 + 1) * frequencies / (frequencies + damping)
+        if self.words is not None:
+            pairs, parts = _best_of_each(rows.astype(np.int64) << 32 | self.words[found.terms], parts)
+            rows = pairs >> 32
+        return np.bincount(rows, parts, len(lengths))
 
     def scores_of(self, texts: Sequence[bytes]) -> Array:
         """Returns the scores of items, given their encoded terms."""
@@ -76,11 +84,23 @@ def hashes_of(terms: bytes) -> Array:
     return hashes
 
 
+def _words_of(terms: bytes) -> Array | None:
+    groups = np.frombuffer(terms, "<i8") >> GROUP_SHIFT & GROUP_MAX
+    return np.where(groups, groups, GROUP_MAX + 1 + np.arange(len(groups))) if groups.any() else None
+
+
+def _best_of_each(groups: Array, values: Array) -> tuple[Array, Array]:
+    """Returns the distinct groups, ascending, and the highest value of each."""
+    distinct, places = np.unique(groups, return_inverse=True)
+    np.maximum.at(best := np.zeros(len(distinct)), places, values)
+    return distinct, best
+
+
 def length_of(terms: bytes) -> int:
     return sum(terms[::8])
 
 
-def weights_of(totals: Sequence[bytes]) -> bytes:
+def weights_of(terms: bytes, totals: Sequence[bytes]) -> bytes:
     """Returns the encoded weights of a query. Each of the `totals` covers other items, and has their number, their
     total length, and the number of them with each term.
 
@@ -88,8 +108,14 @@ def weights_of(totals: Sequence[bytes]) -> bytes:
     """
     summed = np.sum([np.frombuffer(each, "<i8") for each in totals], axis=0)
     items, length, having = int(summed[0]), int(summed[1]), summed[2:]
-    idf = np.log1p((items - having + 0.5) / (having + 0.5)).astype("<f4")
-    ceiling = (K1 + 1) * float(idf[having > 0].sum(dtype=float) or idf.sum(dtype=float) or 1)
+    hashes, is_weak = hashes_of(terms), np.frombuffer(terms, np.uint8)[::8] == 0
+    having_word = is_weak * having[hashes.searchsorted(hashes ^ np.uint64(WEAK)).clip(max=len(hashes) - 1)]
+    counted = np.minimum(items, having + having_word)  # A weak term is never rarer than its word.
+    idf = (np.log1p((items - counted + 0.5) / (counted + 0.5)) * np.where(is_weak, WEAK_WEIGHT, 1)).astype("<f4")
+    reached = idf * ((having > 0) & (having_word == 0))  # No item has both a word and its weak term.
+    if (words := _words_of(terms)) is not None:
+        _, reached = _best_of_each(words, reached)
+    ceiling = (K1 + 1) * float(reached.sum(dtype=float) or idf[~is_weak].sum(dtype=float) or 1)
     return _HEAD.pack(length / items if length else 1, ceiling) + bytes(idf)
 
 
@@ -112,7 +138,7 @@ def estimated_weights(terms: bytes, hits: Sequence[bytes], sample: Sequence[byte
     if sample:  # A term that neither has may still match, so it must count towards the ceiling.
         having = np.maximum(having, count(sample) * items // len(sample)).clip(min=1)
     length = items * sum(map(length_of, hits)) // len(hits)
-    return weights_of([np.array([items, length, *having], "<i8").tobytes()])
+    return weights_of(terms, [np.array([items, length, *having], "<i8").tobytes()])
 
 
 def find_directly(terms: Array, rows: Array, texts: Sequence[bytes]) -> Matches:

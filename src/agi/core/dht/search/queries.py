@@ -24,7 +24,7 @@ def encode_vectors(definition: Definition, vector: Any) -> bytes:
     return vectors_of(vector, definition.dims) if definition.dims else b""
 
 
-def encode_text(definition: Definition, text: object, *, is_query: bool = False) -> bytes:
+def encode_text(definition: Definition, text: object, labels: str = "", *, is_query: bool = False) -> bytes:
     """Returns the terms of a text, or none for None. Raises InvalidRequest, ConfigError."""
     if text is None:
         return b""
@@ -33,7 +33,7 @@ def encode_text(definition: Definition, text: object, *, is_query: bool = False)
             "this collection has no language: to index and search texts, a client that may write all of it must open "
             'it with language="english" or another'
         )
-    return analyzer_of(definition.language).terms(text, is_query=is_query)
+    return analyzer_of(definition.language).terms(text, is_query=is_query, labels=labels)
 
 
 async def encode_texts(texts: Iterable[object], encode: Callable[[], T]) -> T:

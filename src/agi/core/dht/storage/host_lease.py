@@ -13,6 +13,7 @@ the file, and its successor waits that long after deleting the file.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 import socket
@@ -122,7 +123,7 @@ class HostLease:
         holder = f"process {os.getpid()} on {socket.gethostname()}"
         self._content = os.fsencode(f"{self._scope}\n{holder}\n{os.urandom(8).hex()}\n")
         self._number, self._valid_until = 0, 0.0
-        self._lost = False
+        self._lost = self._is_unreadable = self._is_closing = False
         self._released = threading.Event()
         self._renewer = threading.Thread(target=self._keep, name="host lease", daemon=True)
         try:
@@ -184,11 +185,26 @@ class HostLease:
 
     @property
     def is_lost(self) -> bool:
-        """Whether another host may be writing, because the lease file is gone or has long been out of reach.
-        Does no I/O unless a renewal is late."""
+        """Whether another host may be writing, because the lease file is gone. Does no I/O unless a renewal is
+        late."""
         if not self._lost and system.boottime() >= self._valid_until:
             self._renew()
         return self._lost
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the lease has run out while its file cannot be read. No write may be acknowledged until it can."""
+        return self._is_unreadable and not self._lost and system.boottime() >= self._valid_until
+
+    def await_certainty(self) -> None:
+        """Blocks until the lease is known to be held or lost. Raises OSError after `stop_waiting`."""
+        while not self.is_lost and self.is_in_doubt:
+            if self._is_closing:
+                raise OSError(errno.EIO, "the lease cannot be read", str(self._directory))
+            _pause(POLL_S)
+
+    def stop_waiting(self) -> None:
+        self._is_closing = True
 
     def _keep(self) -> None:
         while not self._released.wait(RENEW_S) and not self._lost:
@@ -201,9 +217,9 @@ class HostLease:
                 self._valid_until = began + VALID_S
             else:
                 self._lost = True
-        except OSError:  # A network file system may be unavailable. Wait only until another host could take over.
-            if began >= self._valid_until - VALID_S + SILENT_S:
-                self._lost = True
+            self._is_unreadable = False
+        except OSError:  # A successor would delete the file, so its return proves that there was none.
+            self._is_unreadable = True
 
     def _touch(self) -> bool:
         """Renews the lease file, or returns False if it is gone. Raises OSError if that is unknown."""

@@ -77,9 +77,11 @@ class GroupMember:
         self.read_s = self.script_s = 0.0
 
     def leave(self) -> None:
-        """Withdraws, unless the group already has the member's writes."""
+        """Withdraws. If the group already has the member's writes, it stops trying to commit them."""
         if not self.writes.done():
             self.writes.set_result({})
+        elif self.attempt is not None and self.writes.result() and not (self.ended.is_set() or self.detached):
+            self.attempt.withdraw()
 
     def end(self, failure: Exception | None) -> None:
         self.failure = failure

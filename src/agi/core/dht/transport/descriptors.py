@@ -36,8 +36,9 @@ class DescriptorBudget:
             is_reserved = hello.is_operator and len(self._of_operators) < RESERVED_LINKS
         if self.used >= self.most and not is_reserved:
             raise Overloaded(
-                f"{node_id} has reached its limit of {self.most} links, which is half of its open files: raise the "
-                "node's hard limit on open files (`ulimit -Hn`, or LimitNOFILE under systemd)"
+                f"{node_id} has reached its limit of {self.most} links, which is half of its open files or what "
+                "its memory allows: raise the node's hard limit on open files (`ulimit -Hn`, or LimitNOFILE under "
+                "systemd) or its memory limit"
             )
 
     def add_link(self, link: Link, hello: Hello) -> None:

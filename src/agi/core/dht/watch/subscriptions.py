@@ -292,6 +292,8 @@ class Subscription:
         self.feeds: dict[str, Feed] = {}
         self.begun = False
         self.delivered_until = self.wanted = self.next_at = -inf
+        self._next_wanted = -inf
+        """The time that the current round of a catch-up must reach. Later calls do not postpone it."""
         self.reading: set[bytes] = set()
         self.overdue: dict[bytes, float] = {}
         self.starting = StartTimeout(timeout_s, owner.clock.monotonic())
@@ -466,6 +468,8 @@ class Subscription:
 
     def catch_up(self, since: float) -> None:
         """Asks all nodes now to confirm that they have sent every change made before the time `since`."""
+        if self.begun and self.delivered_until >= self.wanted:
+            self._next_wanted = since
         self.wanted = max(self.wanted, since)
         self.continue_catch_up(since)
 
@@ -490,15 +494,19 @@ class Subscription:
             return
         if self._until is None and self.feeds:
             proven = {name: feed.proven if self._counts(feed) else -inf for name, feed in self.feeds.items()}
-            answered = [name for name, at in proven.items() if self._is_awaited(at)] if by_ring else []
+            answered = (
+                [name for name, at in proven.items() if at >= self._next_wanted and at > self.delivered_until]
+                if by_ring
+                else []
+            )
             until = self._time_reached_by_quorum(proven, answered)
-            if self._is_awaited(until):
+            if until > self.delivered_until and until >= self._next_wanted:
                 self.reconciler.recheck(now)
                 self.reconciler.await_reports(until)
                 self._until = until
         if self._until is None or self.reconciler.awaited:
             return
-        self.delivered_until = self._until
+        self.delivered_until, self._next_wanted = self._until, self.wanted
         self._until = None
         self.starting.failing.clear()
         begins, self.begun = not self.begun, True
@@ -506,11 +514,6 @@ class Subscription:
             if begins:
                 listener.complete()
             listener.caught_up(self.delivered_until)
-
-    def _is_awaited(self, until: float) -> bool:
-        """Whether advancing `delivered_until` to this time would complete the initial snapshot, or a catch-up for which
-        a listener is waiting."""
-        return until > self.delivered_until and (until >= self.wanted or not self.begun)
 
     def _check_progress(self, now: float) -> None:
         """Raises Unavailable if the initial snapshot has made no progress, or has lacked nodes, for the whole

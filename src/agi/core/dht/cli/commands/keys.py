@@ -164,7 +164,12 @@ def put(
     _check_ttl(ttl, keep_ttl)
     encode_key(key)
     _check_version(if_version)
-    terms = {"ttl_seconds": ttl, "if_version": if_version, "if_absent": if_absent, "fence": _fence(fence)}
+    terms: dict[str, Any] = {
+        "ttl_seconds": ttl,
+        "if_version": if_version,
+        "if_absent": if_absent,
+        "fence": _fence(fence),
+    }
     if is_whole := keep_ttl or (uses_consensus and _level_if_all()):  # A writer has neither option.
         terms |= {"keep_ttl": keep_ttl, "consistency": _level_if_all()}
     with _open_value(value, file) as source:

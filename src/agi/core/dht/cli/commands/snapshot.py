@@ -22,6 +22,7 @@ from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, KeyFileUnu
 from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
+from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ if TYPE_CHECKING:
 def _path(context: click.Context, parameter: click.Parameter, value: str | None) -> Path | None:
     if value == "":  # It would mean the working directory.
         raise click.BadParameter("the path is empty; is a shell variable unset?")
-    return None if value is None else Path(value)
+    return None if value is None else expand_home(value)
 
 
 _DIRECTORY: dict[str, Any] = {"type": click.Path(file_okay=False), "callback": _path, "metavar": "DIR"}

@@ -8,9 +8,15 @@ from typing import TYPE_CHECKING
 import click
 
 from agi.core.dht.cli import output
-from agi.core.dht.cli.connection import FIND_TIMEOUT_S, addresses, cluster_options, connect_hint, connection_options
+from agi.core.dht.cli.connection import (
+    FIND_TIMEOUT_S,
+    addresses,
+    cluster_options,
+    connect_hint,
+    connection_options,
+    request_timeout_s,
+)
 from agi.core.dht.errors import DHTError, InvalidAddress, NotReady
-from agi.core.dht.types import check_timeout
 
 if TYPE_CHECKING:
     from agi.core.dht.observability.cluster_state import ClusterState
@@ -76,8 +82,7 @@ def status() -> None:
     from agi.core.dht.cli.node_queries import survey
     from agi.core.dht.observability.cluster_state import ClusterState
 
-    connect, timeout, _ = connection_options()
-    wait_s = FIND_TIMEOUT_S if timeout is None else check_timeout(timeout)
+    connect, wait_s = connection_options().connect, request_timeout_s() or FIND_TIMEOUT_S
     with connect_hint(connect):
         found = survey(addresses(connect), wait_s)
     states = {name: {"error": str(each)} if isinstance(each, DHTError) else each for name, each in found.states.items()}

@@ -9,7 +9,12 @@ import click
 
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.commands.membership import ChangeProgress, show_moves, show_topology, wait_option
-from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, connection_options
+from agi.core.dht.cli.connection import (
+    FIND_TIMEOUT_S,
+    cluster_options,
+    connected,
+    request_timeout_s,
+)
 from agi.core.dht.cli.node_names import node_ids
 from agi.core.dht.types import MemberStatus
 
@@ -42,8 +47,7 @@ def topology(context: click.Context) -> None:
     with connected() as client:
         found, history = client.topology(), client.history()
     reachable = [member["address"] for member in found["members"] if member["reachable"]]
-    timeout = connection_options().timeout
-    history = histories(reachable, FIND_TIMEOUT_S if timeout is None else timeout) or history
+    history = histories(reachable, request_timeout_s() or FIND_TIMEOUT_S) or history
     voters = set(found["voters"])
     members: list[dict[str, Any]] = [
         {name: member[name] for name in ("node_id", "address", "state", "status")}

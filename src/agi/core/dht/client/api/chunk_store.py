@@ -4,7 +4,7 @@ The manifest is replaced atomically under consensus, so readers see either the o
 replaces a manifest deletes the old chunks. A reader that finds a chunk missing reads the manifest again.
 
 Each call writes a work record first, which remains if the call is interrupted. The nodes then collect its chunks
-(node/orphan_gc.py), so a write needs no scan. A delete that finds no manifest removes the key's orphaned chunks at
+(node/chunk_gc.py), so a write needs no scan. A delete that finds no manifest removes the key's orphaned chunks at
 once: it lists the chunks first, then deletes the old work records, and reads the manifest last.
 
 A work record is a lease on the chunks. Old records are renewed and deleted conditionally, so only one of the two
@@ -36,16 +36,13 @@ from agi.core.dht.errors import (
     VersionConflict,
     reason_of,
 )
-from agi.core.dht.parts.large import ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
+from agi.core.dht.parts.large import ABANDONED_MS, ChunkNames, chunk_prefix, head_of, is_collectable, new_id, work_under
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.runtime.retry import is_transient
 from agi.core.dht.types import TTL_MS_MAX, Consistency, encode_key, ttl_to_ms
 
-ABANDONED_MS = 3_600_000
-"""The age at which a work record (the key that marks a running write or delete of chunks) counts as abandoned. An open
-writer keeps renewing its record."""
 UPLOAD_LEASE_MS = ABANDONED_MS * 3 // 4
 """The age of a work record up to which its manifest may be written. The rest of ABANDONED_MS allows for clock skew."""
 OUTLIVE_S = 60.0
@@ -265,7 +262,18 @@ class ChunkStore:
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)
         with contextlib.suppress(DHTError):  # The value is stored; the nodes collect the rest.
             await self._remove(chunks, work)
+        if terms.level is Consistency.ALL and not all(node.hello.remembers_writes for node in core.live().cluster.up):
+            await self._replicate(key)
         return version, old
+
+    async def _replicate(self, key: str) -> None:
+        """Updates all replicas with a read at ALL (P2), because an older coordinator has waited only for a majority."""
+        try:
+            await self._core.read_entry(key, Consistency.ALL, self._timeout)
+        except AccessDenied:  # The user may only write the key.
+            return
+        except DHTError as error:
+            raise OutcomeUnknown(f"the value is stored, but perhaps not on all replicas: {error.message}") from None
 
     async def _announce_delete(self, key: str) -> tuple[str, int]:
         """Writes a work record before a key's chunks are deleted, as `write_work_record` does. If the store is full, it

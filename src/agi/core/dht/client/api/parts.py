@@ -15,6 +15,7 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient, core_of
 from agi.core.dht.client.api.large_values import LargeValues, ValueReader
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, start_scan
+from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.batching.state_machine import DELETE, GET, BatchKind
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
 from agi.core.dht.parts import SHARED_PREFIXES, claims_on, declared, is_inner, is_part, parts_below, parts_of
@@ -30,7 +31,6 @@ from agi.core.dht.queues.backup import (
     result_key_of,
 )
 from agi.core.dht.queues.keys import QueueKeys
-from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import VALUE_BYTES_MAX, Consistency, Entry, encode_key
 
 PARTS_AT_ONCE = 64
@@ -310,7 +310,10 @@ class PartsStore:
         return await next_entries(self._core, span)
 
     def _queue_store(self, cursor: PartsScan) -> EntryStore:
-        return ClientQueueStore(self._client, cursor.timeout or TIMEOUT_S, lambda steps: steps.close())
+        level = min(self._level(GET), Consistency.QUORUM)
+        return ClientQueueStore(
+            self._client, cursor.timeout or queue_timeout_s(), lambda steps: steps.close(), level=level
+        )
 
     async def _next_jobs(self, cursor: PartsScan, queue: QueueKeys) -> list[EntryWithParts]:
         """Returns the next keys that contain a queue's jobs, or an empty list after the last."""

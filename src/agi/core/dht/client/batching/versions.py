@@ -15,6 +15,8 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.runtime.clock import Clock
 
+ROUND_TRIP_MS_MAX = 400
+"""A value may also outlive its TTL by a round trip. A longer one than this was a stall, and not the distance."""
 APART_MS = 2500
 """The maximum skew between replicas, and between their versions and wall clocks, at which the client computes a value's
 expiry time itself."""
@@ -66,7 +68,8 @@ class Versions:
             wall_ms = int(1000 * max([high for _, high in walls]))
             known_ms = max(physical_ms(max(first, shown[-1])), int(1000 * max(walls)[0]))
             latest_ms = max(known_ms, wall_ms)  # The value may outlive its TTL, but never expires early.
-            if latest_ms - known_ms > max(TTL_ERROR_MS, TTL_ERROR_SHARE * ttl_ms):
+            excess_ms = latest_ms - known_ms - max(TTL_ERROR_MS, TTL_ERROR_SHARE * ttl_ms)
+            if excess_ms > 0 and excess_ms > min(ROUND_TRIP_MS_MAX, *[1000 * node.wall.round_trip_s for node in nodes]):
                 return None
             if latest_ms - min(physical_ms(shown[0]), wall_ms) > APART_MS:
                 return None

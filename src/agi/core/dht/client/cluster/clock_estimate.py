@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import math
+
 DRIFT = 1e-4
 """The relative drift between two working clocks. A clock that drifts faster is corrected by its next reading."""
 RESOLUTION_S = 0.001
 
 
 class ClockEstimate:
-    """An interval that contains a node's clock, in seconds, as in Cristian's algorithm. Any thread may read it."""
+    """An interval that contains a node's clock, in seconds, as in Cristian's algorithm. Any thread may read it.
+
+    Attributes:
+        round_trip_s: the shortest round trip so far. No reading could make the interval narrower.
+    """
 
     def __init__(self) -> None:
         self._known = (0.0, 0.0, 0.0)
+        self.round_trip_s = math.inf
 
     def observe(self, reading: float, took_s: float, now: float) -> None:
         """Adds a reading that was taken within the last `took_s` seconds. It narrows the interval, so a slow reply does
@@ -20,7 +27,7 @@ class ClockEstimate:
         known_low, known_high = self.bounds(now)
         if known_low <= high and low <= known_high:
             low, high = max(low, known_low), min(high, known_high)
-        self._known = (low, high, now)
+        self._known, self.round_trip_s = (low, high, now), min(self.round_trip_s, took_s)
 
     def bounds(self, now: float) -> tuple[float, float]:
         """Returns the earliest and the latest that the clock may show, or zeros if it is unknown."""

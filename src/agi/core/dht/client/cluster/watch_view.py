@@ -62,7 +62,7 @@ class ViewForWatches:
         if ring is None:
             return (tuple(self._cluster.nodes),) if self._cluster.steady else None
         names = ring.replicas(key)
-        return (names.old, names.new) if isinstance(names, JointSet) else (names,)
+        return names.quorum_sets if isinstance(names, JointSet) else (names,)
 
     def read(self, request: Get) -> bool:
         node = next((node for node in self._cluster.coordinators() if node.links), None)

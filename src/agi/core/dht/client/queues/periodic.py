@@ -10,6 +10,7 @@ from itertools import accumulate
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.queues.submissions import BATCH_BYTES, BATCH_JOBS, JobOptions, Submitter, checked_job_body
 from agi.core.dht.errors import DHTError, InvalidKey, InvalidRequest
 from agi.core.dht.queues.arguments import priority_of, result_ttl_of, seconds_of
@@ -17,7 +18,6 @@ from agi.core.dht.queues.records import job_id_for_key, record_of
 from agi.core.dht.queues.schedules import Schedule, schedule_of
 from agi.core.dht.queues.settings import QueueLimits, QueueSettings, settings_of
 from agi.core.dht.queues.submitted import JobRecords
-from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.types import encode_key
 
 SCHEDULES_MAX = 256
@@ -79,7 +79,7 @@ class StoredQueueSettings:
             self._store(tx, before, replace(before, limits=limits))
 
         self._keys.check_length()
-        await self._submitter.transact(change, TIMEOUT_S)
+        await self._submitter.transact(change, queue_timeout_s())
         if not limits:
             await self._lanes.plain.store.delete([self._keys.tickets])
         await self._lanes.publish()
@@ -99,7 +99,7 @@ class StoredQueueSettings:
             tick = old.next_tick if old is not None and old.has_ticks_of(new) else new.tick_after(self._now_ms())
             self._write(tx, new.name, old, replace(new, next_tick=tick, last_job=old.last_job if old else ""), settings)
 
-        await self._submitter.transact(change, TIMEOUT_S)
+        await self._submitter.transact(change, queue_timeout_s())
         await self._lanes.announce()
 
     async def unschedule(self, name: str) -> bool:
@@ -112,7 +112,7 @@ class StoredQueueSettings:
             existed |= old is not None  # A retry may find that the first attempt has deleted it.
             self._write(tx, name, old, None, settings)
 
-        await self._submitter.transact(change, TIMEOUT_S)
+        await self._submitter.transact(change, queue_timeout_s())
         return existed
 
     async def schedules(self) -> list[Schedule]:
@@ -148,7 +148,9 @@ class StoredQueueSettings:
 
         try:
             names = await self._first_that_fit(names)
-            await self._submitter.transact(change, TIMEOUT_S, lock=self._keys.settings)  # Every worker tries this.
+            await self._submitter.transact(
+                change, queue_timeout_s(), lock=self._keys.settings
+            )  # Every worker tries this.
         except DHTError as error:
             return dict.fromkeys(names, error)
         return outcomes

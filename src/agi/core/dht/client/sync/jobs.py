@@ -10,7 +10,7 @@ from typing import Any
 from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.handles import JobHandle
 from agi.core.dht.client.queues.job import Job, delivery_of, report_encoded
-from agi.core.dht.client.queues.results import JobCodecs, encode_progress
+from agi.core.dht.client.queues.results import NO_CODECS, JobCodecs, encode_progress
 from agi.core.dht.client.sync.bridge import (
     CoroutineRunner,
     ReopenedAfterFork,
@@ -33,7 +33,7 @@ class SyncJob(JobForwarders):
         attempt: the number of this attempt, starting at 1.
     """
 
-    def __init__(self, job: Job, call: CoroutineRunner, codecs: JobCodecs) -> None:
+    def __init__(self, job: Job, call: CoroutineRunner, codecs: JobCodecs = NO_CODECS) -> None:
         super().__init__(job, call)
         self._codecs = codecs
         self.id, self.key, self.tries, self.attempt = job.id, job.key, job.tries, job.attempt
@@ -89,7 +89,11 @@ class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
     """
 
     def __init__(
-        self, handle: JobHandle, call: CoroutineRunner, reopen: Callable[[], JobHandle], codecs: JobCodecs
+        self,
+        handle: JobHandle,
+        call: CoroutineRunner,
+        reopen: Callable[[], JobHandle] | None = None,
+        codecs: JobCodecs = NO_CODECS,
     ) -> None:
         super().__init__(handle, call, reopen)
         self.id = handle.id

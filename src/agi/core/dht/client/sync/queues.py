@@ -21,7 +21,7 @@ from agi.core.dht.client.queues.queue import (
     Queue,
     map_window,
 )
-from agi.core.dht.client.queues.results import JobCodecs
+from agi.core.dht.client.queues.results import NO_CODECS, JobCodecs
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.submissions import checked_job_body
 from agi.core.dht.client.queues.work_loop import CHECK_MAX_S, check_job_function
@@ -51,7 +51,13 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     The lease is renewed in the background, so even a function that computes for hours keeps its job.
     """
 
-    def __init__(self, queue: Queue, call: CoroutineRunner, reopen: Callable[[], Queue], codecs: JobCodecs) -> None:
+    def __init__(
+        self,
+        queue: Queue,
+        call: CoroutineRunner,
+        reopen: Callable[[], Queue] | None = None,
+        codecs: JobCodecs = NO_CODECS,
+    ) -> None:
         super().__init__(queue, call, reopen)
         self.name = queue.name
         self._codecs = codecs
@@ -311,8 +317,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     ) -> None:
         """Appends any number of jobs, in order.
 
-        Up to 4,096 jobs or 4 MiB are added atomically. If a larger call fails, its first jobs may have been added.
-        `timeout` applies to each request. In a transaction, as in `add`, the jobs count towards its size limit.
+        Up to 4,096 jobs or 4 MiB are added atomically, unless they have a `delay`. If a larger or delayed call fails,
+        some of its jobs may have been added, which a transaction rules out. `timeout` applies to each request. In a
+        transaction, as in `add`, the jobs count towards its size limit.
         """
         if not isinstance(bodies, bytes | str):
             bodies = list(map(self._codecs.encode_body, bodies))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dis
 import inspect
 import sys
 from collections.abc import Iterator
@@ -16,10 +17,10 @@ OWNERS = "fsspec", "pandas", "pyarrow"
 
 class Usage:
     """What is known of the code that uses one file. It must be created while the file is being opened. The attributes
-    are as in `Ending`."""
+    are as in `Ending`, and `is_waiting` says that a close has left the decision to a block."""
 
     def __init__(self) -> None:
-        self.is_entered = self.is_waiting = self.is_complete = self.is_superseded = False
+        self.is_entered = self.is_waiting = self.is_complete = False
         self._opener = _find_opener()
         # A crash report is opened while these are being handled, so they are no failure of its block.
         self._earlier_error, self._handled_error = _error_passed_to_exit(), sys.exception()
@@ -39,12 +40,10 @@ class Usage:
             self._opener,
             autocommit,
             is_entered=self.is_entered,
-            is_waiting=self.is_waiting,
-            is_unwinding=error is not None,
+            is_unwinding=error is not None and any(map(_is_leaving_failed_block, _callers())),
             block_error=block_error.__name__ if block_error else "",
             pandas_error=type(error).__name__ if error is not None and _is_handled_by_pandas(error) else "",
             is_complete=self.is_complete,
-            is_superseded=self.is_superseded,
         )
 
     def forget_errors(self) -> None:
@@ -76,6 +75,11 @@ def _error_passed_to_exit() -> BaseException | None:
     given = inspect.getargvalues(frame)
     arguments = *map(given.locals.get, given.args[1:]), *given.locals.get(given.varargs or "", ())
     return next((each for each in arguments if isinstance(each, BaseException) and is_failure(type(each))), None)
+
+
+def _is_leaving_failed_block(frame: FrameType) -> bool:
+    """The `__exit__` of a built-in wrapper has no frame, so only the instruction tells it from a call of `close`."""
+    return frame.f_code.co_name == "__aexit__" or frame.f_code.co_code[frame.f_lasti] == dis.opmap["WITH_EXCEPT_START"]
 
 
 def _is_handled_by_pandas(error: BaseException) -> bool:

@@ -43,24 +43,20 @@ class Ending(NamedTuple):
 
     Attributes:
         is_entered: the file has a `with` block of its own.
-        is_waiting: an earlier close has left the decision to a block.
-        is_unwinding: an exception is propagating or being handled.
+        is_unwinding: a `with` block is ending with an exception, so a wrapper may be closing the file.
         block_error: the name of the exception that has ended the block of the file or of its owner, if any.
         pandas_error: the name of the exception that pandas is handling, if any.
         is_complete: a workbook has been written to its end.
-        is_superseded: another file has been stored at the path since this one was opened.
     """
 
     event: Event
     opener: Opener
     autocommit: bool
     is_entered: bool
-    is_waiting: bool
     is_unwinding: bool
     block_error: str
     pandas_error: str
     is_complete: bool
-    is_superseded: bool
 
 
 class Action(Enum):
@@ -68,7 +64,8 @@ class Action(Enum):
 
     Attributes:
         STORE: store it, or without autocommit, keep it for `commit`.
-        SALVAGE: store it although no caller can receive an error. If it is empty, it replaces nothing.
+        SALVAGE: store it although no caller can receive an error. It never replaces a later write, and if it is
+            empty, it replaces nothing.
         WAIT: only the end of the enclosing block will show whether that has failed.
     """
 
@@ -85,7 +82,7 @@ def decide(ending: Ending) -> Action | Drop:
     event, is_collected = ending.event, ending.event is Event.CLOSE_BY_GC
     if event is Event.ABANDON:
         return _decide_abandoned(ending)
-    is_in_doubt = is_collected or ending.is_unwinding or ending.is_waiting
+    is_in_doubt = is_collected or ending.is_unwinding
     if is_in_doubt and ending.is_entered and event is not Event.EXIT:
         return Action.WAIT
     if ending.block_error and not is_collected:  # The collector runs inside unrelated blocks.
@@ -100,11 +97,8 @@ def decide(ending: Ending) -> Action | Drop:
 
 
 def _decide_abandoned(ending: Ending) -> Action | Drop:
-    """A library may abandon its file when saving fails, so such a file never replaces a later save."""
     if not ending.autocommit:
         return Drop("it was never committed")
     if ending.opener is Opener.PANDAS_CALL or (ending.opener is Opener.PANDAS_WRITER and not ending.is_complete):
         return Drop("pandas did not finish it")
-    if ending.is_superseded:
-        return Drop("this file was never closed, and a later file has replaced it")
     return Action.SALVAGE

@@ -197,14 +197,16 @@ class FileStore(KeepsValues):
         terms = LargeValues(self._dht).write_terms(key, left_s, None)
         return ValueWriter(self._dht, key, terms.replace(version=version, expires_ms=expires_ms, allows_plain_put=True))
 
-    async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> None:
-        """Stores a whole file. Only an unconditional write is retried, because a retry could conflict with itself."""
+    async def write(self, path: str, value: bytes, expiry: Expiry, version: int | None) -> int:
+        """Stores a whole file and returns its version. Only an unconditional write is retried, because a retry could
+        conflict with itself."""
 
-        async def attempt(*_: object) -> None:
+        async def attempt(*_: object) -> int:
             async with await self.writer(path, expiry, version) as writer:
                 await writer.write(value)
+                return await writer.commit()
 
-        await checked(path, version, self._keys.call_with_retries(attempt) if version is None else attempt())
+        return await checked(path, version, self._keys.call_with_retries(attempt) if version is None else attempt())
 
     async def delete(self, names: list[str]) -> set[str]:
         """Deletes files or markers, and returns those that existed. The nodes free the chunks if they can."""

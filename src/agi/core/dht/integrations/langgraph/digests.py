@@ -25,6 +25,8 @@ DIGESTS = 2 * NUMBER
 """The start of these fields' names, and the name of the flag that an item has them."""
 DIGESTS_MAX = 20_000
 """An item that needs more has none, because too much metadata would hide it from searches."""
+ELEMENTS_MAX = 64
+"""The elements of a longer list get no digests, which may be larger than they are."""
 OPAQUE, UNCOPIED_TEXT, DICT = range(3)
 """Marks among the digests: a value that has no digest, a string that the other fields lack, and a dict."""
 
@@ -94,6 +96,8 @@ def _digests(value: Mapping[str, Any], outer: Path, fields: Mapping[str, Field])
         if isinstance(each, dict):
             yield path, DICT
             yield from _digests(each, path, fields)
+        elif isinstance(each, list) and len(each) > ELEMENTS_MAX:
+            yield path, OPAQUE
         elif isinstance(each, list):
             yield from ((path, _digest(element, "in")) for element in each)
         elif isinstance(each, str) and fields.get(BETWEEN.join(path)) != each:

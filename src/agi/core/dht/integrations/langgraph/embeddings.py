@@ -11,7 +11,6 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.collection import model_of
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.protocol.formats.vectors import COSINE, DOT, EUCLID, Definition
-from agi.core.dht.search.analysis import TEXT_CHARACTERS_MAX
 
 with needs("langgraph"):
     from langgraph.store.base import (
@@ -65,9 +64,9 @@ def _texts_at(value: Any, path: Any) -> list[str]:
         return [*get_text_at_path(json.loads(json.dumps(value, default=str)), path)]
 
 
-def words_of(texts: Iterable[str]) -> str:
-    """Returns what keyword search indexes of an item's texts. A path to a dict or list gives JSON, whose escapes would
-    hide words. Each field name counts once, so that a list of records does not drown its values."""
+def words_of(texts: Iterable[str]) -> tuple[str, str]:
+    """Returns the values and the field names in an item's texts, for keyword search. A path to a dict or list gives
+    JSON, whose escapes would hide words."""
     names: dict[str, None] = {}
 
     def leaves(value: Any) -> Iterator[str]:
@@ -84,9 +83,7 @@ def words_of(texts: Iterable[str]) -> str:
             return json.loads(text) if text.startswith(("{", "[")) else text
         return text
 
-    values = "\n".join(leaves([*map(parsed, texts)]))
-    named = "\n".join([values, *names])
-    return named if len(named) <= TEXT_CHARACTERS_MAX else values  # The names are no reason to refuse an item.
+    return "\n".join(leaves([*map(parsed, texts)])), "\n".join(names)
 
 
 class Meaning:

@@ -62,6 +62,7 @@ from agi.core.dht.runtime.tasks import resolve
 from agi.core.dht.runtime.transfer_window import TransferWindow
 from agi.core.dht.transport.grpc import caller_of
 from agi.core.dht.transport.sessions import author_of
+from agi.core.dht.types import Consistency
 
 _log = structlog.get_logger("agi.core.dht.node.grpc.gateway")
 
@@ -257,6 +258,8 @@ class Gateway:
             ops = [messages.Op(b"", key, PUT, value=value, ttl_ms=write.ttl_ms) for key, value in pairs]
         else:
             ops = [messages.Op(b"", key, REMOVE) for key in write.keys]
+        for op in ops:
+            op.needs_all = write.consistency == Consistency.ALL
         if hasattr(call, "batch"):
             call.batch.repeatable = True
         results = await claim.apply(ops, partial(self._run, call))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from collections.abc import Callable
 from functools import partial
 from inspect import isawaitable
+from typing import Any
 
 import msgspec
 import structlog
@@ -69,6 +71,7 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.queries")
 
 QUERIES_MAX = 256
 """The maximum number of concurrent queries. Further ones fail with Overloaded."""
+_QUOTED_KEY = re.compile(r"""(?<= )b(['"])(?:\\.|(?!\1).)*+\1?""")
 SURVIVING_KEYS_PER_PAGE = 256
 ETAG_S = 0.1
 """How long the tag of an epoch's topology is reused, because computing it visits every member."""
@@ -305,7 +308,7 @@ class Queries:
         node = self._node
         missing = node.bootstrap.missing if node.bootstrap is not None and node.topology is None else ()
         stats = await self._store_stats()
-        return {
+        status: NodeStatus = {
             "node_id": node.node_id,
             "address": node.address,
             "ready": not node.waiting_for,
@@ -338,6 +341,8 @@ class Queries:
                 for name, peer in node.peers.all.items()
             },
         }
+        # Every user may ask for the status, also through another node. The log has the keys.
+        return status if node.guard is None else _without_keys(status)
 
     async def _store_stats(self) -> StoreStats:
         """Returns the store's statistics, or zeros if it is known to have failed. The node can then report why."""
@@ -450,3 +455,12 @@ def _bounds(packed: bytes) -> tuple[int, int]:
     if len(packed) != 16:
         raise InvalidRequest(f"a token range must be 16 bytes; got {len(packed)}")
     return int.from_bytes(packed[:8], "big"), int.from_bytes(packed[8:], "big")
+
+
+def _without_keys(status: Any) -> Any:
+    """Hides the keys that error messages quote."""
+    if isinstance(status, dict):
+        return {name: _without_keys(each) for name, each in status.items()}
+    if isinstance(status, list):
+        return [*map(_without_keys, status)]
+    return _QUOTED_KEY.sub("(hidden)", status) if isinstance(status, str) else status

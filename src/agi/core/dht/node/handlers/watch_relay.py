@@ -209,7 +209,7 @@ class RelayedWatches:
 
     def replicas(self, key: bytes) -> Sets | None:
         names = self._node.ring.replicas(key) if self._node.ring is not None else None
-        return (names.old, names.new) if isinstance(names, JointSet) else names and (names,)
+        return names.quorum_sets if isinstance(names, JointSet) else names and (names,)
 
     def read(self, request: Get) -> bool:
         if self._node.coordinator is None:

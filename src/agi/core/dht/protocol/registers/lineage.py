@@ -55,13 +55,13 @@ class Lineage:
             if origin:
                 self._origins.add(record[:BALLOT_BYTES] + key, origin, len(key) + len(origin) + _ENTRY_BYTES)
 
-    def extended(self, op: Op, ballot: bytes, state: State, floor: int) -> State:
-        """Returns the `state` of a ballot with a history that reaches back to the operation's `since`, or as far as is
+    def extended(self, op: Op, ballot: bytes, state: State, floor: int, since: int = 0) -> State:
+        """Returns the `state` of a ballot with a history that reaches back to `since` or the operation's, if that is
         known. Of the added entries, it has only the oldest and the operation's own. `floor` is as in `outcome`."""
         if len(state.done) < WINDOW:
             return state
         oldest, own = abs(state.done[0].version), list[Done]()
-        while oldest > op.since and not own and (origin := self._origins.get(ballot + op.key)):
+        while oldest > max(since, op.since) and not own and (origin := self._origins.get(ballot + op.key)):
             try:
                 earlier, displaced = _decode(origin)
             except msgspec.DecodeError:

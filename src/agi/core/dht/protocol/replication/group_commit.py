@@ -130,11 +130,6 @@ class GroupCommit(Generic[T]):
         return found
 
     @property
-    def waiting(self) -> Mapping[bytes, bytes]:
-        """The records that are queued for the next commit, and that the store does not have yet."""
-        return self._open.records
-
-    @property
     def queued_bytes(self) -> int:
         """The size of the writes that are queued for the next commit."""
         return self._open.bytes

@@ -71,21 +71,22 @@ class RecentWrites:
     ) -> list[int]:
         """Returns the indexes of the keys that had a value when a delete first arrived. `live` have one now. A key's
         only replica also notes the result in the tombstones `to_store`. Others cannot, as theirs must be identical."""
-        found = set(live)
+        has_value, found = set(live), []
         for index, (key, tombstone, header) in enumerate(zip(keys, tombstones, headers, strict=True)):
             write = tombstone[:_ID_BYTES]
-            if index in found:
-                self._deleted.add(hash(key + write), True)
-                if self.is_only_replica and to_store.get(key) is tombstone and tombstone[FLAGS] == TOMBSTONE:
-                    writer = int.from_bytes(write[8:])
-                    to_store[key] = pack(key, b"", hlc_of(tombstone), writer, _mark_of(tombstone), flags=TOMBSTONE)
-            elif self._deleted.get(hash(key + write)) or (
-                header is not None and header.startswith(write) and created_ms_of(header) == _mark_of(header)
-            ):
-                found.add(index)
-        return sorted(found)
+            if (existed := self._deleted.get(name := hash(key + write))) is None:
+                is_stored = header is not None and header.startswith(write)
+                existed = created_ms_of(header) == _mark_of(header) if header and is_stored else index in has_value
+                self._deleted.add(name, existed)
+            if not existed:
+                continue
+            found.append(index)
+            if self.is_only_replica and to_store.get(key) is tombstone and tombstone[FLAGS] == TOMBSTONE:
+                writer = int.from_bytes(write[8:])
+                to_store[key] = pack(key, b"", hlc_of(tombstone), writer, _mark_of(tombstone), flags=TOMBSTONE)
+        return found
 
 
 def _mark_of(tombstone: bytes) -> int:
-    """Returns the creation time that says that a tombstone replaced a value. No other is later than its version."""
+    """Returns the creation time that says that a tombstone replaced a value."""
     return physical_ms(hlc_of(tombstone)) + 1

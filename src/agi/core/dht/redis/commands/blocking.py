@@ -106,6 +106,7 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
                 ready = turns if called is None else called
     finally:
         session.waits = None
+    session.ends |= session.gone  # As in Redis, the commands behind an abandoned wait never run.
     if session.unblocked == b"ERROR":
         raise RedisError("UNBLOCKED client unblocked via CLIENT UNBLOCK")
     return NO_LIST
