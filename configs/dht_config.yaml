@@ -250,7 +250,7 @@ dht:
     hedge_percentile: 0.95
 
     # The maximum average fraction of reads that may be hedged. 0 disables hedging, except that a read is always
-    # hedged after half of its timeout. (number, 0 to 1) [share of reads]
+    # hedged after 0.15 s (more for large values) or half of its timeout. (number, 0 to 1) [share of reads]
     hedge_budget: 0.05
 
     # The number of write results that a node keeps to deduplicate retries, at about 200 bytes each. They cover

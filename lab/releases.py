@@ -7,7 +7,14 @@ import subprocess
 import tarfile
 from pathlib import Path
 
-RELEASES = {"0.8.0": "c7702137", "0.9.1": "10345225", "0.10.3": "c44cf5aa", "0.11.0": "3ca7efc6", "0.11.1": "7be59449"}
+RELEASES = {
+    "0.8.0": "c7702137",
+    "0.9.1": "10345225",
+    "0.10.3": "c44cf5aa",
+    "0.11.0": "3ca7efc6",
+    "0.11.1": "7be59449",
+    "0.12.1": "1d7f4a53",
+}
 """The commit of each release, oldest first."""
 ROOT = Path(__file__).parents[1]
 GIT_TIMEOUT_S = 120.0

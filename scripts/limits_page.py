@@ -103,7 +103,7 @@ described in [configuration.md](configuration.md).
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
 | Queued updates per key and client | {read_modify_write.WAITING_MAX:,} | `Overloaded` |
 | Conditional operations that wait for one key at a node | {consensus.WAITING_MAX:,} | `Overloaded` |
-| Results of conditional operations that a key keeps for retries | the last {registers.WINDOW} | `OutcomeUnknown` for the retry of an older one |
+| Results of conditional operations that a key keeps for retries | the last {registers.WINDOW}, and for busy keys at least 4 MiB more in the memory of each node | `OutcomeUnknown` for the retry of an older one |
 | Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); {async_client.ADMITTED_CALLS_MIN:,} in any case | `Overloaded` without a retry. Use `put_many` or fewer callers. |
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |
@@ -187,7 +187,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Queueing delay of requests under overload | {setting("requests.queue_ms")}; none for the first {requests.KEYS_LEAST:,} keys and for locks | `Overloaded` |
 | Records in a replica's reply | {size(consensus.FRAME_RECORDS_BYTES)}, or one record | a shorter reply; the coordinator asks again for the other keys |
 | Write results kept to deduplicate retries | `requests.dedup_entries`, {DEFAULTS.requests.dedup_entries:,} keys | the oldest are evicted. Retrying one of those fails with `OutcomeUnknown`; over gRPC it writes again. |
-| Hedged reads | `requests.hedge_budget`, {DEFAULTS.requests.hedge_budget * 100:g} % of all | a hedge only after half of the read's time |
+| Hedged reads | `requests.hedge_budget`, {DEFAULTS.requests.hedge_budget * 100:g} % of all | a hedge only after 0.15 s (more for large values), or half of the read's time |
 | Attempts of a write against newer versions | {writes.RESTAMPS_MAX} | `OutcomeUnknown` |
 | Writes of one group commit | {size(group_commit.GROUP_BYTES_MAX)} | `Overloaded` |
 | Requests at a replica that wait for a newer topology | {replica_requests.PARKED_MAX:,} requests, and {size(replica_requests.PARKED_BYTES_MAX)} of keys and records | `Overloaded` |

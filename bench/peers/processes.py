@@ -43,6 +43,7 @@ class Servers:
         self.folder = directory
         self.mark = secrets.token_hex(8)
         self._processes: dict[str, asyncio.subprocess.Process] = {}
+        self._commands: dict[str, tuple[str | Path | int, ...]] = {}
 
     @property
     def pids(self) -> tuple[int, ...]:
@@ -65,7 +66,7 @@ class Servers:
                 env={**os.environ, **(env or {}), MARK: self.mark},
                 start_new_session=session,  # Ctrl-C must reach only the harness, which stops its servers.
             )
-        self._processes[name] = process
+        self._processes[name], self._commands[name] = process, command
         return process
 
     async def listening(self, name: str, port: int, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -79,6 +80,17 @@ class Servers:
                     await asyncio.sleep(PROBE_S)
         except TimeoutError:
             raise PeerFailed(f"{name} does not listen after {timeout_s:g} s: {self.tail(name)}") from None
+
+    def name_of(self, argument: str) -> str:
+        """Returns the name of the process that was started with this argument."""
+        return next(name for name, command in self._commands.items() if argument in command)
+
+    def send_signal(self, name: str, number: int) -> None:
+        self._processes[name].send_signal(number)
+
+    async def restart(self, name: str) -> None:
+        await _end(self._processes[name])
+        await self.spawn(name, *self._commands[name])
 
     def tail(self, name: str) -> str:
         """Returns the end of a process's output, on one line."""

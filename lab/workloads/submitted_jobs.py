@@ -16,7 +16,7 @@ import asyncio
 import contextlib
 import itertools
 import random
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection
 from functools import partial
 from pathlib import Path
@@ -62,7 +62,7 @@ class SubmittedJobsRun(QueueRun):
         """When each caller last got its permit or lock."""
         self.expired_by_skew: set[str] = set()
         """The keys of the leases that a worker has found expired while the nodes' clocks could explain that."""
-        self._clock_offsets_ms: list[float] = []
+        self._clock_offsets_ms: deque[tuple[float, list[float]]] = deque()
         self._hosts: dict[Queue, Host] = {}
         for number in range(2):
             self.programs[self.cluster.client_host(f"s{number}")] = partial(self._program, self._hold_permits)
@@ -82,10 +82,13 @@ class SubmittedJobsRun(QueueRun):
         return queue
 
     def _clock_spread_s(self) -> float:
-        """Returns how far the nodes' clocks have differed so far, from each other or by jumping."""
+        """Returns how far the nodes' clocks have differed, from each other or by jumping, since a lease that is still
+        valid can have been renewed."""
         offsets = [self.sim.hosts[name].clock.wall_ms() - 1000 * self.sim.now for name in self.cluster.scenario.nodes]
-        least, *_, most = sorted([*offsets, *(self._clock_offsets_ms or offsets)])
-        self._clock_offsets_ms = [least, most]
+        (samples := self._clock_offsets_ms).append((self.sim.now, offsets))
+        while len(samples) > 1 and samples[1][0] < self.sim.now - LEASE_S:  # One sample is from before that renewal.
+            samples.popleft()
+        least, most = min(min(each) for _, each in samples), max(max(each) for _, each in samples)
         return (most - least) / 1000
 
     def _find(self, kind: str, text: str) -> None:

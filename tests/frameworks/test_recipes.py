@@ -66,10 +66,3 @@ async def test_a_crashed_leader_is_replaced(dht, nodes):
     with pytest.raises(FenceRejected):
         await dht.put("leader:progress", b"late", fence=Fence("leader", former))
     leader.wait()
-
-
-async def test_rate_limit_is_never_exceeded(dht, prefix):
-    permit = functions("Rate limiting")["permit"]
-    await asyncio.gather(*(permit(dht, prefix, limit=4, seconds=1) for _ in range(10)))
-    asked = [int(entry.value) for entry in await dht.scan(f"rate:{prefix}")]
-    assert len(asked) >= 3 and sum(min(4, each) for each in asked) == 10

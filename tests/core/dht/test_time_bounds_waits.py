@@ -130,7 +130,8 @@ def test_a_grpc_client_may_ping_every_five_seconds() -> None:
 
 @pytest.mark.parametrize("arriving_s", [0.024, 0.026])
 def test_a_slow_message_is_reported_after_twenty_five_milliseconds(arriving_s: float) -> None:
-    NativeLink._report_progress(link := mock.Mock(_unreported_since=1, heard_at=1 + arriving_s, hello_by=math.inf))
+    link = mock.Mock(_unreported_since=1, heard_at=1 + arriving_s, hello_by=math.inf, slow_transfer_s=0)
+    NativeLink._report_progress(link)
     assert link.send_frame.called == (arriving_s > 0.025)
 
 
@@ -144,11 +145,11 @@ def test_new_links_use_tcp_for_a_minute_after_ucx_fails() -> None:
 
 
 @pytest.mark.parametrize("timeout_ms", [600, 1400])
-async def test_a_read_without_a_hedge_budget_is_hedged_at_half_its_timeout(timeout_ms: int) -> None:
+async def test_a_read_without_a_hedge_budget_is_hedged_after_150_milliseconds(timeout_ms: int) -> None:
     async with Cluster(3, settings={"dht.requests.hedge_budget": 0}) as cluster:
         wire, fates = await cluster.wire(0), iter([LOST])
         cluster.rule(lambda src, dst, message: next(fates, None) if isinstance(message, ReplicaRead) else None)
-        async with takes(timeout_ms / 2000):
+        async with takes(0.15):
             assert (await wire.ask(Get(0, Consistency.QUORUM, timeout_ms, [b"k"]))).error is None
 
 
@@ -176,9 +177,9 @@ def test_a_transaction_may_announce_a_silence_of_up_to_a_minute() -> None:
 
 
 def test_a_promise_counts_as_abandoned_after_two_seconds() -> None:
-    acceptor = mock.Mock(_promised_at={b"k": 0}, **{"_replica.promises": {b"k"}})
+    acceptor = mock.Mock(_promised_at={b"k": 0}, _patience_s={}, **{"_replica.promises": {b"k": b""}})
     acceptor._clock.monotonic.side_effect = [1.9, 2.1]
-    assert [KeyAcceptor.abandoned(acceptor, 1) for _ in range(2)] == [[], [b"k"]]
+    assert [KeyAcceptor.abandoned(acceptor, 1) for _ in range(2)] == [{}, {b"k": 2}]
 
 
 # --- clients

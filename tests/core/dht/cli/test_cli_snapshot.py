@@ -454,8 +454,8 @@ async def test_interrupted_restore_serves_nothing_until_it_is_rerun(backup, comm
         await target.up(2)
         client = await target.client(timeout=30)
         assert all("restore of snapshot" in node.waiting_for for node in target.living())
-        # Give up once every node has refused. A retry just before the deadline would end in OutcomeUnknown.
-        with mock.patch.multiple("agi.core.dht.client.batching.state_machine", PAUSE_FIRST_S=100, PAUSE_MAX_S=100):
+        # Give up at the first refusal. A retry just before the deadline would end in OutcomeUnknown.
+        with mock.patch("agi.core.dht.runtime.retry_policy.RetryPolicy.decide", lambda _, error, *a, **k: error):
             for call in (client.get("key:1"), client.put("key:1", b"new")):
                 with pytest.raises(errors.NotReady):
                     await call

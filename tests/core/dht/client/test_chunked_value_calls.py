@@ -45,7 +45,7 @@ SHORT = OLD[:5000]
 FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
 WITHOUT_VALUES = {
     *("open", "connect", "close", "config", "ring", "on_member_status"),
-    *("lock", "try_lock", "lock_status", "semaphore"),
+    *("lock", "try_lock", "lock_status", "semaphore", "barrier", "all_gather"),
 }
 CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 """The check of each public call. It starts with OLD under KEY."""
@@ -53,6 +53,11 @@ CHECKS: dict[str, Callable[[SyncDHTClient], None]] = {}
 
 def checks(names: str) -> Callable[[Callable[[SyncDHTClient], None]], None]:
     return lambda check: CHECKS.update(dict.fromkeys(names.split(), check))
+
+
+@checks("wait_for")
+def _(client: SyncDHTClient) -> None:
+    assert client.wait_for(KEY) == OLD
 
 
 def same(found: object, wanted: object) -> bool:

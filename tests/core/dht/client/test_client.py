@@ -28,6 +28,7 @@ from agi.core.dht import (
     TimedOut,
     Unavailable,
 )
+from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.client.cluster.view import spread
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import Overloaded, from_wire
@@ -583,7 +584,8 @@ async def test_every_call_finishes_by_its_deadline(silent: str) -> None:
             assert {type(result) for result in reads} == {TimedOut}
 
 
-async def test_a_put_of_unknown_outcome_is_retried_only_with_retry_unknown() -> None:
+async def test_a_put_of_unknown_outcome_is_retried_only_with_retry_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Versions, "stamp", lambda *_: None)  # The coordinator assigns them, as an older node does.
     async with Cluster(3) as cluster:
         careful = await cluster.client(coordinated=True)
         careless = await cluster.client(coordinated=True, retry_unknown=True)
@@ -607,7 +609,10 @@ async def test_a_put_of_unknown_outcome_is_retried_only_with_retry_unknown() -> 
             await cluster.up(coordinator)
 
 
-async def test_a_write_whose_link_broke_is_retried_at_the_same_node_and_applied_once() -> None:
+async def test_a_write_whose_link_broke_is_retried_at_the_same_node_and_applied_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Versions, "stamp", lambda *_: None)  # The coordinator assigns them, as an older node does.
     async with Cluster(3) as cluster:
         client = await cluster.client(coordinated=True)
         puts: list[Put] = []

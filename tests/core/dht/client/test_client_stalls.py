@@ -89,7 +89,9 @@ async def test_update_waits_for_its_write_if_its_deadline_passed_during_a_stall(
         await asyncio.sleep(0.1)
         return OpResult(version=1)
 
-    updates = Updates(b"k", RecentValues(), read, write, SystemClock(), random.Random(1), lambda: None)
+    updates = Updates(
+        b"k", RecentValues(), read, lambda *given: (None, write(*given)), SystemClock(), random.Random(1), lambda: None
+    )
     assert await updates.run(lambda value: b"1", None, 2.0) == b"1"
 
 

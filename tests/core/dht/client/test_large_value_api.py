@@ -262,6 +262,10 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
         assert await client.get_large("k") == b"old"
 
 
+async def learn_the_time(cluster, *clients) -> None:
+    await until(lambda: all(core_of(each).time.version_ms() > cluster.clocks[0].wall_ms() - 60_000 for each in clients))
+
+
 @pytest.mark.parametrize("cleaner", ["delete_large", "during the commit"])
 async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
@@ -271,9 +275,7 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
             await writer.write(some(5000))
         await client.put_many({f"{WORK_PREFIX}!": b"\xff", f"{WORK_PREFIX}!!": b"", f"{WORK_PREFIX}!!!": b"foreign"})
         cluster.clocks[0].ahead_ms += 2 * large_values.ABANDONED_MS
-        await until(
-            lambda: core_of(client).time.version_ms() > cluster.clocks[0].wall_ms() - large_values.ABANDONED_MS // 4
-        )
+        await learn_the_time(cluster, client, other)
         if cleaner == "during the commit":
             commit = writers[0]._store.commit
 
@@ -306,6 +308,7 @@ async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
             monkeypatch.setattr(core_of(client), "execute", execute)
             cluster.clocks[0].ahead_ms += 2 * chunk_store.ABANDONED_MS
             if collected:
+                await learn_the_time(cluster, other)
                 await ChunkStore(other).delete_orphans("k")
             return await execute(op, *rest)
 

@@ -193,3 +193,17 @@ def test_a_mutant_with_a_slot_too_many_is_caught(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(Semaphore, "_candidates", lambda self, holders: [*candidates(self, holders), self.n])
     with pytest.raises(AssertionError):
         test_callers_without_time_get_exactly_the_free_permits()
+
+
+@in_virtual_time(3)
+async def test_a_newcomer_overtakes_nobody_while_the_line_moves_up(cluster: Cluster) -> None:
+    holder, first, second, newcomer = [(await cluster.client(host=name)).semaphore("s", 2) for name in "hfsn"]
+    permits, waiting = [await holder.acquire() for _ in range(2)], []
+    for each in (first, second):
+        waiting.append(asyncio.create_task(each.acquire()))
+        await asyncio.sleep(0.1)
+    cluster.rule(lambda src, dst, message: (0.1,) if dst == "s" else None)
+    await asyncio.gather(*(each.release() for each in permits))
+    await waiting[0]
+    await asyncio.sleep(0.02)
+    assert await newcomer.try_acquire() is None and (await waiting[1]).held

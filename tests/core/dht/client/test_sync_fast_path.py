@@ -130,7 +130,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
     def is_direct() -> bool:
         calls.clear()
         assert client.get("wide") == new
-        return not calls and path._sizes.mean_bytes >= LARGE_BYTES
+        return not calls and path._calls._sizes.mean_bytes >= LARGE_BYTES
 
     blocking_until(is_direct)
     receive, replaced = path._wires.receive, []

@@ -18,6 +18,7 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.timing import SILENT_S
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Overloaded, TimedOut, Unavailable, VersionConflict, from_wire
 from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
+from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
     Get,
     GetReply,
@@ -242,7 +243,8 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
         heard()
 
 
-async def test_retry_reports_an_outcome_that_it_cannot_determine() -> None:
+async def test_retry_reports_an_outcome_that_it_cannot_determine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Lineage, "note", lambda *_: None)  # As after a restart.
     async with Cluster(3) as cluster:
         client, other = await connected(cluster), await cluster.client(host="other")
         key = "k"

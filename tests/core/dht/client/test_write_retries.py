@@ -11,9 +11,11 @@ from cluster import LOST, Cluster
 from waiting import until
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import NotReady, OutcomeUnknown, Overloaded
 from agi.core.dht.protocol.registers.consensus import ADD, WINDOW
+from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import Delete, Message, Op, Put, PutReply, Update, UpdateReply
 from agi.core.dht.types import Consistency
 
@@ -54,7 +56,7 @@ async def test_leaving_node_still_reports_the_outcome_of_a_put(leaves: bool) -> 
         cluster.node(int(remote.node_id[1]))._leaving = leaves
         cluster.network.cut(remote.links[0])
         assert await call < later
-        assert [message.retry for message in asked if isinstance(message, Put)] == [True]
+        assert [message.versions for message in asked if isinstance(message, Put)] == [[await call]]
         assert await other.get("k") == b"second"
 
 
@@ -100,6 +102,8 @@ async def test_leaving_node_starts_nothing_and_forgets_nothing() -> None:
 
 @pytest.mark.parametrize("kind", ["put", "incr"])
 async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Versions, "stamp", lambda *_: None)  # The coordinator assigns them, as an older node does.
+    monkeypatch.setattr(Lineage, "note", lambda *_: None)
     async with Cluster(3) as cluster:
         client, other = await cluster.client(coordinated=True), await cluster.client(host="other")
 

@@ -553,7 +553,7 @@ def test_repeatedly_promised_key_does_not_starve_other_abandoned_rounds() -> Non
     for ms in range(2, 10):
         now[0] += 0.5
         acceptor.prepare([b"busy"], [ballot(ms, 7)], lambda *said: None)
-    assert acceptor.abandoned(10) == [b"left"]
+    assert list(acceptor.abandoned(10)) == [b"left"]
 
 
 def test_unstored_promise_is_not_granted_to_a_duplicate_prepare() -> None:

@@ -84,10 +84,10 @@ def test_fenced_read_does_not_change_the_version() -> None:
     assert error is None and after.version > state.version
 
 
-def test_failed_condition_does_not_raise_the_stored_token() -> None:
+def test_failed_condition_raises_only_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
     after, error = step(state, op(PUT, 6, condition=IF_VERSION, version=1))
-    assert type(error) is VersionConflict and after == state
+    assert type(error) is VersionConflict and after == replace(state, fence=(b"lock:l", 6))
 
 
 def test_stored_token_outlives_expiry_and_deletion() -> None:

@@ -219,7 +219,7 @@ async def test_a_timeout_ends_the_wait_with_nothing_changed() -> None:
 
 @pytest.mark.parametrize("late", [False, True])
 async def test_unknown_outcome_of_an_acquire_is_resolved(late: bool, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acquisition, "STEP_S_MAX", 0.4)
+    monkeypatch.setattr(acquisition, "step_s_max", lambda _: 0.4)
     async with Cluster(3) as cluster:
         clock = Clock()
         client = await cluster.client(host="holder", retry_count=0, timeout=1.0, clock=clock)
@@ -293,7 +293,7 @@ async def test_client_closed_during_an_acquire_leaves_no_lock_behind(
 
 
 async def test_release_with_unknown_outcome_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locks, "STEP_S_MAX", 0.4)
+    monkeypatch.setattr(locks, "step_s_max", lambda _: 0.4)
     async with Cluster(3) as cluster:
         client, other = await cluster.client(host="holder", retry_count=0, timeout=1.0), await cluster.client()
         lock = await client.try_lock("l", ttl=30)

@@ -95,6 +95,8 @@ def test_documented_programs_run_in_order_twice(
     if page.name == "security.md":
         address = request.getfixturevalue("secured")
     monkeypatch.setenv("AGI_DHT_CONNECT", address)
+    monkeypatch.setenv("SLURM_PROCID", "0")  # docs/hpc.md shows a rank of a job.
+    monkeypatch.setenv("SLURM_NTASKS", "1")
     for _ in range(2):
         paste(programs(page), address, f"localhost:{cluster.node(0).announced['redis_port']}")
 

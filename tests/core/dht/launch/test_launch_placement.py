@@ -13,8 +13,9 @@ from agi.core.dht.errors import ConfigError
 from agi.core.dht.launch import slurm
 from agi.core.dht.launch.hosts import find_places
 from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, node_id
-from agi.core.dht.launch.placement import balanced_zones
+from agi.core.dht.launch.placement import balanced_zones, grown
 from agi.core.dht.launch.stored import StoredCluster
+from agi.core.dht.ring.hosts import overloaded
 from agi.core.dht.ring.topology import Member, Topology
 
 
@@ -76,3 +77,17 @@ def test_only_the_shell_of_an_interactive_job_may_launch() -> None:
 @pytest.mark.parametrize(("before", "after"), [("NONE", "A"), ("B=1", "A,B=1"), ("ALL,B=1", None), ("", None)])
 def test_variables_are_added_to_what_the_job_exports(before: str, after: str | None) -> None:
     assert slurm.exporting(["A"], {"SLURM_EXPORT_ENV": before}).get("SLURM_EXPORT_ENV") == after
+
+
+@pytest.mark.parametrize(
+    ("stored", "hosts", "racks"), [("aaa", "vwxyz", 1), ("abc", "xyzab", 5), ("aaa", "wwxxyyzz", 3)]
+)
+def test_new_hosts_get_racks_unless_that_only_unbalances_the_ring(stored: str, hosts: str, racks: int) -> None:
+    before, now = ({node_id(rank): name for rank, name in enumerate(names)} for names in (stored, hosts))
+    after = grown(before, now, 3, prefers_new=True)
+    assert after.items() >= before.items() and len({*after.values()}) == racks
+
+
+def test_an_uneven_ring_is_reported() -> None:
+    assert overloaded(topology_of([*"aaabc"])).keys() == {node_id(3), node_id(4)}
+    assert not overloaded(topology_of([*"aabbcc"]))

@@ -11,6 +11,7 @@ from waiting import until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node import periodic
+from agi.core.dht.node.isolation import IsolationWatch
 from agi.core.dht.protocol.timers import TICK_S
 
 
@@ -18,7 +19,7 @@ async def test_timer_ticks_while_requests_or_rounds_are_pending() -> None:
     async with Cluster(1, settings={"dht.replication.factor": 1}) as cluster:
         node, client = cluster.node(0), await cluster.client()
         node.stats.due = math.inf
-        beat = periodic.PeriodicTasks(node, node.stats)
+        beat = periodic.PeriodicTasks(node, node.stats, IsolationWatch(node, id))
         await client.put("k", b"v")
         assert beat._due(100.0) == 100.0 + TICK_S
         assert beat._due(100.0) == 100.0 + periodic.IDLE_S
@@ -44,7 +45,7 @@ async def test_idle_node_times_out_a_request_at_its_deadline(monkeypatch: pytest
 async def test_periodic_task_never_runs_twice_at_one_instant(monkeypatch: pytest.MonkeyPatch) -> None:
     """Timers report the start of a slot, which may be in the past."""
     async with Cluster(1, settings={"dht.replication.factor": 1}) as cluster:
-        beat = periodic.PeriodicTasks(cluster.node(0), cluster.node(0).stats)
+        beat = periodic.PeriodicTasks(cluster.node(0), cluster.node(0).stats, IsolationWatch(cluster.node(0), id))
         pauses: list[float] = []
 
         async def sleep(seconds: float) -> None:

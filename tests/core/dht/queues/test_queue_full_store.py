@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from unittest import mock
 
 import pytest
 from cluster import Cluster
@@ -121,8 +122,26 @@ def test_cancelled_jobs_keep_their_bodies_only_in_a_store_with_room(runner: asyn
             await queue.cancel_many(handles)
             await asyncio.sleep(1)
             kept = sum([len(value) async for _, value in client.iterate("queue:")])
-            assert kept >> 20 == 12 * (filler == "nothing")
+            if filler == "nothing":
+                assert kept >> 20 == 12
+            else:  # Bodies are dropped until there is room again.
+                assert kept >> 20 < len(handles) and await queue.submit_many([body] * 2)
             with contextlib.nullcontext() if filler == "nothing" else pytest.raises(NotFound, match="body was dropped"):
                 assert await handles[0].retry()
+
+    runner.run(run())
+
+
+def test_refused_batches_and_consumed_results_leave_no_chunks(runner: asyncio.Runner) -> None:
+    async def run() -> None:
+        async with Cluster(1, factor=1, store=lambda _: MemoryStore(token_bytes("xxh3"), max_mb=24)) as cluster:
+            client = await cluster.client()
+            queue = client.queue("jobs")
+            await fill(lambda _: queue.add_many([bytes(100_000)] * 37))
+            await queue.work(mock.AsyncMock(), idle=0)
+            worker = asyncio.create_task(queue.work(mock.AsyncMock(return_value=bytes(9 << 20)), idle=2))
+            assert [len(result) async for result in queue.map([b""])] == [9 << 20]
+            await worker
+            assert sum([len(value) async for _, value in client.iterate("")]) < 10_000
 
     runner.run(run())

@@ -128,7 +128,7 @@ async def test_pipeline_completes_although_the_client_has_disconnected() -> None
             with socket.create_connection(server.sockets[0].getsockname()) as client:
                 client.sendall(b"INCR n\r\nDEL other\r\n" * 10 + b"BLPOP l 0\r\nINCR n\r\n")
             await until(lambda: port.counts["INCR"] and not port.sessions)
-        assert await ask("GET n") == b"11"
+        assert await ask("GET n") == b"10", "as in Redis, it ends at the command that blocks"
 
 
 async def test_the_last_command_completes_although_the_client_has_disconnected() -> None:

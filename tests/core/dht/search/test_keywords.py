@@ -20,6 +20,7 @@ from agi.core.dht.node.http.console_search import excerpt_of
 from agi.core.dht.protocol.formats.vectors import MARK
 from agi.core.dht.search import analysis, key_order, postings
 from agi.core.dht.search.analysis import analyzer_of
+from agi.core.dht.search.bm25 import KeywordQuery, estimated_weights
 
 WORDS = [f"w{number}" for number in range(30)]
 
@@ -186,7 +187,8 @@ def test_stored_terms_never_change(language: str, forms: str, terms: str) -> Non
 def test_a_text_has_every_term_of_the_query(language: str, text: str, query: str) -> None:
     def hashes(text: str, **options: bool) -> set[int]:
         return {
-            term >> analysis.HASH_SHIFT for term in memoryview(analyzer_of(language).terms(text, **options)).cast("Q")
+            term >> analysis.HASH_SHIFT + 1
+            for term in memoryview(analyzer_of(language).terms(text, **options)).cast("Q")
         }
 
     assert all(set() < hashes(word, is_query=True) <= hashes(text) for word in query.split())
@@ -276,7 +278,7 @@ async def test_an_item_in_chunks_is_found_whole(cluster: Cluster) -> None:
 def test_items_and_queries_keep_the_terms_of_version_0_11(language: str, text: str, words: str) -> None:
     for is_query in (False, True):
         terms = memoryview(analyzer_of(language).terms(text, is_query=is_query)).cast("Q")
-        assert {analysis._hash(word) | 1 for word in words.split()} <= {*terms}
+        assert {analysis._hash(word) | 1 for word in words.split()} <= {term & ~0xFFF00 for term in terms}
 
 
 @pytest.mark.parametrize("query", [{"text": "failed"}, {"vector": [1, 0], "text": "rare", "keyword_weight": 1}])
@@ -331,3 +333,18 @@ def test_indexing_warns_if_it_leaves_nothing_to_find(caplog) -> None:
 )
 def test_the_console_shows_a_hit_as_text(value: bytes, excerpt: str) -> None:
     assert excerpt_of(value) == excerpt
+
+
+def scores(query: str, *texts: str, labels: str = "") -> list[float]:
+    analyzer = analyzer_of("english")
+    terms, items = analyzer.terms(query, is_query=True), [analyzer.terms(text, labels=labels) for text in texts]
+    return KeywordQuery.of(terms, estimated_weights(terms, items, [], len(items)), 1).scores_of(items).tolist()
+
+
+def test_added_terms_find_more_but_keep_the_ranking() -> None:
+    *whole, part = scores("getUser", *["billing still depends on getUser until the next release"] * 5, "getUserName")
+    assert min(whole) > part > 0
+    texts = "out of memory", "a printer", "a train"
+    plain, labelled = scores("memory", *texts), scores("memory", *texts, labels="memory")
+    assert labelled[0] == plain[0] > labelled[1] > plain[1] == 0
+    assert scores("Łódź", "Łódź Paris", "Rome") == scores("Paris", "Łódź Paris", "Rome")

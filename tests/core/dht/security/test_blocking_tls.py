@@ -18,7 +18,7 @@ from waiting import until
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.sync import sockets
-from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
+from agi.core.dht.client.sync.fast_path import CALLS_PER_HANDSHAKE, LONE_CALLS, BlockingCalls
 from agi.core.dht.errors import AccessDenied, IdentityRefused
 from agi.core.dht.transport.native import NativeTransport
 
@@ -43,7 +43,7 @@ async def reader(cluster: Cluster) -> AsyncIterator[SyncDHTClient]:
     client = SyncDHTClient(seed_transport=transport, data_transport=transport, unix=False)
     try:
         await asyncio.to_thread(client.connect, cluster.addresses)
-        await asyncio.to_thread(lambda: [client.get("k") for _ in range(LONE_CALLS)])
+        await asyncio.to_thread(lambda: [client.get("k") for _ in range(LONE_CALLS + 3 * CALLS_PER_HANDSHAKE)])
         await until(lambda: _fast_path(client)._wires.by_node)
         yield client
     finally:

@@ -196,7 +196,8 @@ async def the_replies_to_a_chosen_commit_are_lost() -> None:
             return LOST
 
         cluster.rule(lose_two)
-        with mock.patch("agi.core.dht.coordinator.one_round.ROUND_S", 0.1):  # The client has not failed over by then.
+        # The client has not failed over by then.
+        with mock.patch("agi.core.dht.coordinator.one_round.phase_deadline", lambda now, _: now + 0.1):
             await client.transact(add)
         assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}, "wrong result"
 

@@ -13,6 +13,7 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht.client import DHTClient, Transaction
+from agi.core.dht.client.timing import MARGIN_S
 from agi.core.dht.coordinator import reads
 from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.protocol.formats.record import is_live
@@ -242,7 +243,7 @@ async def a_client_stops_in_a_slow_function() -> None:
         await asyncio.sleep(1.01)
         attempt._stop_heartbeats()
         with suppress(DHTError):
-            await other.incr("b", timeout=0.7)
+            await other.incr("b", timeout=0.7 + MARGIN_S)
         assert await other.get("b") == b"1", "wrong result"
 
 
@@ -282,7 +283,7 @@ async def a_client_stops_after_it_announced_a_long_silence() -> None:
         began = frozen._steps.monotonic()
         while not await other.get("b"):
             with suppress(DHTError):
-                await other.incr("b", timeout=0.7)
+                await other.incr("b", timeout=0.7 + MARGIN_S)
             await asyncio.sleep(0.5)
             assert frozen._steps.monotonic() < began + 11, "wrong result"
         assert frozen._steps.monotonic() > began + 8, "wrong result"
@@ -428,6 +429,7 @@ async def test_the_scenario_catches_its_mutant(scenario: Scenario, mutant: Any) 
         await scenario()
 
 
+@pytest.mark.violates
 async def test_an_assertion_stops_the_late_commit_that_a_mutant_lets_through() -> None:
     violations: list[InvariantViolation] = []
     with mutants.any_absence_fits(), observe_violations(violations.append), pytest.raises(DHTError):

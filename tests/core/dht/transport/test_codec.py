@@ -28,11 +28,11 @@ GOLDEN = {
     "get reply": (messages.GetReply(id=1, records=[b"r", None]), "0b000000d70b940192c40172c0c0c0"),
     "put": (
         messages.Put(id=300, consistency=1, timeout_ms=9, keys=[b"k"], values=[b"v"], ttl_ms=70000),
-        "1b000000d70c9ccd012c010991c4016b91c40176ce00011170c2900000a000",
+        "1e000000d70c9fcd012c010991c4016b91c40176ce00011170c2900000a00000c2c2",
     ),
     "replica write": (
         messages.ReplicaWrite(id=7, epoch=3, trace="c:1", mode=0, keys=[b"k"], records=[bytes(40)]),
-        f"3a000000d720970703a3633a310091c4016b91c428{'00' * 40}c2",
+        f"3b000000d720980703a3633a310091c4016b91c428{'00' * 40}c2c2",
     ),
     "probe": (node_messages.Probe(seq=1, boot=3, incarnation=2), "07000000d7289401030290"),
     "gossip": (node_messages.Gossip(claims=[CLAIM]), "0f000000d72c919196a26e3107030201a26e32"),
@@ -47,6 +47,8 @@ def test_golden_bytes(name: str) -> None:
 
 
 def test_messages_of_earlier_versions_are_read() -> None:
+    put = bytes.fromhex("1b000000d70c9ccd012c010991c4016b91c40176ce00011170c2900000a000")  # It has no deadline.
+    assert FrameReader().feed(put) == [GOLDEN["put"][0]]
     (message,) = FrameReader().feed(bytes.fromhex("0c000000d70a940102cd01f491c4016b"))  # It has no `trace`.
     assert message == GOLDEN["get"][0]
 

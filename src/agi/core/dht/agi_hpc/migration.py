@@ -13,6 +13,7 @@ import asyncio
 import contextlib
 import copy
 import hashlib
+import logging
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
@@ -33,6 +34,8 @@ __all__ = ["ClusterBackend", "DataMigrator", "MigrationPlan"]
 
 STORE_TIMEOUT_S = 30.0
 """The timeout for moving one entry. Exceeding it aborts the migration, which another call can resume."""
+_log = logging.getLogger("agi.core.dht.client")
+
 INTENT_PREFIX = "agi-dht-migration:"
 """The prefix of the intent records in a source store. Only an interrupted migration leaves one behind."""
 
@@ -107,14 +110,19 @@ class ClusterBackend(StorageBackend):
         return sum([1 async for _ in self._client.iterate_keys("")])
 
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
-        """Yields the application's entries. Chunks, locks and queues work only in the cluster that has made them."""
+        """Yields the application's entries. Chunks and queues work only in the cluster that has made them."""
         page: list[DHTEntry] = []
+        left = 0
         async for entry in self._client.iterate(""):
-            if not is_internal(entry.key, entry.value):
+            if not is_internal(entry.key) or entry.key.startswith("resp:db"):
                 page.append(copy_of(entry))
+            elif entry.key.startswith(("queue:", "journal:")):
+                left += 1
             if len(page) == size:
                 yield page
                 page = []
+        if left:
+            _log.warning("%d keys of queues and conversations stay in their cluster: copy them with agi-dht dump", left)
         yield page
 
 

@@ -212,8 +212,7 @@ class Sessions:
                 except NeedsOlderTurns as behind:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
-                    current = await self._head(session_id)
-                    if current is not None and _count_movable_turns(current):
+                    if (current := await self._head(session_id)) is not None and _count_movable_turns(current):
                         await self._move(current)
             raise TimedOut("timed out reading or moving the session's older turns; nothing was appended")
 

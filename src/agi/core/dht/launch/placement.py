@@ -42,7 +42,8 @@ def grown(labels: Mapping[str, str], hosts: Mapping[str, str], replicas: int, *,
     """Extends the racks or zones of a stored cluster to all nodes in `hosts`. Both are by node id.
 
     A node joins the other nodes of its host. New hosts either get labels of their own, or join the smallest ones. The
-    stored labels describe the hosts of an earlier launch, so an even load comes before the preference.
+    stored labels describe the hosts of an earlier launch, so an even load comes before the preference, unless the
+    failure of a host would then cost a quorum.
     """
 
     def plan(is_new: bool) -> dict[str, str]:
@@ -56,6 +57,8 @@ def grown(labels: Mapping[str, str], hosts: Mapping[str, str], replicas: int, *,
         return found
 
     plans = plan(prefers_new), plan(not prefers_new)
+    if prefers_new and len({*hosts.values()}) < len(hosts):  # Only racks keep the nodes of a host apart.
+        return plans[0]
     return min(plans, key=lambda each: max(TOLERATED_LOAD, highest_load(Counter(each.values()).values(), replicas)))
 
 

@@ -17,6 +17,7 @@ from agi.core.dht.protocol.wire.messages import LockWait, LockWaitReply
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.retry import is_transient
+from agi.core.dht.types import TIMEOUT_S_MAX
 
 _log = logging.getLogger("agi.core.dht.locks")
 
@@ -94,7 +95,7 @@ async def write_released_record(store: LockStore, key: str, token: int, version:
 
 
 def step_s_max(lease_s: float) -> float:
-    return max(STEP_S_MAX, lease_s / 2)
+    return min(max(STEP_S_MAX, lease_s / 2), TIMEOUT_S_MAX)
 
 
 async def pause(lease_ms: int) -> None:

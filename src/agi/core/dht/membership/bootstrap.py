@@ -164,9 +164,10 @@ class Bootstrapper:
     async def _round(self) -> Topology | None:
         await asyncio.gather(*(self._look_up(entry) for entry in self.core.addresses))
         addresses = list(dict.fromkeys(place for entry in self.core.addresses for place in self.core.places(entry)))
-        asking = asyncio.gather(*(self._ask(address, self.core.may_join_at(address)) for address in addresses))
+        members = {*filter(self.core.may_join_at, addresses)}
+        asking = asyncio.gather(*(self._ask(address, address in members) for address in addresses))
         answers, _ = await asyncio.gather(asking, self._ask_voters(addresses))
-        unfit: list[ClusterError] = []
+        unfit, refusal = list[ClusterError](), ""
         for address, answer in zip(addresses, answers, strict=True):
             if isinstance(answer, Hello):
                 try:
@@ -184,6 +185,8 @@ class Bootstrapper:
             else:
                 silent = isinstance(answer, ConnectFailed | LinkClosed)
                 self.core.unreachable(address, named(answer), silent=silent)
+                if address in members and not silent:
+                    refusal = f"{address} refuses to admit this node: {named(answer)}"
         try:
             if unfit:
                 self.missing = ()
@@ -207,7 +210,8 @@ class Bootstrapper:
                 early = not effect.refused and self._loop.time() - self._began < STARTUP_GRACE_S
                 self._say(effect.reason + POD_ADVICE * in_a_pod, planned=early, refused=effect.refused)
         except HelloRefused as error:  # Expected while the node is asking to join a running cluster.
-            self._say(error.message, planned=True)
+            # Members may refuse in turns, so that one of them always seems about to agree.
+            self._say(refusal or error.message, planned=not refusal)
         except ClusterError as error:
             self._say(named(error))
         return None

@@ -12,7 +12,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
-from agi.core.dht.errors import ChangeRefused, DHTError, HelloRefused, InvalidRequest
+from agi.core.dht.errors import ChangeRefused, DHTError, HelloRefused, InvalidRequest, TransportError
 from agi.core.dht.protocol.hlc import node_hash
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.node_state import NodeBase
@@ -184,7 +184,8 @@ class JoinRequests:
             if (theirs.name, theirs.disk_id) != (member.node_id, member.disk_id):
                 raise HelloRefused(f"{member.node_id} advertises {member.address}, but {theirs.name} answers there")
         except DHTError as error:
-            self._refuse(member, error)
+            # The joiner would take ConnectFailed for its own failure to reach this node.
+            self._refuse(member, HelloRefused(error.message) if isinstance(error, TransportError) else error)
             return False
         return True
 

@@ -52,13 +52,14 @@ class GroupMember:
         writes: receives its function's writes.
         ended, failure: `ended` is set once the outcome is known. `failure` is then the error, or None on success.
         detached: whether its function ran first and was too slow for a group, so it continues the attempt alone.
+        present: during the commit, the members of its group that are still waiting.
         reads, read_s: how many of its reads are in flight, and how long the finished ones took.
         script_s: the part of `read_s` that the Redis port spent on running commands and scripts.
     """
 
     __slots__ = (
-        "attempt", "called", "detached", "earlier", "ended", "failure", "keys", "losses", "min_since", "read_s",
-        "reads", "script_s", "until", "writes",
+        "attempt", "called", "detached", "earlier", "ended", "failure", "has_left", "keys", "losses", "min_since",
+        "present", "read_s", "reads", "script_s", "until", "writes",
     )  # fmt: skip
 
     def __init__(self, keys: Collection[bytes], until: float, min_since: int, losses: int) -> None:
@@ -72,16 +73,21 @@ class GroupMember:
         self.earlier: Writes = {}
         self.writes: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
         self.failure: Exception | None = None
-        self.detached = False
+        self.detached = self.has_left = False
+        self.present: set[GroupMember] = set()
         self.reads = 0
         self.read_s = self.script_s = 0.0
 
     def leave(self) -> None:
-        """Withdraws. If the group already has the member's writes, it stops trying to commit them."""
+        """Withdraws, unless the group already has the member's writes. It then commits them as long as any member
+        waits, because aborting for each that leaves would starve the others. They overwrite no later write (X3)."""
         if not self.writes.done():
             self.writes.set_result({})
-        elif self.attempt is not None and self.writes.result() and not (self.ended.is_set() or self.detached):
-            self.attempt.withdraw()
+        self.has_left = True
+        if self in self.present:
+            self.present.remove(self)
+            if not self.present and self.attempt is not None:
+                self.attempt.withdraw()
 
     def end(self, failure: Exception | None) -> None:
         self.failure = failure
@@ -187,6 +193,11 @@ class GroupQueue:
             undeclared = [*written.keys() - keys]
             self.use(undeclared)
             keys += undeclared
+            present = {each for each in members if each.attempt is attempt and not each.has_left}
+            for member in present:
+                member.present = present
+            if not present:
+                attempt.withdraw()
             await attempt.finish(written)
             failure = None
             self.combined += max(0, len(members) - 1)

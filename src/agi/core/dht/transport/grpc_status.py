@@ -58,12 +58,12 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first mat
 
 def error_detail(error: DHTError, *, retryable: bool = False) -> ErrorDetail:
     """Converts an error to its gRPC message. `retryable` marks it as retryable regardless of its class."""
-    code, message, needed, answered = error.to_wire()
+    code, message, *_ = error.to_wire()
     return ErrorDetail(
         code=code,
         message=_cut(message),
-        needed=needed,
-        answered=answered,
+        needed=error.needed,
+        answered=error.answered,
         retryable=retryable or error.retryable,
         current_version=error.version if isinstance(error, errors.VersionConflict) else 0,
     )

@@ -135,7 +135,7 @@ def put(
     A value over 8 MiB is streamed in chunks, and atomically replaces the old value once it is fully stored. With
     --keep-ttl, the whole value is held in memory.
 
-    With --if-version, --if-absent, --fence or --keep-ttl, the write goes through consensus regardless of --consistency.
+    With --if-version, --if-absent, --fence or --keep-ttl, the write goes through consensus, on at least a majority.
     Exit code 27: the condition failed, and the error gives the key's current version. Exit code 28: a later holder of
     the lock has used the key. In both cases nothing was changed.
 
@@ -157,19 +157,13 @@ def put(
         agi-dht put leader n7 --if-absent --ttl 30
     """
     uses_consensus = if_version is not None or if_absent or fence is not None or keep_ttl
-    if if_absent and if_version is not None:
-        raise click.BadParameter("--if-version cannot be combined with --if-absent")
     if large and uses_consensus:
         raise click.BadParameter("--large cannot be combined with --if-version, --if-absent, --fence or --keep-ttl")
     _check_ttl(ttl, keep_ttl)
     encode_key(key)
-    _check_version(if_version)
-    terms: dict[str, Any] = {
-        "ttl_seconds": ttl,
-        "if_version": if_version,
-        "if_absent": if_absent,
-        "fence": _fence(fence),
-    }
+    _check_version(if_version, if_absent)
+    terms: dict[str, Any]
+    terms = {"ttl_seconds": ttl, "if_version": if_version, "if_absent": if_absent, "fence": _fence(fence)}
     if is_whole := keep_ttl or (uses_consensus and _level_if_all()):  # A writer has neither option.
         terms |= {"keep_ttl": keep_ttl, "consistency": _level_if_all()}
     with _open_value(value, file) as source:
@@ -219,7 +213,9 @@ def _check_ttl(ttl: float | None, keep_ttl: bool) -> None:
     ttl_to_ms(ttl)
 
 
-def _check_version(version: int | None) -> None:
+def _check_version(version: int | None, if_absent: bool = False) -> None:
+    if if_absent and version is not None:
+        raise click.BadParameter("--if-version cannot be combined with --if-absent")
     """Raises InvalidRequest if the argument of --if-version is not a valid key version, so that the command fails
     before it connects."""
     if version is not None:

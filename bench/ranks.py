@@ -1,0 +1,214 @@
+"""CPU time per rank, in the rank and in the servers, of one job on this store, etcd and PyTorch's TCPStore.
+
+The ranks are forked after their imports, and take each step together. Only this store encrypts its links.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import importlib
+import multiprocessing
+import os
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+from multiprocessing.synchronize import Barrier
+from pathlib import Path
+from typing import Any
+
+from bench import pages
+from bench.peers.processes import HOST, free_ports
+
+from agi.core.dht import SyncDHTClient
+
+STEPS = "connect", "first_barrier", "all_gather", "broadcast", "counter", "lock", "repeated_barrier"
+BROADCAST_BYTES, WAIT_S = 10_000_000, 120
+GATHERED = bytes(100)
+
+
+class Job:
+    """One rank. The barrier of the other stores is a counter, which is not safe against retries or an earlier run."""
+
+    parts = 1
+    put: Any
+    get: Any
+    incr: Any
+    wait: Any
+    gathered: Any
+
+    def __init__(self, rank: int, size: int, ports: list[int]) -> None:
+        self.rank, self.size, self.ports, self._step = rank, size, ports, 0
+
+    def first_barrier(self) -> None:
+        self._step += 1
+        if self.incr(f"barrier:{self._step}") == self.size:
+            self.put(f"open:{self._step}", b"1")
+        self.wait(f"open:{self._step}")
+
+    def repeated_barrier(self) -> None:
+        self.first_barrier()
+
+    def all_gather(self) -> None:
+        self.put(f"rank:{self.rank}", GATHERED)
+        self.first_barrier()
+        assert self.gathered() == [GATHERED] * self.size
+
+    def broadcast(self) -> None:
+        if self.rank == 0:
+            for part in range(self.parts):
+                self.put(f"weights:{part}", os.urandom(BROADCAST_BYTES // self.parts))
+            self.put("sent", b"1")
+        self.wait("sent")
+        assert len(b"".join([self.get(f"weights:{part}") for part in range(self.parts)])) == BROADCAST_BYTES
+
+    def counter(self) -> None:
+        assert 0 < self.incr("counter") <= self.size
+
+
+class Ours(Job):
+    def connect(self) -> None:
+        self._client = client = SyncDHTClient.open(unix=False)
+        self.put, self.get, self.incr, self.wait = client.put, client.get, client.incr, client.wait_for
+
+    def first_barrier(self) -> None:
+        self._client.barrier("step", rank=self.rank, size=self.size)
+
+    def all_gather(self) -> None:
+        assert self._client.all_gather("all", GATHERED, rank=self.rank, size=self.size) == [GATHERED] * self.size
+
+    def lock(self) -> None:
+        with self._client.lock("lock", ttl=30):
+            pass
+
+
+class Etcd(Job):
+    parts = 10  # It limits the size of a request.
+
+    def connect(self) -> None:
+        asyncio.set_event_loop(loop := asyncio.new_event_loop())
+        self._run = run = loop.run_until_complete
+        self._client = client = sys.modules["aetcd"].Client(HOST, self.ports[self.rank % 3])
+        self.put = lambda key, value: run(client.put(key.encode(), value, prev_kv=True)).prev_kv
+        self.get = lambda key: run(client.get(key.encode())).value
+        self.incr = lambda key: 1 + getattr(self.put(key, b""), "version", 0)  # Far cheaper than compare-and-swap.
+        self.wait = lambda key: run(client.watch_once(key.encode(), start_revision=1))
+        self.gathered = lambda: [each.value for each in run(client.get_prefix(b"rank:"))]
+        run(client.get(b"first"))
+
+    def lock(self) -> None:
+        lock = self._client.lock(b"lock", ttl=60)
+        assert self._run(lock.acquire(timeout=WAIT_S)) and self._run(lock.release())
+
+
+class TCPStore(Job):
+    parts = 2
+
+    def connect(self) -> None:
+        store = sys.modules["torch.distributed"].TCPStore(HOST, self.ports[0], timeout=timedelta(seconds=WAIT_S))
+        self.put, self.get = store.set, store.get
+        self.incr, self.wait = lambda key: store.add(key, 1), lambda key: store.wait([key])
+        self.gathered = lambda: store.multi_get([f"rank:{each}" for each in range(self.size)])
+
+    def lock(self) -> None:
+        """It has no lock, so the ranks take tickets."""
+        if (ticket := self.incr("tickets")) > 1:
+            self.wait(f"turn:{ticket}")
+        self.put(f"turn:{ticket + 1}", b"1")
+
+
+_TCP_STORE = """import socket, sys; from torch.distributed import TCPStore
+listener = socket.socket(); listener.bind(address := (sys.argv[1], int(sys.argv[2])))
+store = TCPStore(*address, is_master=True, master_listen_fd=listener.fileno()); print(flush=True); sys.stdin.read()"""
+
+
+def _server_commands(kind: type[Job], ports: list[int]) -> list[list[str]]:
+    if kind is Ours:
+        program = "sh", "-c", "env | grep ^AGI_DHT_; echo; exec cat"
+        return [[sys.executable, "-m", "agi.core.dht.cli", "launch", "--per-host", "3", "--", *program]]
+    if kind is TCPStore:
+        return [[sys.executable, "-c", _TCP_STORE, HOST, str(ports[0])]]
+    urls = [f"http://{HOST}:{port}" for port in ports]
+    members = ",".join(f"e{n}={urls[3 + n]}" for n in range(3))
+    return [
+        f"etcd --name e{n} --listen-client-urls {urls[n]} --advertise-client-urls {urls[n]} "
+        f"--initial-cluster {members} --listen-peer-urls {urls[3 + n]} "
+        f"--initial-advertise-peer-urls {urls[3 + n]}".split()
+        for n in range(3)
+    ]
+
+
+@contextlib.contextmanager
+def _servers(kind: type[Job], ports: list[int]) -> Iterator[dict[str, str]]:
+    """Starts servers that keep their data in memory, and yields the environment for their clients."""
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, contextlib.ExitStack() as stack:
+        pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+        for command in _server_commands(kind, ports):
+            server = stack.enter_context(subprocess.Popen(command, cwd=directory, text=True, **pipes))
+            stack.callback(server.kill if kind is Etcd else server.terminate)
+        variables = {}
+        while kind is not Etcd and server.stdout and (line := server.stdout.readline().strip()):
+            name, _, variables[name] = line.partition("=")
+        threading.Event().wait(3)  # Their own start, such as an election, must not count.
+        yield variables
+
+
+def _cpu_ms_below(pid: int) -> float:
+    """Returns the CPU time of a process's descendants, from their exact clocks (clock_getcpuclockid)."""
+    children = [int(each) for path in Path(f"/proc/{pid}/task").glob("*/children") for each in path.read_text().split()]
+    return sum(1000 * time.clock_gettime(~child << 3 | 2) + _cpu_ms_below(child) for child in children)
+
+
+def _rank(job: Job, variables: dict[str, str], together: Barrier) -> None:
+    os.environ.update(variables)
+    together.wait()
+    for step in STEPS:
+        together.wait()
+        getattr(job, step)()
+        together.wait()
+    together.wait()
+
+
+def measure(kind: type[Job], size: int) -> list[float]:
+    """Returns the milliseconds per rank of each step, and of all."""
+    context, ports, costs = multiprocessing.get_context("fork"), free_ports(6), []
+    together = context.Barrier(size + 1, timeout=WAIT_S)
+    with _servers(kind, ports) as variables, contextlib.ExitStack() as stack:
+        for rank in range(size):
+            (process := context.Process(target=_rank, args=(kind(rank, size, ports), variables, together))).start()
+            stack.callback(process.join)
+            stack.callback(process.kill)
+        together.wait()
+        for _ in STEPS:
+            before = _cpu_ms_below(os.getpid())
+            together.wait()
+            together.wait()
+            costs.append((_cpu_ms_below(os.getpid()) - before) / size)
+    return [*costs, sum(costs)]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--ranks", type=int, default=32)
+    parser.add_argument("--rounds", type=int, default=3)
+    pages.add_option(parser)
+    options, columns = parser.parse_args(), []
+    for kind, library in ((Ours, "agi.core.dht"), (Etcd, "aetcd"), (TCPStore, "torch.distributed")):
+        importlib.import_module(library)  # In this order, because a larger process makes its forks slower.
+        rounds = [measure(kind, options.ranks) for _ in range(options.rounds)]
+        columns.append([f"{statistics.median(step):.1f}" for step in zip(*rounds, strict=True)])
+    names = [*(step.replace("_", " ") for step in STEPS), "total"]
+    head = f"CPU ms per rank, {options.ranks} ranks", "this store, TLS", "etcd", "TCPStore"
+    print(table := pages.table(head, zip(names, *columns, strict=True)))
+    if options.docs:
+        pages.write(options.docs, "ranks", table)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,98 @@
+"""The calls with which the ranks of a parallel job wait for each other."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from datetime import timedelta
+from typing import cast
+
+from agi.core.dht.client.api.base import CallGroup, KeyValueClient
+from agi.core.dht.client.ranks.barrier import Barrier
+from agi.core.dht.client.ranks.environment import Rank, rank_of
+from agi.core.dht.client.ranks.patient import KeyFollower, patiently
+from agi.core.dht.errors import InvalidKey, TimedOut
+from agi.core.dht.queues.arguments import seconds_of
+from agi.core.dht.types import Consistency, check_value
+
+WAIT_S = 1800.0
+IDLE_BARRIERS_MAX = 16
+"""A client keeps the watches of this many names open between their steps."""
+
+
+class RankCalls(CallGroup):
+    """The methods of `DHTClient` for the ranks of a parallel job."""
+
+    _barriers: dict[tuple[str, Rank, str], Barrier]
+
+    async def barrier(
+        self, name: str, *, rank: int | None = None, size: int | None = None, timeout: float | timedelta | None = None
+    ) -> None:
+        """Waits until all ranks of a job have called this with the same name (docs/hpc.md).
+
+        A name can be used again, in a loop or by a later run. After a timeout or an interruption, this client's next
+        call with that name continues the same step.
+
+        Args:
+            rank: this process's number, from 0. The default is from the variables of torchrun, MPI or Slurm.
+            size: the number of ranks, with the same default.
+            timeout: in seconds. The default is 30 minutes.
+
+        Raises TimedOut, which names the missing ranks, and InvalidRequest if the ranks disagree about the size.
+        """
+        await self._meet("barrier", name, None, rank_of(rank, size, os.environ), timeout)
+
+    async def all_gather(
+        self,
+        name: str,
+        value: bytes,
+        *,
+        rank: int | None = None,
+        size: int | None = None,
+        timeout: float | timedelta | None = None,
+    ) -> list[bytes]:
+        """Like `barrier`, but returns the value of every rank, in the order of the ranks.
+
+        Every 32nd rank stores the whole list, so gather the keys of large values instead of the values.
+
+        Raises InvalidValue, and the errors of `barrier`.
+        """
+        own = rank_of(rank, size, os.environ)
+        values = await self._meet("all_gather", name, check_value(value), own, timeout)
+        return [values[each] for each in range(own.size)]
+
+    async def wait_for(self, key: str, *, timeout: float | timedelta | None = None) -> bytes:
+        """Returns a key's value as soon as it has one, even if an earlier run has written it.
+
+        `timeout` is in seconds, and the default is 30 minutes. Raises InvalidKey, TimedOut.
+        """
+        client, seconds = cast(KeyValueClient, self), _seconds(timeout)
+        follower, problem = KeyFollower(client, key), "could not be read"
+        try:
+            async with asyncio.timeout(seconds):
+                value = await patiently(client, lambda s: client.get(key, consistency=Consistency.QUORUM, timeout=s))
+                problem = "did not appear"
+                return await follower.next_value() if value is None else value
+        except TimeoutError:
+            raise TimedOut(f"the key {key[:64]!r} {problem} within {seconds:g} s") from None
+        finally:
+            await follower.close()
+
+    async def _meet(
+        self, method: str, name: str, value: bytes | None, rank: Rank, timeout: float | timedelta | None
+    ) -> dict[int, bytes]:
+        if not isinstance(name, str) or not name:
+            raise InvalidKey(f"a barrier's name must be a non-empty str; got {name!r:.40}")
+        self._core.live()
+        seconds, barriers, which = _seconds(timeout), self._barriers, (name, rank, method)
+        idle = [each for each in barriers if each != which and not barriers[each].is_unfinished]
+        for each in idle:
+            # The state of another size or method is outdated once this call has written the same keys.
+            if len(barriers) > IDLE_BARRIERS_MAX or (each[0], each[1].number) == (name, rank.number):
+                await barriers.pop(each).close()
+        barrier = barriers[which] = barriers.pop(which, None) or Barrier(cast(KeyValueClient, self), *which)
+        return await barrier.step(value, seconds)
+
+
+def _seconds(timeout: float | timedelta | None) -> float:
+    return WAIT_S if timeout is None else seconds_of("timeout", timeout, 0.001)

@@ -1,0 +1,1 @@
+"""Synchronizes the ranks of a parallel job: `barrier`, `all_gather` and `wait_for`."""

@@ -1,0 +1,227 @@
+"""One rank's side of a named barrier: it collects its children, reports to its parent, and passes on the release."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import secrets
+from collections.abc import Iterable
+from typing import TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.ranks.environment import Rank
+from agi.core.dht.client.ranks.patient import KeyFollower, patiently
+from agi.core.dht.client.ranks.tree import (
+    Arrival,
+    Outcome,
+    Release,
+    as_ranges,
+    children_of,
+    combined,
+    disagreement,
+    parent_of,
+)
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, TimedOut
+from agi.core.dht.runtime.decoders import msgpack_decoder
+from agi.core.dht.types import Consistency, encode_key
+
+R = TypeVar("R", Arrival, Release)
+
+KEEP_S, RENEW_S = 900.0, 60.0
+"""The TTL of a barrier's keys, and how often a waiting rank writes its arrival again."""
+POLL_MIN_S, POLL_MAX_S, POLL_SHARE = 0.001, 0.1, 1 / 4
+"""A parent reads its missing children after this share of its wait so far. A watch for each would cost far more."""
+HEARTBEAT_S = 1.0
+TAKEOVERS_MAX = 3
+"""A killed run may overwrite a release once, with a write that was in flight. Only a live one keeps doing so."""
+SEARCH_S, SEARCH_PARENTS = 2.0, 64
+"""The limits of the search for missing ranks after a timeout."""
+
+
+class Barrier:
+    """The state that a rank keeps between its steps. It only saves requests, unless a step `is_unfinished`."""
+
+    def __init__(self, client: KeyValueClient, name: str, rank: Rank, method: str) -> None:
+        self.is_running = False
+        self._client, self._name, self._rank = client, name, rank
+        self._now = core_of(client).clock.monotonic
+        self._call = f"{method} with size {rank.size}"
+        self._children = children_of(rank.number, rank.size)
+        encode_key(self._key(rank.size, "down"))
+        self._parent = KeyFollower(client, self._key(parent_of(rank.number), "down"))
+        self._parents_challenge = b""
+        self._release, self._version = Release(), 0
+        """What this rank has last written for its children. The version is 0 if they need a new challenge."""
+        self._token = b""
+        self._arrivals: dict[int, Arrival] | None = None
+        self._outcome: Outcome | None = None
+
+    @property
+    def is_unfinished(self) -> bool:
+        """Whether the other ranks may have counted a step that has not ended here. The next call continues it (A3)."""
+        return bool(self._token)
+
+    async def close(self) -> None:
+        await self._parent.close()
+
+    async def step(self, value: bytes | None, seconds: float) -> dict[int, bytes]:
+        """Waits for all ranks, and returns their values. Raises TimedOut, InvalidRequest."""
+        if self.is_running:
+            raise InvalidRequest(f"rank {self._rank.number} is already waiting at {self._name!r}: use another name")
+        self.is_running = True
+        try:
+            async with asyncio.timeout(seconds):
+                outcome = await self._step(value, min(HEARTBEAT_S, seconds / 4))
+        except TimeoutError:
+            raise await self._timeout_error(seconds) from None
+        finally:
+            self.is_running = False
+            if self.is_unfinished:
+                self._version = 0  # The children that have arrived so far may be gone by the next call.
+                await self.close()
+        if outcome.error:
+            raise InvalidRequest(f"all ranks must make the same call at {self._name!r}: {outcome.error}")
+        return outcome.values
+
+    async def _step(self, value: bytes | None, report_s: float) -> Outcome:
+        self._token = self._token or secrets.token_bytes(8)
+        if self._arrivals is None:
+            self._arrivals = await self._collect(report_s) if self._children else {}
+        if self._outcome is None:
+            own = combined(self._rank.number, self._call, value, self._arrivals)
+            self._outcome = await self._report(own, report_s) if self._rank.number else own
+        outcome = self._outcome
+        if self._children:
+            await self._publish(Release(tokens=[each.token for each in self._arrivals.values()], outcome=outcome))
+        self._token, self._arrivals, self._outcome = b"", None, None
+        return outcome
+
+    # --- as a parent
+
+    async def _collect(self, report_s: float) -> dict[int, Arrival]:
+        """Waits until every child has answered the challenge. If one disagrees, the others get only a moment more."""
+        if not self._version:
+            await self._challenge_anew()
+        began, arrivals, takeovers = self._now(), dict[int, Arrival](), 0
+        report_at, give_up_at = began + report_s, math.inf
+        while True:
+            found = await self._read(Arrival, [each for each in self._children if each not in arrivals])
+            fresh = {child: each for child, each in found.items() if _answers(each, self._release)}
+            arrivals |= fresh
+            if len(arrivals) == len(self._children) or (now := self._now()) > give_up_at:
+                return arrivals
+            if combined(self._rank.number, self._call, None, fresh).error:
+                give_up_at = min(give_up_at, now + report_s)
+            if now >= report_at:
+                report_at = now + HEARTBEAT_S
+                if (takeovers := takeovers + await self._restore_release()) >= TAKEOVERS_MAX:
+                    raise InvalidRequest(
+                        f"another process is also rank {self._rank.number} at {self._name!r}: jobs that run at the "
+                        "same time must use different names"
+                    )
+                await self._write(Arrival(self._call, self._release.challenge), 5 * HEARTBEAT_S)
+            await asyncio.sleep(min(POLL_MAX_S, max(POLL_MIN_S, POLL_SHARE * (now - began))))
+
+    async def _challenge_anew(self) -> None:
+        """Keeps the last release, which a slow child may not have seen yet (A2)."""
+        await self._publish((await self._read(Release, [own := self._rank.number])).get(own, self._release))
+
+    async def _publish(self, release: Release) -> None:
+        self._release = replace(release, call=self._call, challenge=secrets.token_bytes(8))
+        self._version = await self._write(self._release)
+
+    async def _restore_release(self) -> bool:
+        """Replaces a release that has expired or was overwritten. Returns whether it was overwritten."""
+        key, core = self._key(self._rank.number, "down"), core_of(self._client)
+        stored = await patiently(self._client, lambda timeout: core.read_summary(key, timeout))
+        if stored is None or stored.version > self._version:
+            is_overwritten = stored is not None
+            await self._challenge_anew()
+            return is_overwritten
+        return False
+
+    # --- as a child
+
+    async def _report(self, own: Outcome, report_s: float) -> Outcome:
+        """Answers each of the parent's challenges, until a release has this step's token."""
+        write_at = self._now() + (0 if self._parents_challenge else report_s)
+        while True:
+            if self._now() >= write_at:
+                await self._write(Arrival(self._call, self._parents_challenge, self._token, own))
+                write_at = self._now() + RENEW_S
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(max(POLL_MIN_S, write_at - self._now())):
+                    release = self._decode(Release, await self._parent.next_value())
+                if release.challenge != self._parents_challenge:
+                    self._parents_challenge, write_at = release.challenge, -math.inf
+                if self._token in release.tokens:
+                    return release.outcome
+
+    # --- after a timeout
+
+    async def _timeout_error(self, seconds: float) -> TimedOut:
+        missing, parents, other_call = list[int](), [0], ""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(SEARCH_S):
+                if self._arrivals is None:  # Ranks that time out later must not blame this one.
+                    await self._write(Arrival(self._call, self._release.challenge), min(KEEP_S, seconds))
+                for _ in range(SEARCH_PARENTS):
+                    if parents:
+                        other_call = await self._search(parents, missing) or other_call
+        what = f"{self._name!r} timed out after {seconds:g} s{other_call and f' ({other_call} last)'}"
+        if missing:
+            return TimedOut(f"{what}; missing ranks: {as_ranges(missing)}{', and perhaps more' * bool(parents)}")
+        return TimedOut(f"{what}; {'the cluster is not responding' if parents else 'a rank has left after it arrived'}")
+
+    async def _search(self, parents: list[int], missing: list[int]) -> str:
+        """Replaces the last of `parents` with those of its children that are waited for. Returns any disagreement."""
+        parent, (own, size, _) = parents[-1], self._rank
+        release = (await self._read(Release, [parent])).get(parent, Release())
+        arrivals = await self._read(Arrival, [parent, *children_of(parent, size)])
+        parents.pop()
+        is_present = (
+            parent in arrivals and not arrivals[parent].token and arrivals[parent].challenge == release.challenge
+        )
+        if not is_present and parent != own:
+            missing.append(parent)
+        for child in children_of(parent, size):
+            arrival = arrivals.get(child)
+            # If the release has expired, so has every arrival that nobody renews.
+            if arrival is None or not (_answers(arrival, release) or (arrival.token and not release.challenge)):
+                if children_of(child, size):
+                    parents.append(child)
+                elif child != own:
+                    missing.append(child)
+        return disagreement(own, self._call, parent, release.call)
+
+    # --- keys
+
+    def _key(self, rank: int, direction: str) -> str:
+        return f"barrier:{self._name}:{self._rank.job}:{rank}:{direction}"
+
+    async def _write(self, record: Arrival | Release, ttl_s: float | None = None) -> int:
+        key = self._key(self._rank.number, "up" if isinstance(record, Arrival) else "down")
+        client, value = self._client, msgspec.msgpack.encode(record)
+        return await patiently(
+            client, lambda s: client.put(key, value, ttl_s or KEEP_S, consistency=Consistency.QUORUM, timeout=s)
+        )
+
+    async def _read(self, kind: type[R], ranks: Iterable[int]) -> dict[int, R]:
+        client, keys = self._client, {self._key(rank, "up" if kind is Arrival else "down"): rank for rank in ranks}
+        found = await patiently(client, lambda s: client.get_many(keys, consistency=Consistency.QUORUM, timeout=s))
+        return {keys[key]: self._decode(kind, value) for key, value in found.items() if value is not None}
+
+    def _decode(self, kind: type[R], value: bytes) -> R:
+        try:
+            return msgpack_decoder(kind)(value)
+        except UNREADABLE:
+            raise InvalidRequest(f"a key under barrier:{self._name}: has another use: choose another name") from None
+
+
+def _answers(arrival: Arrival, release: Release) -> bool:
+    """Whether an arrival belongs to the step after this release (A1)."""
+    return bool(arrival.token) and arrival.challenge == release.challenge

@@ -1,0 +1,53 @@
+"""Reads and watches that outlast any failure of the cluster. Their callers set the deadline."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.errors import BatchError, DHTError, StorageFull
+from agi.core.dht.runtime.retry import is_transient, retry_until_known
+from agi.core.dht.runtime.retry_policy import PAUSE_MAX_S
+from agi.core.dht.watch.reader import Watch
+
+T = TypeVar("T")
+
+
+async def patiently(client: KeyValueClient, attempt: Callable[[float], Awaitable[T]]) -> T:
+    """Retries an idempotent call, also at busy nodes, because one rank that gives up stops them all."""
+    while True:
+        try:
+            return await retry_until_known(attempt, 3600)
+        except DHTError as error:
+            cause = next(iter(error.failed.values())) if isinstance(error, BatchError) else error
+            if isinstance(cause, StorageFull) or not is_transient(cause):
+                raise cause from None
+        await asyncio.sleep(PAUSE_MAX_S * (1 + core_of(client).rng.random()))
+
+
+class KeyFollower:
+    """The successive values of a key."""
+
+    def __init__(self, client: KeyValueClient, key: str) -> None:
+        self._client, self._key = client, key
+        self._watch: Watch | None = None
+
+    async def next_value(self) -> bytes:
+        return await patiently(self._client, self._next_value)
+
+    async def _next_value(self, _: float) -> bytes:
+        watch = self._watch = self._watch or self._client.watch(self._key)
+        try:
+            while (value := (await watch.next()).value) is None:
+                pass
+        except DHTError:
+            await self.close()
+            raise
+        return value
+
+    async def close(self) -> None:
+        watch, self._watch = self._watch, None
+        if watch is not None:
+            await watch.close()

@@ -1,0 +1,146 @@
+"""Barriers against the model of lab/barriers.py, and their errors."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from unittest import mock
+
+import pytest
+
+from agi.core.dht.client.ranks import barrier, tree
+from agi.core.dht.client.ranks.barrier import Barrier
+from agi.core.dht.client.ranks.environment import Rank, rank_of
+from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut
+from agi.core.dht.testing import quiet_logs, run_simulation
+from agi.core.dht.testing.simulation import free_clients
+from lab import barriers
+from lab.healthy import healthy_cluster, in_new_process
+
+
+def simulate(main, seed=1, fan_out=2):
+    with quiet_logs(), mock.patch.object(tree, "FAN_OUT", fan_out):
+        return run_simulation(main, seed=seed).value
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.heavy) for each in range(2, 10))])
+def test_a_requeued_job_gathers_only_its_own_values(seed):
+    assert simulate(barriers.requeued_jobs, seed, fan_out=(2, 32)[seed % 2]) is None
+
+
+async def _step_with_a_new_token(self, *arguments, step=Barrier._step):
+    self._token = b""
+    return await step(self, *arguments)
+
+
+MUTANTS = {
+    "A1": (barrier, "_answers", lambda arrival, _: bool(arrival.token)),
+    "A2": (Barrier, "_challenge_anew", lambda self: self._publish(tree.Release())),
+    "A3": (Barrier, "_step", _step_with_a_new_token),
+}
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("rule", MUTANTS)
+def test_the_model_needs_each_rule(rule):
+    """A1, A2, A3."""
+    with mock.patch.object(*MUTANTS[rule]), pytest.raises(AssertionError, match=r"rank \d"):
+        [simulate(barriers.requeued_jobs, seed) for seed in range(10)]
+    free_clients()
+
+
+def outcomes(*programs):
+    async def caught(program, client):
+        try:
+            return await program(client)
+        except DHTError as error:
+            return error
+
+    async def main(sim):
+        cluster = await healthy_cluster(sim, 1)
+        return await asyncio.gather(
+            *(in_new_process(cluster, f"p{n}", partial(caught, p)) for n, p in enumerate(programs))
+        )
+
+    return simulate(main)
+
+
+async def meet(rank, size, client, timeout=5, after_s=0):
+    await asyncio.sleep(after_s)
+    await client.barrier("b", rank=rank, size=size, timeout=timeout)
+
+
+@pytest.mark.parametrize(("is_repeated", "keep_s"), [(False, 900), (True, 900), (True, 3)])
+@pytest.mark.parametrize("missing", [[0], [6], [1, 4, 5], [0, 2, 3]])
+def test_a_timeout_names_the_missing_ranks(missing, is_repeated, keep_s, monkeypatch):
+    async def program(rank, client):
+        if is_repeated:
+            await meet(rank, 7, client)
+        if rank not in missing:
+            await meet(rank, 7, client, after_s=rank / 4)
+
+    monkeypatch.setattr(barrier, "KEEP_S", keep_s)
+    monkeypatch.setattr(barrier, "RENEW_S", keep_s / 4)
+    errors = [*filter(None, outcomes(*(partial(program, rank) for rank in range(7))))]
+    assert [type(each) for each in errors] == [TimedOut] * (7 - len(missing))
+    assert {each.message.rpartition("ranks: ")[2] for each in errors} == {tree.as_ranges(missing)}
+
+
+@pytest.mark.parametrize("sizes", [(2, 3), (3, 2), (5, 5, 5, 5, 6)])
+def test_ranks_that_disagree_about_the_size_get_an_error(sizes):
+    for error in outcomes(*(partial(meet, rank, size) for rank, size in enumerate(sizes))):
+        assert isinstance(error, InvalidRequest) and all(f"size {size}" in error.message for size in sizes)
+
+
+def test_two_processes_with_one_rank_are_reported():
+    assert "also rank 0" in str(outcomes(*[partial(meet, 0, 2, timeout=20)] * 2))
+
+
+@pytest.mark.parametrize("late", [0, 1, 3])
+def test_a_wait_outlasts_the_ttl(late):
+    """A4."""
+    with mock.patch.multiple(barrier, KEEP_S=4, RENEW_S=2):
+        assert outcomes(*(partial(meet, n, 4, timeout=15, after_s=13 * (n == late)) for n in range(4))) == [None] * 4
+
+
+def test_wait_for_returns_a_value_once_it_exists():
+    async def write(client):
+        await asyncio.sleep(5)
+        await client.put("plan", b"")
+        return await client.wait_for("plan")
+
+    *values, error = outcomes(write, lambda c: c.wait_for("plan"), lambda c: c.wait_for("plan", timeout=4))
+    assert values == [b"", b""] and isinstance(error, TimedOut)
+
+
+@pytest.mark.heavy
+def test_the_cost_per_rank_does_not_grow():
+    small, large = (simulate(partial(barriers.cost, size=size, nodes=12), fan_out=8) for size in (32, 256))
+    assert 0 < large.first_messages < 2 * small.first_messages and large.linked_share < 0.9
+    assert large.repeated_messages < min(large.first_messages, 2 * small.repeated_messages)
+
+
+SLURM = "SLURM_PROCID=1 SLURM_NTASKS=2 SLURM_JOB_ID=7 SLURM_STEP_ID=0"
+
+
+@pytest.mark.parametrize(
+    ("variables", "expected"),
+    [
+        (SLURM, Rank(1, 2, "7.0")),
+        (f"{SLURM} RANK=1 WORLD_SIZE=2", Rank(1, 2, "7.0")),
+        (f"{SLURM} RANK=5 WORLD_SIZE=8 TORCHELASTIC_RUN_ID=x", Rank(5, 8, "7.x")),
+        (f"{SLURM} OMPI_COMM_WORLD_RANK=5 OMPI_COMM_WORLD_SIZE=8", Rank(5, 8, "7")),
+        ("PMI_RANK=0 PMI_SIZE=3", Rank(0, 3)),
+        (f"{SLURM} RANK=5 WORLD_SIZE=8", None),
+        ("RANK=first WORLD_SIZE=8", None),
+        ("RANK=0", None),
+    ],
+)
+def test_the_innermost_launcher_gives_the_rank(variables, expected):
+    environ = dict(each.split("=") for each in variables.split())
+    assert rank_of(2, 3, environ) == Rank(2, 3)
+    if expected:
+        assert rank_of(None, None, environ) == expected
+    else:
+        with pytest.raises(InvalidRequest, match="pass rank= and size="):
+            rank_of(None, None, environ)
