@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import itertools
 import signal
+import subprocess
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -28,7 +29,7 @@ from agi.core.dht.local import LocalCluster
 
 Call = Callable[[int], Awaitable[object]]
 Setup = tuple[list[Call], Callable[[], Awaitable[object]]]
-"""The callers, and what makes the node fail."""
+"""A reader and two writers for each client, and what makes the node fail."""
 
 FAULTS = {"is killed": signal.SIGKILL, "hangs": signal.SIGSTOP, "restarts": signal.SIGTERM}
 CLIENTS, THINK_S, BEFORE_S = 2, 0.005, 1.0
@@ -39,23 +40,23 @@ ETCD_ATTEMPT_S, ETCD_CALL_S = 0.25, 10.0
 async def ours(fault: int) -> AsyncIterator[Setup]:
     cluster = LocalCluster(3, storage="rocksdb")
     async with contextlib.AsyncExitStack() as stack:
-        await asyncio.to_thread(stack.enter_context, cluster)
+        await stack.enter_async_context(cluster)
         clients = [await stack.enter_async_context(DHTClient.open(cluster.addresses)) for _ in range(CLIENTS)]
         decider = core_of(clients[0]).live().cluster.decider(b"counter:0")
         assert decider is not None
         victim = int(decider.node_id.removeprefix("n"))
 
-        def fail() -> None:
+        async def fail() -> None:
             if fault == signal.SIGTERM:
-                cluster.stop_node(victim)
-                cluster.start_node(victim)
+                await cluster.stop_node(victim)
+                await cluster.start_node(victim)
             elif fault == signal.SIGSTOP:
                 cluster.pause(victim)
-                stack.callback(cluster.kill, victim)
+                stack.push_async_callback(cluster.kill, victim)
             else:
-                cluster.kill(victim)
+                await cluster.kill(victim)
 
-        yield [call for each in enumerate(clients) for call in _our_calls(*each)], partial(asyncio.to_thread, fail)
+        yield [call for each in enumerate(clients) for call in _our_calls(*each)], fail
 
 
 def _our_calls(number: int, client: DHTClient) -> list[Call]:
@@ -104,12 +105,14 @@ def _etcd_calls(number: int, client: Any) -> list[Call]:
     ]
 
 
-async def measure(system: contextlib.AbstractAsyncContextManager[Setup], seconds: float) -> tuple[int, int, float]:
-    """Returns the number of calls, how many have failed, and the longest time that a caller had no success."""
-    made, failed, pause_s = 0, 0, 0.0
+async def measure(
+    system: contextlib.AbstractAsyncContextManager[Setup], seconds: float
+) -> tuple[int, int, float, float]:
+    """Returns the number of calls, how many have failed, and the longest time without success of a read and a write."""
+    made, failed, pauses = 0, 0, [0.0, 0.0]
 
-    async def keep_calling(call: Call, until: float) -> None:
-        nonlocal made, failed, pause_s
+    async def keep_calling(call: Call, is_write: bool, until: float) -> None:
+        nonlocal made, failed
         succeeded_at, steps = time.monotonic(), itertools.count()
         while time.monotonic() < until:
             made, before = made + 1, succeeded_at
@@ -118,15 +121,15 @@ async def measure(system: contextlib.AbstractAsyncContextManager[Setup], seconds
                 succeeded_at = time.monotonic()
             except (DHTError, TimeoutError):
                 failed += 1
-            pause_s = max(pause_s, time.monotonic() - before)
+            pauses[is_write] = max(pauses[is_write], time.monotonic() - before)
             await asyncio.sleep(THINK_S)
 
-    async with system as (calls, fail), asyncio.TaskGroup() as tasks:
-        for call in calls:
-            tasks.create_task(keep_calling(call, time.monotonic() + BEFORE_S + seconds))
+    async with system as (calls, fail), asyncio.TaskGroup() as group:
+        for number, call in enumerate(calls):
+            group.create_task(keep_calling(call, number % 3 > 0, time.monotonic() + BEFORE_S + seconds))
         await asyncio.sleep(BEFORE_S)
         await fail()
-    return made, failed, pause_s
+    return made, failed, pauses[0], pauses[1]
 
 
 def main() -> None:
@@ -139,9 +142,16 @@ def main() -> None:
         rows.append(row := [name])
         for system in (ours, etcd):
             rounds = [asyncio.run(measure(system(fault), options.seconds)) for _ in range(options.rounds)]
-            made, failed, pauses = zip(*rounds, strict=True)
-            row += [f"{sum(failed)} of {sum(made):,}", f"{max(pauses):.2f} s"]
-    head = "one node of three", "failed calls", "longest pause", "etcd: failed calls", "etcd: longest pause"
+            made, failed, reads, writes = zip(*rounds, strict=True)
+            row += [f"{sum(failed)} of {sum(made):,}", f"{max(reads):.2f} s, {max(writes):.2f} s"]
+    version = subprocess.check_output(["etcd", "--version"], text=True, timeout=30).split()[2]
+    head = (
+        "one node of three",
+        "failed calls",
+        "longest read, write",
+        f"etcd {version}: failed calls",
+        "longest read, write",
+    )
     print(table := pages.table(head, rows))
     if options.docs:
         for block in ("failover-headline", "failover"):

@@ -51,6 +51,9 @@ class Job:
             assert self._sim.now < max(arrived) + LATENESS_S, f"rank {rank} passed step {step} late"
             if self._rng.random() < 0.3:  # As if it opened a new client.
                 await client._barriers.popitem()[1].close()
+        if rank == 0:
+            await client.put(self._name, b"plan", 60, timeout=30)
+        assert await client.wait_for(self._name, timeout=LATENESS_S) == b"plan"
 
     async def _meet(self, client: DHTClient, rank: int, step: int) -> None:
         values = [f"{self._name} {step} {each}".encode() for each in range(self._size)]

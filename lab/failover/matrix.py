@@ -133,11 +133,11 @@ class _Run:
         async def echo(body: bytes) -> bytes:
             return body
 
-        async with asyncio.TaskGroup() as tasks:
+        async with asyncio.TaskGroup() as group:
             for number in range(QUEUES if self._row == "job" else 0):
-                tasks.create_task(client.queue(f"jobs{number}").work(echo, concurrency=4))
+                group.create_task(client.queue(f"jobs{number}").work(echo, concurrency=4))
             while self._row == "watch":
-                tasks.create_task(client.put(self._key_of("all", ""), b"%f" % self._sim.now))
+                group.create_task(client.put(self._key_of("all", ""), b"%f" % self._sim.now))
                 await asyncio.sleep(0.1)
 
 

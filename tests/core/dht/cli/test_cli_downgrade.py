@@ -10,7 +10,7 @@ import pytest
 
 from agi.core.dht import DHTClient, DHTError
 from agi.core.dht.cli.commands.downgrade import obstacles
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import InvalidRequest, from_wire
 from agi.core.dht.local import LocalCluster
 
 pytestmark = [pytest.mark.heavy, pytest.mark.posix]
@@ -62,7 +62,7 @@ async def test_a_commit_that_only_a_crashed_node_has_must_be_resolved_first(run_
 
 
 def test_a_node_that_was_not_upgraded_hinders_only_a_return_to_versions_with_older_formats() -> None:
-    states = {"n0": InvalidRequest("unknown query 'formats'")}
+    states = {"n0": from_wire(InvalidRequest.code, "unknown query 'formats'")}
     assert [len([*obstacles(target, states)]) for target in ((0, 10, 3), (0, 10, 1), (0, 10, 0))] == [0, 0, 1]
 
 

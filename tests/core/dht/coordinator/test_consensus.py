@@ -36,6 +36,7 @@ from agi.core.dht.protocol.registers.consensus import (
     register_of,
     state_of,
 )
+from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
     Get,
     Op,
@@ -337,6 +338,8 @@ async def test_the_same_operation_through_two_coordinators_takes_effect_once() -
         for name in range(2, 18):
             await add(wires[name % 3], name)
         assert await add(wires[2], 2, retry=True) == 2  # The value remembers 16 operations.
+        assert await add(wires[2], 1, retry=True) == 1  # The nodes remember more (R14), until they restart.
+        cluster.node(2).acceptor.lineage = Lineage()
         with pytest.raises(AssertionError, match="16 other operations"):
             await add(wires[2], 1, retry=True)
         assert await add(wires[0], 99) == 18

@@ -142,11 +142,11 @@ async def test_a_sweep_continues_across_restarts(monkeypatch: pytest.MonkeyPatch
     """Each process lives only long enough to check three of the eight values."""
     orphans, left = chunk_gc.ChunkCollector._find_orphans, [0]
 
-    async def limited(self: chunk_gc.ChunkCollector, values: Any, read_heads: Any) -> Any:
-        left[0] -= read_heads is self._read
+    async def limited(self: chunk_gc.ChunkCollector, values: Any, *, is_final: bool) -> Any:
+        left[0] -= not is_final
         if left[0] < 0:
             raise TimeoutError
-        return await orphans(self, values, read_heads)
+        return await orphans(self, values, is_final=is_final)
 
     monkeypatch.setattr(chunk_gc.ChunkCollector, "_find_orphans", limited)
     monkeypatch.setattr(chunk_gc, "PAGE_KEYS", 5)

@@ -27,6 +27,7 @@ from waiting import until
 from agi.core.dht.errors import FenceRejected, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, MOVE_AFTER_S, WINDOW, is_register
+from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
     Message,
     Put,
@@ -308,12 +309,15 @@ async def test_only_late_retries_on_a_hot_key_have_an_unknown_outcome() -> None:
         for number in range(2, WINDOW + 4):
             assert await served.add("n", client_id="alice", sequence=number) == number
         assert await served.add("n", **pair) == 1  # This node remembers the result longer.
+        cluster.node(1).acceptor.lineage = Lineage()  # As after a restart.
         status, detail = await failure(other.add("n", retry=True, **pair))
         assert (status, detail.code, detail.retryable) == (UNKNOWN, 40, False)
         assert (await other.get("n")).record.value == b"%d" % (WINDOW + 3)
 
 
 async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pytest.MonkeyPatch) -> None:
+    # A real link would break instead of losing the promises, which also restarts the round.
+    monkeypatch.setattr("agi.core.dht.coordinator.consensus.phase_deadline", lambda now, _: now + 1)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         heal = cluster.rule(lambda src, dst, m: LOST if dst == "n0" and isinstance(m, RegisterPromises) else None)
@@ -369,7 +373,7 @@ async def test_a_retry_resolves_an_unknown_outcome() -> None:
         await asyncio.gather(*(served.add("n") for _ in range(WINDOW)))
         # It took effect, but the value no longer shows that.
         assert (await served.get("n")).record.value == b"%d" % (WINDOW + 2)
-        assert (await failure(served.add("n", **pair)))[1].code == 40  # This node knows that the operation was tried.
+        assert await served.add("n", **pair) == 2  # The nodes remember it (R14).
         assert (await served.get("n")).record.value == b"%d" % (WINDOW + 2)
 
 
@@ -500,12 +504,13 @@ async def test_a_fenced_delete_keeps_the_fencing_token() -> None:
         await refused_for_ever(other, "k", fence(9), FAILED, 44)
 
 
-async def test_a_failed_condition_does_not_record_the_fencing_token(one: Served) -> None:
+async def test_a_failed_condition_records_the_fencing_token(one: Served) -> None:
     first = await one.put("k", b"1", fence=fence(5), if_absent=True)
     for more in ({"if_absent": True}, {"if_version": first + 1}):
         status, detail = await failure(one.put("k", b"x", fence=fence(9), **more))
         assert (status, detail.code, detail.current_version) == (FAILED, 43, first)
-    assert await one.put("k", b"2", fence=fence(5), if_version=first) > first
+    assert "token 9" in (await failure(one.put("k", b"2", fence=fence(5), if_version=first)))[1].message
+    assert await one.put("k", b"2", fence=fence(9), if_version=first) > first
     assert (await one.get("k")).record.value == b"2"
 
 

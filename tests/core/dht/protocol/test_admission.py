@@ -187,11 +187,11 @@ async def test_client_sheds_calls_that_would_wait_too_long() -> None:
         for call in (client.put("k", b"v"), client.get("k"), client.get_many(["k"]), client.incr("n")):
             with pytest.raises(Overloaded, match="4098 calls are already waiting for the cluster"):
                 await call
-        lost()
         with pytest.raises(OutcomeUnknown):
             await burst
         with pytest.raises(BatchError):
             await waiting
+        lost()
         await client.put("k", b"v")
         for wrong in (0, -1.0, True, "1"):
             with pytest.raises(InvalidRequest, match="timeout"):

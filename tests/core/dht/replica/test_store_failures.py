@@ -106,7 +106,7 @@ async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatc
         broken = False
 
         def _flush_wal(self, engine: Any) -> None:
-            failing = SimpleNamespace(sync_wal=self.fail, seems_displaced=False, read_only=False)
+            failing = SimpleNamespace(sync_wal=self.fail, seems_displaced=False, lease=None, read_only=False)
             super()._flush_wal(failing if self.broken else engine)  # type: ignore[arg-type]
 
         def fail(self) -> None:

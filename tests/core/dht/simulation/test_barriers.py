@@ -44,7 +44,7 @@ MUTANTS = {
 @pytest.mark.parametrize("rule", MUTANTS)
 def test_the_model_needs_each_rule(rule):
     """A1, A2, A3."""
-    with mock.patch.object(*MUTANTS[rule]), pytest.raises(AssertionError, match=r"rank \d"):
+    with mock.patch.object(*MUTANTS[rule]), pytest.raises((AssertionError, InvalidRequest), match=r"rank \d"):
         [simulate(barriers.requeued_jobs, seed) for seed in range(10)]
     free_clients()
 

@@ -14,6 +14,8 @@ from mutants_swarm import CHECKED, MUTANTS, NEEDED_CONSTANTS, hunt
 
 import agi.core.dht
 from agi.core.dht import client
+from agi.core.dht.testing import run_simulation
+from lab import barriers
 from lab.swarm import constants, features, keys, knobs, mix
 from lab.swarm.incidents import IncidentPlan
 from lab.swarm.model import World
@@ -93,6 +95,7 @@ def test_the_mix_makes_every_public_call(monkeypatch):
         method = inspect.getattr_static(owner, name)
         wrapped = recorded(f"{owner.__name__}.{name}", getattr(method, "__func__", method))
         monkeypatch.setattr(owner, name, wrapped if inspect.isfunction(method) else type(method)(wrapped))
+    run_simulation(barriers.requeued_jobs, seed=0)  # Ranks must call in step, so they have a workload of their own.
     rare = {  # These calls are rare in the full mix, so kinds of their own run while they are missing.
         "Transaction.expect": [keys.put, keys.transact],
         "Value": [features.large],

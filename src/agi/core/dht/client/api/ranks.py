@@ -90,8 +90,8 @@ class RankCalls(CallGroup):
             # The state of another size or method is outdated once this call has written the same keys.
             if len(barriers) > IDLE_BARRIERS_MAX or (each[0], each[1].number) == (name, rank.number):
                 await barriers.pop(each).close()
-        barrier = barriers[which] = barriers.pop(which, None) or Barrier(cast(KeyValueClient, self), *which)
-        return await barrier.step(value, seconds)
+        barriers[which] = barriers.pop(which) if which in barriers else Barrier(cast(KeyValueClient, self), *which)
+        return await barriers[which].step(value, seconds)
 
 
 def _seconds(timeout: float | timedelta | None) -> float:

@@ -183,9 +183,8 @@ class Barrier:
         release = (await self._read(Release, [parent])).get(parent, Release())
         arrivals = await self._read(Arrival, [parent, *children_of(parent, size)])
         parents.pop()
-        is_present = (
-            parent in arrivals and not arrivals[parent].token and arrivals[parent].challenge == release.challenge
-        )
+        report = arrivals.get(parent)
+        is_present = report is not None and not report.token and release.challenge in (b"", report.challenge)
         if not is_present and parent != own:
             missing.append(parent)
         for child in children_of(parent, size):
