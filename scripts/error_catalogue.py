@@ -41,6 +41,7 @@ was already sent may still take effect:
 |---|---|---|
 | a plain write | whenever it arrives | No, if the same client makes both, because it has the lower version. |
 | a write with `if_version`, or an `update` | until the call's deadline | No, because its condition fails. |
+| a transaction that its client has grouped with others | while any of them waits | No, because it conflicts. |
 | any other write under consensus, or one whose version a node assigns | until the call's deadline | Yes, after a cancellation or an interrupt. Use `timeout` instead, or wait for the deadline. |
 
 A node judges the deadline by its own clock, so it refuses an expired request when it resumes from a pause. The client

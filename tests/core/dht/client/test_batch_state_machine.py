@@ -16,8 +16,8 @@ from agi.core.dht.client.batching.state_machine import (
     BatchKind,
     BatchProgress,
     BatchState,
+    Stamp,
 )
-from agi.core.dht.client.batching.versions import Stamp
 from agi.core.dht.client.timing import WAKE_S
 from agi.core.dht.config.schema import NetworkConfig
 from agi.core.dht.coordinator.requests import HEDGE_S

@@ -34,7 +34,7 @@ __all__ = ["ClusterBackend", "DataMigrator", "MigrationPlan"]
 
 STORE_TIMEOUT_S = 30.0
 """The timeout for moving one entry. Exceeding it aborts the migration, which another call can resume."""
-_log = logging.getLogger("agi.core.dht.client")
+_log = logging.getLogger("agi.core.dht.migration")
 
 INTENT_PREFIX = "agi-dht-migration:"
 """The prefix of the intent records in a source store. Only an interrupted migration leaves one behind."""

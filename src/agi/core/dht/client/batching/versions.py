@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import msgspec
-
+from agi.core.dht.client.batching.state_machine import Stamp
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.runtime.clock import Clock
@@ -22,15 +21,6 @@ APART_MS = 2500
 expiry time itself."""
 TTL_ERROR_MS, TTL_ERROR_SHARE = 50, 0.01
 """It also has to know their wall clocks to within this time, or this share of the TTL."""
-
-
-class Stamp(msgspec.Struct, frozen=True, gc=False):
-    """What the client has assigned to a batch of plain writes: a version for each key, the id that breaks ties with
-    other writers, and the expiry time or 0."""
-
-    versions: list[int]
-    writer: int
-    expires_ms: int
 
 
 class Versions:

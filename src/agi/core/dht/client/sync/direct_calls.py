@@ -19,8 +19,8 @@ from agi.core.dht.client.batching.batch import Batch
 from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, settled
 from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.sinks import NO_CALLERS, Callers, Futures
-from agi.core.dht.client.batching.state_machine import GET, PUT
-from agi.core.dht.client.batching.versions import Stamp, Versions
+from agi.core.dht.client.batching.state_machine import GET, PUT, Stamp
+from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.timing import DETOUR_S, FALLBACK_AFTER_S, PUT_LATE_S
