@@ -110,11 +110,11 @@ class ClusterBackend(StorageBackend):
         return sum([1 async for _ in self._client.iterate_keys("")])
 
     async def pages(self, size: int) -> AsyncIterator[list[DHTEntry]]:
-        """Yields the application's entries. Chunks and queues work only in the cluster that has made them."""
+        """Yields the application's entries. Chunks, locks and queues work only in the cluster that has made them."""
         page: list[DHTEntry] = []
         left = 0
         async for entry in self._client.iterate(""):
-            if not is_internal(entry.key) or entry.key.startswith("resp:db"):
+            if not is_internal(entry.key, entry.value) or entry.key.startswith(("resp:db", "vectors:")):
                 page.append(copy_of(entry))
             elif entry.key.startswith(("queue:", "journal:")):
                 left += 1

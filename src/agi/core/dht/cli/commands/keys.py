@@ -214,10 +214,10 @@ def _check_ttl(ttl: float | None, keep_ttl: bool) -> None:
 
 
 def _check_version(version: int | None, if_absent: bool = False) -> None:
-    if if_absent and version is not None:
-        raise click.BadParameter("--if-version cannot be combined with --if-absent")
     """Raises InvalidRequest if the argument of --if-version is not a valid key version, so that the command fails
     before it connects."""
+    if if_absent and version is not None:
+        raise click.BadParameter("--if-version cannot be combined with --if-absent")
     if version is not None:
         from agi.core.dht.client.arguments import checked_version
 
