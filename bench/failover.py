@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import pages
+from bench.machine import provenance
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
 
@@ -153,6 +154,7 @@ def main() -> None:
         "longest read, write",
     )
     print(table := pages.table(head, rows))
+    print(provenance())
     if options.docs:
         for block in ("failover-headline", "failover"):
             pages.write(options.docs, block, table)

@@ -24,6 +24,7 @@ from pathlib import Path
 from typing import Any
 
 from bench import pages
+from bench.machine import provenance
 from bench.peers.processes import HOST, free_ports
 
 from agi.core.dht import SyncDHTClient
@@ -206,6 +207,7 @@ def main() -> None:
     names = [*(step.replace("_", " ") for step in STEPS), "total"]
     head = f"CPU ms per rank, {options.ranks} ranks", "this store, TLS", "etcd", "TCPStore"
     print(table := pages.table(head, zip(names, *columns, strict=True)))
+    print(provenance())
     if options.docs:
         pages.write(options.docs, "ranks", table)
 

@@ -146,6 +146,13 @@ async def semaphores(client: DHTClient, n: int) -> None:
 
 
 @feature
+async def barriers(client: DHTClient, n: int) -> None:
+    await asyncio.gather(*(client.barrier(f"step-{n}", rank=rank, size=2) for rank in range(2)))
+    await asyncio.gather(*(client.all_gather("values", b"x", rank=rank, size=2) for rank in range(2)))
+    await asyncio.gather(client.wait_for(f"awaited:{n}"), client.put(f"awaited:{n}", b"", TTL_S))
+
+
+@feature
 async def failed_jobs(client: DHTClient, n: int) -> None:
     queue = client.queue("failing", tries=1)
     await queue.add(b"x")
