@@ -287,6 +287,7 @@ WITHOUT_ROW = {
     "local only": "queue on_member_status Queue.handle Queue.current_job Queue.stop Lock.check Permit.check "
     "Collection.packed LiveCopy.items LiveCopy.keys LiveCopy.values",
     "wraps connect": "open",
+    "wraps get, put and watch on named keys; lab/barriers.py varies the ranks": "barrier all_gather wait_for",
     "the blocking form of entering a lock or a semaphore": "Lock.acquire Permit.acquire",
     "polls topology and status": "wait_healthy wait_replaced",
     "wraps the request and the polling of remove, with another order": "leave set_weight spread recover cancel_change",

@@ -43,8 +43,9 @@ PROGRAMS = {
 ABOUT_THE_REPOSITORY = {
     *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "simulation", "site", "upgrades"),
     *("test_adding_messages.py", "test_editor_support.py", "test_metadata.py", "test_prose.py", "test_tidy.py"),
+    "test_every_public_call_has_a_check",
 }
-"""Directories and files that test the project's tools and conventions rather than the product."""
+"""Directories, files and tests about the project's tools and conventions rather than the product."""
 
 RENAMED = {"integration": "end_to_end", "released": "upgrades"}
 """Today's name of each directory in `tests/core/dht` that a release has under another one."""
@@ -90,7 +91,11 @@ def select(folder: Path, public: set[str], covered: set[str]) -> dict[Path, list
     for path, module in Suite(folder, public).modules.items():
         wanted = []
         if ABOUT_THE_REPOSITORY.isdisjoint(path.relative_to(folder).parts):
-            wanted = [test for test in module.tests if test not in module.internal[0]]
+            wanted = [
+                test
+                for test in module.tests
+                if test not in module.internal[0] and test.name not in ABOUT_THE_REPOSITORY
+            ]
         if not runs_old_programs(folder, path.name):
             wanted = [test for test in wanted if module.fingerprint(test) not in covered]
             covered.update(map(module.fingerprint, wanted))

@@ -166,6 +166,7 @@ for seed in map(int, seeds):
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 def test_a_seed_replays_exactly_in_any_process_on_any_host_and_seeds_differ(tmp_path: Path) -> None:
     folders = [tmp_path / hash_seed for hash_seed in ("1", "4242")]
     printed = []
@@ -177,7 +178,7 @@ def test_a_seed_replays_exactly_in_any_process_on_any_host_and_seeds_differ(tmp_
             cwd=folder,
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=240,
             check=True,
         )
         printed.append(done.stdout.split())

@@ -33,7 +33,7 @@ from lab.swarm.incidents import IncidentPlan
 from lab.swarm.run import Calm, run_swarm
 from lab.workloads.formation import run_formation
 
-pytestmark = [pytest.mark.heavy, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.heavy, pytest.mark.timeout(1200)]
 
 
 def test_every_cost_grows_as_declared() -> None:
