@@ -384,7 +384,7 @@ def completion_is_not_read() -> AbstractContextManager[Any]:
 
 def swept_keys_are_forgotten() -> AbstractContextManager[Any]:
     """Q20: a sweep deletes the keys that its predecessor has enqueued. Here it enqueues them again."""
-    return mock.patch.object(QueueSteps, "_delete_swept", mock.AsyncMock())
+    return mock.patch.object(QueueSteps, "finish_interrupted", mock.AsyncMock())
 
 
 PLANTED: dict[str, tuple[Plant, Catch]] = {

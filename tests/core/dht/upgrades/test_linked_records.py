@@ -52,7 +52,7 @@ def test_a_stored_linked_record_is_still_read() -> None:
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("version", ROLLING)
+@pytest.mark.parametrize("version", ROLLING[: ROLLING.index("0.9.1") + 1])  # Later versions understand links.
 async def test_a_released_node_cannot_drop_a_link_silently(version: str, tmp_path: Path) -> None:
     assert await run_python(package(version, tmp_path), DECODE, LINKED_RECORD) == "refused"
 
