@@ -8,6 +8,7 @@ from collections.abc import Sequence
 
 import pytest
 from cluster import CLOCK, LOST, WAIT_S, Cluster
+from queue_crashes import in_virtual_time
 from waiting import until
 
 import agi.core.dht
@@ -473,6 +474,25 @@ async def test_close_fails_calls_made_while_it_releases_its_locks() -> None:
         ended, waiting = await asyncio.wait(calls, timeout=1)
         assert not waiting
         assert all(isinstance(call.exception(), ClientClosed) for call in ended)
+
+
+@pytest.mark.parametrize("iterations", [1, 2, 5, 1000])
+def test_a_cancelled_close_still_gives_up_locks_and_connections(iterations: int) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client, other = await cluster.client(), await cluster.client()
+        await client.queue("q").add(b"job")
+        assert await client.queue("q").take() and await client.try_lock("l", ttl=1)
+        closing = asyncio.create_task(client.close())
+        for _ in range(iterations):
+            await asyncio.sleep(0)
+        closing.cancel()
+        await asyncio.sleep(3)
+        assert await other.try_lock("l")
+        with pytest.raises(ClientClosed):
+            await client.get("k")
+
+    run()
 
 
 async def test_close_fails_calls_that_are_waiting_to_retry() -> None:
