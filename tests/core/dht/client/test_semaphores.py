@@ -111,6 +111,21 @@ async def test_n_can_change_only_while_no_living_holder_has_another(cluster: Clu
     assert (await second.semaphore("s", 2).acquire()).slot == 0
 
 
+@pytest.mark.parametrize("callers", [1, 3])
+@pytest.mark.parametrize("n", [3, 4, 5])
+def test_callers_that_start_together_replace_dead_holders_whatever_their_n(n: int, callers: int) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        dead, *clients = [await cluster.client() for _ in range(1 + callers)]
+        await asyncio.gather(*(dead.semaphore("s", 4, ttl=1).acquire() for _ in range(4)))
+        await dead.close()
+        await asyncio.sleep(2)
+        permits = await asyncio.gather(*(client.semaphore("s", n, timeout=5).acquire() for client in clients))
+        assert len({permit.slot for permit in permits}) == callers
+
+    run()
+
+
 @in_virtual_time(4)
 async def test_a_holder_beyond_unused_slots_is_found_for_as_long_as_it_holds(cluster: Cluster) -> None:
     client = await cluster.client()
