@@ -139,8 +139,6 @@ async def stable_topology(core: ClientCore) -> ClusterTopology:
     topology = await fetch_topology(core)
     if topology["in_transition"]:
         raise Unavailable(f"a membership change is in progress ({topology['note']}): try again when it has finished")
-    if topology["epoch"] > core.live().cluster.epoch:
-        core.live().topology.adopt(dict(topology))
     return topology
 
 
