@@ -314,3 +314,10 @@ def test_the_errors_for_an_array_name_its_codec() -> None:
     for codec in (RAW, Json(), MessagePack()):
         with pytest.raises(InvalidValue, match="Arrays"):
             codec.encode(numpy.arange(3))
+
+
+def test_messagepack_warns_of_keys_that_only_a_type_can_read_back() -> None:
+    cell: Any = make_dataclass("Cell", [("x", int)], frozen=True)
+    with pytest.warns(UserWarning, match="needs a `type`"):
+        stored = MessagePack().encode({cell(1): 2})
+    assert MessagePack(dict[cell, int]).decode(stored) == {cell(1): 2}

@@ -247,7 +247,7 @@ async def test_updates_start_from_the_cached_value_and_detect_other_writers() ->
 
 
 async def test_the_cache_of_recent_values_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_modify_write, "REMEMBERED_BYTES", 1000)
+    monkeypatch.setattr(read_modify_write, "REMEMBERED_BYTES", 10 * (100 + read_modify_write.ENTRY_BYTES))
     memory = read_modify_write.RecentValues()
     for i in range(100):
         memory.add(b"%02d" % i, read_modify_write._KnownValue(i, bytes(98)))

@@ -23,6 +23,7 @@ from datetime import timedelta
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.client.batching.state_machine import MAYBE
+from agi.core.dht.client.core.immutable_cache import ENTRY_BYTES
 from agi.core.dht.client.timing import STALL_S, WAKE_S
 from agi.core.dht.errors import OutcomeUnknown, Overloaded, TimedOut, VersionConflict, from_wire
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
@@ -75,7 +76,7 @@ class RecentValues:
         """Removes and returns a key's cached value, or None."""
         known = self._known.pop(key, None)
         if known is not None:
-            self._bytes -= len(key) + len(known.value)
+            self._bytes -= len(key) + len(known.value) + ENTRY_BYTES
         return known
 
     def add(self, key: bytes, known: _KnownValue) -> None:
@@ -83,7 +84,7 @@ class RecentValues:
         if len(known.value) > REMEMBERED_VALUE_BYTES:
             return
         self._known[key] = known
-        self._bytes += len(key) + len(known.value)
+        self._bytes += len(key) + len(known.value) + ENTRY_BYTES
         while self._bytes > REMEMBERED_BYTES:
             self.take(next(iter(self._known)))
 
