@@ -160,7 +160,7 @@ class ValueFileCollector:
         enough that 1/`share` of the file is garbage.
         """
         number, size = self._files.newest, self._files.written
-        state = self._state()
+        state = self._state(number)
         least = self._files.file_bytes // 2
         if self._short():  # Even a little garbage may occupy all the room that the reserve has for moving data.
             least = max(size // SHORT_SHARE, self._cut_bytes)
@@ -172,11 +172,11 @@ class ValueFileCollector:
         self._seen[number] = state
         if size - used >= least and number == self._files.newest:
             self._files.finish()
-            await self.collect(number, sys.maxsize)
+            await self.collect(number, self._used_max(number))
 
-    def _state(self) -> tuple[int, ...]:
+    def _state(self, number: int) -> tuple[int, ...]:
         """Everything that decides whether a file is worth collecting, with the database's sequence number first."""
-        return self._readable().db.latest_sequence_number(), self._idle, self._short()
+        return self._readable().db.latest_sequence_number(), self._short(), self._used_max(number)
 
     @property
     def _cut_bytes(self) -> int:
@@ -204,9 +204,9 @@ class ValueFileCollector:
 
         A file is skipped if nothing has changed since it was last inspected.
         """
-        live, seen, state = self._files.live, self._seen, self._state()
+        live, seen, sequence = self._files.live, self._seen, self._readable().db.latest_sequence_number()
         others = [number for number in live if number != self._files.newest and number not in inspected]
-        others = [number for number in others if seen.get(number) != state]
+        others = [each for each in others if seen.get(each, (-1,))[0] != sequence or seen[each] != self._state(each)]
         if not others:
             return None
         emptiest = min(others, key=live.__getitem__)
@@ -223,7 +223,7 @@ class ValueFileCollector:
             raise as_storage_error(error, "cannot free the space of a value file") from error
 
     async def _collect(self, number: int, used_max: int) -> bool:
-        state = self._state()
+        state = self._state(number)
         used = await self._used(number)
         size = sum(length_of(reference) for _, reference in used)
         if number not in self._files.live:
