@@ -67,9 +67,10 @@ class Unsynced:
         """
         batches = self.batches()
         for at in reversed(range(len(batches))):
-            if records := batches[at][0].records:
+            if batches[at][0].records:
+                newest = {key: record for batch, _ in batches for key, record in batch.records.items()}
                 with contextlib.suppress(StorageError, OSError):  # The record is missing from its value file.
-                    if holds(*next(iter(records.items()))):  # Then the WAL has all earlier batches too.
+                    if all(map(holds, newest, newest.values())):  # Then the WAL has all earlier batches too.
                         del batches[: at + 1]
                 break
         for at, (batch, _) in enumerate(batches):
