@@ -781,3 +781,16 @@ async def test_an_idle_store_frees_what_was_deleted(tmp_path: Path, monkeypatch:
         await until(lambda: used() < 1_000_000, "the space is free")
         assert await exact_count(store) == 1000
         assert store.read([b"999"]) == [content[b"999"]]
+
+
+@pytest.mark.parametrize("kind", [RocksStore, UnreplicatedStore])
+async def test_a_full_store_opens_without_automatic_compactions(
+    kind: type[RocksStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They would take the space that was released for deletions."""
+    (tmp_path / "reserve").touch()
+    monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: 4 << 20)
+    await (store := kind(tmp_path, token_of)).open()
+    assert store.short is not None
+    await store.close()
+    assert {*re.findall(r"disable_auto_compactions=(\w+)", max(tmp_path.glob("OPTIONS-*")).read_text())} == {"true"}

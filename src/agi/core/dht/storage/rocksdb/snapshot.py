@@ -19,14 +19,13 @@ from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
 from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
-from agi.core.dht.storage.rocksdb.store import RocksStore
-from agi.core.dht.storage.rocksdb.unreplicated import open_complete
+from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 from agi.core.dht.storage.rocksdb.value_files import MARK, refers_to
 
 OPEN_ATTEMPTS = 10
 
 
-class SnapshotStore(RocksStore):
+class SnapshotStore(UnreplicatedStore):
     """A read-only view of a data directory. It takes no lock, so any number of processes and hosts can have one."""
 
     def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
@@ -72,8 +71,8 @@ class SnapshotStore(RocksStore):
             engine.close_failed()
         raise FolderUnusable(f"{self._directory} changes too quickly to be opened read-only; open it without read_only")
 
-    def _open_files(self) -> tuple[Engine, LargeRecords]:
-        return open_complete(self._directory, self._block_cache_bytes, read_only=True)
+    def _new_engine(self) -> Engine:
+        return Engine(self._directory, self._block_cache_bytes, read_only=True)
 
     def _manifest_position(self) -> tuple[Path, int] | None:
         try:
