@@ -362,3 +362,21 @@ async def test_the_remnants_in_an_emptied_store_are_scrubbed(tmp_path: Path, key
     async with opened(folder, key_file):
         pass
     assert not found_in(folder, secret)
+
+
+async def test_encryption_pass_leaves_the_reserve_to_deletions(
+    tmp_path: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(tmp_path / "a", None) as store:
+        await store.apply(inserts(many(100)))
+    (tmp_path / "a" / "reserve").touch()
+    free_mb = 4
+    monkeypatch.setattr("agi.core.dht.storage.reserve.Reserve.free_bytes", lambda _: free_mb << 20)
+    monkeypatch.setattr(encrypt_existing, "FULL_PAUSE_S", 0.01)
+    async with opened(tmp_path / "a", key_file, whole=False) as store:
+        before = store._open_engine().db.latest_sequence_number()
+        await asyncio.sleep(0.05)
+        assert store._open_engine().db.latest_sequence_number() == before
+        free_mb = 1000
+        await store._keeper.check()
+        await until(lambda: store.sealing()["whole"], "all data is sealed")

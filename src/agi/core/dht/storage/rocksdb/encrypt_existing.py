@@ -75,9 +75,13 @@ class EncryptionPass:
         self._tables = tables
         self._cipher = cipher
         self._collector = collector
-        self._engine = engine
+        self._writable = engine
         self._write = write
         self._held = held
+
+    def _engine(self) -> Engine:
+        self._store.check_room(1)  # The pass must leave the reserve to deletions.
+        return self._writable()
 
     async def run(self) -> None:
         """Runs until no plaintext remains. It waits for damage to heal. If the store fails, the pass continues at the
