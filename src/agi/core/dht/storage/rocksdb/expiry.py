@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from agi.core.dht.errors import StorageError
+from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK
 from agi.core.dht.storage.rocksdb.engine import MIB, Engine
 from agi.core.dht.storage.rocksdb.library import WriteBatch
@@ -62,7 +62,10 @@ class Expiry:
                     after = entry
                     break
                 key = entry[8:]
-                record = self._headers((key,))[0]
+                try:
+                    record = self._headers((key,))[0]
+                except StorageCorrupt:  # Its repair adds the entry again.
+                    record = None
                 size += len(record or b"")
                 if record is not None and record[32:40] == entry[:8] and not record[FLAGS] & SHRUNK:
                     found.append((key, record[:HEADER]))
