@@ -10,6 +10,7 @@ import xxhash
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import TOMBSTONE, flags_of
+from agi.core.dht.storage.rocksdb import wal_check
 from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
 from agi.core.dht.storage.rocksdb.scan import walk
@@ -37,6 +38,7 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
 @contextlib.contextmanager
 def _open_read_only(directory: Path) -> Iterator[Rdict]:
     try:
+        wal_check.check(directory)
         options, access = Options(raw_mode=True), AccessType.read_only(False)
         database = Rdict(str(directory), options, column_families={META: options}, access_type=access)
         with contextlib.closing(database):

@@ -75,7 +75,7 @@ def check(directory: Path) -> None:
     for path in wal_files(directory):
         with path.open("rb") as log:
             number = 0
-            while block := log.read(BLOCK_BYTES):
+            while not log.tell() % BLOCK_BYTES and (block := log.read(BLOCK_BYTES)):  # The last block may be growing.
                 _check_block(path, number, block)
                 number += 1
 
