@@ -11,6 +11,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -21,7 +22,9 @@ from waiting import HANG_S
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb import compaction, reserve_keeper, value_files, value_gc, wal_check
+from agi.core.dht.storage.encryption import RecordCipher
+from agi.core.dht.storage.key_file import new_key, write_keys
+from agi.core.dht.storage.rocksdb import compaction, encrypt_existing, reserve_keeper, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb import store as rocksdb
 from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -794,3 +797,25 @@ async def test_a_full_store_opens_without_automatic_compactions(
     assert store.short is not None
     await store.close()
     assert {*re.findall(r"disable_auto_compactions=(\w+)", max(tmp_path.glob("OPTIONS-*")).read_text())} == {"true"}
+
+
+@as_root
+async def test_a_store_is_fully_encrypted_only_after_a_successful_compaction(
+    small_disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    compact, secret = encrypt_existing._compact, os.urandom(16)
+
+    def without_room(*given: Any, **more: Any) -> None:
+        monkeypatch.setattr(encrypt_existing, "_compact", compact)
+        leave(small_disk, 100)
+        compact(*given, **more)
+        (small_disk / "ballast").unlink()
+
+    async with opened(small_disk / "a") as store:
+        store.write(inserts({key: rec(key, os.urandom(4000) + secret) for key in many(200)}))
+    write_keys(tmp_path / "key", [new_key()])
+    monkeypatch.setattr(encrypt_existing, "_compact", without_room)
+    monkeypatch.setattr(encrypt_existing, "FULL_PAUSE_S", 0.1)
+    async with opened(small_disk / "a", cipher=RecordCipher(tmp_path / "key")) as store:
+        await until(lambda: store.sealing()["whole"], "all data is sealed")
+    assert not [table.name for table in small_disk.glob("a/*.sst") if secret in table.read_bytes()]

@@ -166,10 +166,13 @@ class EncryptionPass:
         async with self._held:
             if self._tables.damaged:  # Compactions must stay paused.
                 raise StorageCorrupt(next(iter(self._tables.damaged.values())))
+            errors = (engine := self._engine()).numbers()["background_errors"]
             try:
-                await in_thread(partial(work, self._engine()))
+                await in_thread(partial(work, engine))
             except Exception as error:
                 raise as_storage_error(error, "cannot compact the store") from error
+            if engine.numbers()["background_errors"] > errors:  # rocksdict does not report a failed compaction.
+                raise StorageFull("cannot compact the store")
 
 
 def _compact(engine: Engine, first: int | None, last: int | None) -> None:
