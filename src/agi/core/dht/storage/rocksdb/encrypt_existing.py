@@ -11,7 +11,6 @@ import asyncio
 import time
 from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import pairwise
 
 import structlog
 
@@ -21,9 +20,10 @@ from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.encryption import RecordCipher
+from agi.core.dht.storage.rocksdb.compaction import REWRITE_OPTIONS, parts_of
 from agi.core.dht.storage.rocksdb.damaged_tables import RocksDBTables
-from agi.core.dht.storage.rocksdb.engine import MIB, NO_FILL_CACHE, Engine, as_storage_error
-from agi.core.dht.storage.rocksdb.library import BottommostLevelCompaction, CompactOptions, Rdict, WriteBatch
+from agi.core.dht.storage.rocksdb.engine import NO_FILL_CACHE, Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import LOST
 from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
@@ -37,18 +37,6 @@ FULL_PAUSE_S = 15.0
 """The backoff before retrying when the disk is full."""
 DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S = 1.0, 600.0
 """The initial and maximum backoff before retrying after a damaged record."""
-COMPACTED_BYTES = 64 * MIB
-"""The approximate size of the range compacted at a time, during which the store cannot close."""
-
-
-def _compact_options() -> CompactOptions:
-    """Returns options that drop every old version. By default RocksDB may move files down without rewriting them."""
-    options = CompactOptions()
-    options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-    return options
-
-
-_COMPACT_OPTIONS = _compact_options()
 
 
 class EncryptionPass:
@@ -153,13 +141,11 @@ class EncryptionPass:
     async def _compact(self) -> None:
         """Removes the old versions from RocksDB's WAL and tables."""
         await self._hold(Engine.flush)
-        parts = 1 + self._engine().numbers()["live_bytes"] // COMPACTED_BYTES
-        bounds = [None, *((at << 64) // parts for at in range(1, parts)), None]
-        for first, last in pairwise(bounds):
+        for first, last in parts_of(self._engine().numbers()["live_bytes"]):
             await self._hold(partial(_compact, first=first, last=last))
-        await self._hold(lambda engine: engine.hints.compact_range(None, None, _COMPACT_OPTIONS))
+        await self._hold(lambda engine: engine.hints.compact_range(None, None, REWRITE_OPTIONS))
         if self._engine().values is not None:
-            await self._hold(lambda engine: engine.with_values().compact_range(None, None, _COMPACT_OPTIONS))
+            await self._hold(lambda engine: engine.with_values().compact_range(None, None, REWRITE_OPTIONS))
 
     async def _hold(self, work: Callable[[Engine], None]) -> None:
         """Runs `work` on the database in a thread, while holding the lock that keeps it open."""
@@ -175,7 +161,6 @@ class EncryptionPass:
                 raise StorageFull("cannot compact the store")
 
 
-def _compact(engine: Engine, first: int | None, last: int | None) -> None:
+def _compact(engine: Engine, first: bytes | None, last: bytes | None) -> None:
     """Compacts the records between two tokens."""
-    start, end = (None if token is None else token.to_bytes(8, "big") for token in (first, last))
-    engine.db.compact_range(start, end, _COMPACT_OPTIONS)
+    engine.db.compact_range(first, last, REWRITE_OPTIONS)

@@ -54,7 +54,7 @@ def has_values(directory: Path) -> bool:
 
 
 class StoredMetadata:
-    """A read-only copy of a data directory's metadata, taken without locking the directory or changing a file.
+    """A read-only copy of a data directory's metadata, taken without locking the directory or changing its data.
 
     A node may have the directory open at the same time, on this host or another. Raises StorageError.
     """

@@ -21,7 +21,7 @@ from agi.core.dht import system
 from agi.core.dht.errors import StorageCorrupt
 
 BLOCK_BYTES = 32 * 1024
-_HEADER = struct.Struct("<IHB")
+RECORD_HEADER = struct.Struct("<IHB")
 _LAST_PLAIN_TYPE = 4
 _RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11))
 
@@ -35,7 +35,7 @@ def _table() -> list[int]:
     return entries
 
 
-_CRC32C = _table()
+CRC32C = _table()
 
 
 def _holds_for_a_prefix(masked: int, data: bytes) -> bool:
@@ -44,7 +44,7 @@ def _holds_for_a_prefix(masked: int, data: bytes) -> bool:
     wanted = (rotated >> 17 | rotated << 15) & 0xFFFFFFFF ^ 0xFFFFFFFF
     crc = 0xFFFFFFFF
     for byte in data:
-        crc = _CRC32C[(crc ^ byte) & 0xFF] ^ crc >> 8
+        crc = CRC32C[(crc ^ byte) & 0xFF] ^ crc >> 8
         if crc == wanted:
             return True
     return False
@@ -82,14 +82,14 @@ def check(directory: Path) -> None:
 
 def _check_block(path: Path, number: int, block: bytes) -> None:
     at, size = 0, len(block)
-    while at + _HEADER.size <= size:
-        crc, length, kind = _HEADER.unpack_from(block, at)
+    while at + RECORD_HEADER.size <= size:
+        crc, length, kind = RECORD_HEADER.unpack_from(block, at)
         where = f"{path.name}, offset {number * BLOCK_BYTES + at}"
         if kind in _RECYCLED_TYPES:
             raise StorageCorrupt(f"the write-ahead log is damaged: record type {kind} ({where})")
         if kind == 0 and length == 0:
             return  # preallocated, never written
-        end = at + _HEADER.size + length
+        end = at + RECORD_HEADER.size + length
         if end > size:
             # RocksDB reports this in a full block, but in the last block it assumes a torn write, perhaps wrongly.
             if size == BLOCK_BYTES or _holds_for_a_prefix(crc, block[at + 6 :]):
