@@ -15,6 +15,7 @@ from cluster import Cluster
 from agi.core.dht import ConfigError, Consistency, DHTClient, InvalidKey, parts
 from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.parts import EntryWithParts
+from agi.core.dht.client.api.rescue import RescuingPartsStore
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.cognitive import Sessions
 from agi.core.dht.parts.large import CHUNKS, MARK, chunk_prefix, new_id
@@ -114,6 +115,23 @@ async def test_a_concurrently_replaced_value_is_a_consistent_snapshot(
     (whole,) = (await wholes(client, "album:")).values()
     assert times == 4 and not whole.lacks
     assert whole.entry.value == b'["3"]' and [part.value for part in whole.parts] == [b"3"]
+
+
+@pytest.mark.parametrize("photo", [b"small", bytes(5500), MARK], ids=["small", "chunked", "escaped"])
+async def test_the_dump_of_a_single_node_has_whole_parts(
+    photo: bytes, package: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
+    async with Cluster(1) as cluster:
+        client, damaged = await cluster.client(), dict[str, str]()
+        await client.put_large("photo:1:a", photo)
+        await client.put("album:1", b'["a"]')
+        store = RescuingPartsStore(client, damaged.__setitem__, damaged.__setitem__)
+        (album,) = await store.next_values(store.start_scan())
+        assert [part.value for part in album.parts] == [photo] and not damaged
+        if await client.delete_prefix(chunk_prefix("photo:1:a")):
+            (album,) = await store.next_values(store.start_scan())
+            assert album.lacks and list(damaged) == ["photo:1:a"]
 
 
 async def test_missing_parts_are_reported(client: DHTClient, package: Path) -> None:

@@ -7,7 +7,7 @@ and continues the scan after them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Collection
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
 from dataclasses import replace
 
 import msgspec
@@ -64,7 +64,8 @@ class RescuingPartsStore(PartsStore):
                 raise type(error)(f"{error.message}; skipping the damaged keys failed: {refusal.message}") from None
         if has_gaps:
             self._on_unnamed(span.low.decode(errors="ignore").rstrip("\0"), following.decode(errors="ignore"))
-        found = await self._parts([key.decode() for key in keys], span.timeout_s)
+        names = [key.decode() for key in keys]
+        found = await self._intact(names, lambda key: self._core.read_entry(key, None, span.timeout_s))
         span.low, span.over = following, following >= end
         return [entry for entry in found.values() if entry is not None]
 
@@ -80,9 +81,16 @@ class RescuingPartsStore(PartsStore):
     async def _parts(
         self, names: list[str], timeout: float | None, level: Consistency | None = None
     ) -> dict[str, Entry | None]:
-        reads = (self._core.read_entry(name, level, timeout) for name in names)
+        async def read(name: str) -> Entry | None:
+            return await self._core.reassembled_entry(name, await self._core.read_one(name, level, timeout), timeout)
+
+        return await self._intact(names, read)
+
+    async def _intact(
+        self, names: list[str], read: Callable[[str], Awaitable[Entry | None]]
+    ) -> dict[str, Entry | None]:
         found: dict[str, Entry | None] = {}
-        for name, result in zip(names, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+        for name, result in zip(names, await asyncio.gather(*map(read, names), return_exceptions=True), strict=True):
             if isinstance(result, BaseException):
                 if not self._is_damage(result):
                     raise result
