@@ -11,6 +11,7 @@ from agi.core.dht.client.api.collection_definitions import Definitions, definiti
 from agi.core.dht.client.api.collection_lease import CONCURRENT_UPDATES, for_each, outlast_leases
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.parts.large import inline_part
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.formats.vectors import MARK, definition_of
 from agi.core.dht.types import Consistency, Entry
@@ -38,7 +39,8 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
     def is_own(entry: Entry) -> bool:
         """Whether a key belongs to the collection that is being dropped. Its prefix may overlap other collections and
         the store's own keys, which must stay."""
-        is_foreign = entry.key.startswith(RESERVED_PREFIXES) and not entry.value.startswith(MARK)
+        is_item = (inline_part(entry.value, 0) or entry.value).startswith(MARK)
+        is_foreign = entry.key.startswith(RESERVED_PREFIXES) and not is_item
         return not (is_foreign or is_internal(entry.key) or entry.key.startswith(nested)) and chosen(entry.key)
 
     marked = await client.update(key, mark, timeout=timeout)
