@@ -200,7 +200,7 @@ class ChunkStore:
 
     async def _back_off(self, error: BatchError, attempts: int, until: float = 0.0) -> None:
         """Backs off before the next attempt, or raises the underlying error if retrying would not help."""
-        reason = next((each for each in error.failed.values() if not is_transient(each)), _first_error(error))
+        reason = min(error.failed.values(), key=is_transient)  # The first permanent error, if there is one.
         # Other clients' uploads can fill a node's links, which fails a write at once with one of these errors.
         may_be_busy = type(reason) in (Unavailable, OutcomeUnknown, Overloaded)
         has_time = may_be_busy and asyncio.get_running_loop().time() < until
@@ -328,7 +328,3 @@ def chunks_of(key: str, stored: bytes | None) -> list[str]:
     """Returns the keys of a stored value's chunks, followed by the key of its owner record if it has one."""
     head = head_of(stored)
     return [] if head is None else list(ChunkNames(key, head))
-
-
-def _first_error(error: BatchError) -> DHTError:
-    return next(iter(error.failed.values()))
