@@ -237,3 +237,12 @@ def test_scan_range_can_exclude_prefixes() -> None:
 def test_doctest() -> None:
     result = doctest.testmod(parts)
     assert result.attempted > 0 and result.failed == 0
+
+
+async def test_a_chunked_manifest_is_read_with_its_parts(package) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("photo:1:a", b"1")
+        async with client.open_writer("album:1") as writer:
+            await writer.write(b'["a"]' + b" " * (2 << 20))
+        assert [part.key for part in (await wholes(client))["album:1"].parts] == ["photo:1:a"]

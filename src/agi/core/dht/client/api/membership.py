@@ -16,6 +16,7 @@ from agi.core.dht.client.api.status import fetch_status, fetch_topology
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.errors import (
     ChangeRefused,
+    ClientClosed,
     DHTError,
     InvalidRequest,
     MakingRoom,
@@ -144,13 +145,16 @@ class ChangeMonitor:
         try:
             async with asyncio.timeout(timeout):
                 while True:
-                    with contextlib.suppress(DHTError):  # The node may be leaving; try another next time.
+                    try:
                         topology: ClusterTopology = await self._topology_of()
                         if condition(topology) and not topology["in_transition"]:
                             return topology
                         if self._on_progress and topology["in_transition"] and now() - reported_at >= PROGRESS_S:
                             reported_at = now()
                             self._on_progress(self._sum(topology["note"], await self._changes()))
+                    except DHTError as error:  # The node may be leaving; try another next time.
+                        if isinstance(error, ClientClosed):
+                            raise
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
             raise TimedOut(unfinished) from None
@@ -222,6 +226,8 @@ async def wait_healthy(
                 try:
                     topology, states = await topology_of(), await status_of()
                     lines = missing(topology, states)
+                except ClientClosed:
+                    raise
                 except DHTError as error:
                     lines = [str(error)]
                 # Require two consecutive healthy polls, because a report of a problem may have been in flight between

@@ -192,7 +192,7 @@ class PartsStore:
         count = 0
         cursor = self.start_scan(prefix, timeout=timeout)
         while cursor.has_pages:
-            named = {entry.key: _parts_to_delete(entry) for entry in await self._next_page(cursor) if chosen(entry)}
+            named = {entry.key: _known_parts(entry) for entry in await self._next_page(cursor) if chosen(entry)}
             if named and proceeds is not None and not await proceeds():
                 break
             failure: BatchError | None = None
@@ -352,7 +352,11 @@ class PartsStore:
         entry = await self._core.read_entry(key, level := self._level(GET), timeout)
         if entry is None or self.spool is None or size_of(entry.value) <= VALUE_BYTES_MAX:
             whole = await LargeValues(self._client).whole(entry, timeout, level)
-            return [] if whole is None else [EntryWithParts(whole)]
+            if whole is None:
+                return []
+            # An application's manifest may itself be chunked.
+            names = [] if whole.value.startswith(MARK) else _known_parts(whole)
+            return await self._with_parts([(whole, names)], timeout)
         self.spool.seek(0)
         self.spool.truncate()
         size = await ValueReader(self._client, entry, timeout).write_to(self.spool)
@@ -446,9 +450,8 @@ def _below(parts: Iterable[Entry | None]) -> list[str]:
     return [name for part in parts if part is not None for name in parts_below(part.key, part.value)]
 
 
-def _parts_to_delete(entry: Entry) -> list[str]:
-    """Returns the further keys (parts) to delete along with this entry. If its value cannot be parsed, the nodes
-    garbage-collect them later."""
+def _known_parts(entry: Entry) -> list[str]:
+    """Returns the keys of an entry's parts, or none if its value cannot be parsed."""
     try:
         return parts_of(entry.key, entry.value)
     except InvalidValue:

@@ -37,7 +37,7 @@ POLL_INTERVAL_S = 0.2
 
 
 async def check_before_start(config: Config, directory: Path, address: str) -> None:
-    """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Changes no file, and leaves
+    """Raises FolderUnusable or FolderMismatch if the node must not start on this directory. Changes no data, and leaves
     the directory's local-mode node running."""
     check_directory(directory, Purpose.NODE)
     if not has_store(directory):
