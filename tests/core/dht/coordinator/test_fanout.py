@@ -8,10 +8,12 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
+import pytest
 from cluster import LOST, Cluster
 from waiting import until
 
 from agi.core.dht.errors import Unavailable
+from agi.core.dht.node.handlers import client_requests
 from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.wire.messages import (
     REPAIR,
@@ -24,6 +26,7 @@ from agi.core.dht.protocol.wire.messages import (
     ReplicaWrite,
     ReplicaWriteReply,
 )
+from agi.core.dht.transport import codec, sessions
 from agi.core.dht.types import BULK_VALUE_BYTES, Consistency
 
 QUORUM, ALL = Consistency.QUORUM, Consistency.ALL
@@ -232,3 +235,21 @@ async def test_large_records_of_one_key_keep_a_message_of_their_own() -> None:
         assert Counter(dst for dst, m in writes if KEYS[7] not in m.keys).most_common(1)[0][1] == 1
         got = await wire.ask(Get(0, QUORUM, 2000, KEYS))
         assert values_of(got.records) == values
+
+
+@pytest.mark.parametrize("level", [Consistency.ONE, QUORUM])
+async def test_a_read_truncated_by_replicas_and_coordinator_answers_each_key_once(
+    level: Consistency, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Cluster(16) as cluster:
+        items = {f"k{i}": bytes(13_000) for i in range(64)}
+        await (await cluster.client()).put_many(items, consistency=ALL)
+        # The limits are a hundredth of the real ones.
+        monkeypatch.setattr(sessions.cut, "__defaults__", (42_000,))
+        monkeypatch.setattr(client_requests, "REPLY_BYTES_MAX", 134_000)
+        monkeypatch.setattr(codec, "FRAME_BYTES_MAX", 178_000)
+        client = await cluster.client(0, fresh=True)
+        found = await client.get_many(list(items), consistency=level)
+        assert [key for key in items if found[key] != items[key]] == []
+        reply = await (await cluster.wire(0)).ask(Get(0, level, 2000, [key.encode() for key in items]))
+        assert len(reply.errors) == reply.records.count(None)

@@ -22,7 +22,6 @@ from agi.core.dht.protocol.wire.messages import (
     Follow,
     Get,
     GetReply,
-    KeyError_,
     LockWait,
     Message,
     Put,
@@ -111,9 +110,10 @@ class ClientRequests:
         except FrameTooLarge:
             assert isinstance(reply, GetReply)
             kept = cut(reply.records, REPLY_BYTES_MAX)
-            rest: list[KeyError_] = [(i, TRUNCATED.to_wire()) for i in range(len(kept), len(reply.records))]
+            rest = dict.fromkeys(range(len(kept), len(reply.records)), TRUNCATED.to_wire())
             kept += [None] * len(rest)
-            session.send(link, GetReply(reply.id, kept, (reply.errors or []) + rest, reply.error))
+            errors = rest | dict(reply.errors or ())  # A key with two errors would be answered twice.
+            session.send(link, GetReply(reply.id, kept, [*errors.items()], reply.error))
 
     def write(self, session: PeerSession, link: Link, request: Put | Delete | Update) -> None:
         """Starts a client's write. A retry of a write that may already have started is never refused: the coordinator
