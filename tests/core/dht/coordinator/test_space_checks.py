@@ -9,7 +9,9 @@ from cluster import Cluster, KeptStore
 
 from agi.core.dht import Transaction
 from agi.core.dht.errors import StorageFull
+from agi.core.dht.protocol.wire.messages import Get, ReplicaReadReply
 from agi.core.dht.ring import token_bytes
+from agi.core.dht.types import Consistency
 
 KEYS = [f"key {number}" for number in range(12)]
 """Enough for each node to coordinate some."""
@@ -75,3 +77,17 @@ async def test_a_full_store_still_takes_locks_and_updates(nodes: int) -> None:
             await client.put("state", b"closed")
         with pytest.raises(StorageFull):
             await client.incr("new count")
+
+
+@pytest.mark.parametrize("delay_s", [0.0, 0.03, 0.3])
+@pytest.mark.parametrize("full", [0, 1])
+async def test_a_full_replica_fails_no_hedged_read(full: int, delay_s: float) -> None:
+    async with Cluster(3) as cluster:
+        client, wire = await cluster.client(), await cluster.wire(0)
+        await client.put("filler", bytes(100_000), consistency="all")
+        fill(cluster, full, with_reserve=True)
+        await client.put_many(dict.fromkeys(KEYS, bytes(100)))
+        cluster.rule(lambda src, dst, message: (delay_s,) if isinstance(message, ReplicaReadReply) else None)
+        for key in KEYS:
+            reply = await wire.ask(Get(0, Consistency.QUORUM, 2000, [key.encode()]))
+            assert reply.errors is None and reply.records[0]
