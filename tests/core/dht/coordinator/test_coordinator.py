@@ -358,6 +358,18 @@ async def test_unresponsive_replica_fails_no_read_even_without_a_hedge_budget(si
         assert len(asked) == 8 + (4 if silent is ReplicaReadReply else 0)
 
 
+@pytest.mark.parametrize(("factor", "level"), [(3, ONE), (5, QUORUM)])
+@pytest.mark.parametrize("count", [1, 2])
+async def test_a_read_tolerates_as_many_silent_replicas_as_its_level(factor: int, level: int, count: int) -> None:
+    async with Cluster(factor + 1, factor=factor) as cluster:
+        holders = cluster.holders("k")
+        wire = await cluster.wire(next(i for i in range(factor + 1) if i not in holders))
+        silent = [cluster.names[i] for i in sorted(holders)[:count]]
+        cluster.rule(lambda src, dst, m: LOST if src in silent else None)
+        replies = await asyncio.gather(*(wire.ask(get(level=level)) for _ in range(8)))
+        assert [value_of(reply) for reply in replies] == [None] * 8
+
+
 # --- retries
 
 
