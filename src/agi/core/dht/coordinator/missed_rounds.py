@@ -37,7 +37,7 @@ class MissedRounds:
         self._gaps: dict[str, _MissedPeriod] = {}
 
     def add(self, replica: str, overdue: int | None = None) -> None:
-        """Records a missed write. `overdue_request` is the id of its request if the replica may still answer."""
+        """Records a missed write. `overdue` is the id of its request if the replica may still answer."""
         now, gap = self._clock.monotonic(), self._gaps.get(replica)
         if gap is None or gap.last < self.repaired_at(replica):
             self._gaps[replica] = _MissedPeriod(self._clock.wall_ms(), now, now, overdue)
