@@ -1,0 +1,46 @@
+"""A COMMIT that reaches two coordinators takes effect once, or not at all (R4)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import pytest
+from cluster import LOST, Cluster
+
+from agi.core.dht.client import DHTClient, Transaction
+from agi.core.dht.protocol.registers.consensus import COMMIT
+from agi.core.dht.protocol.wire.messages import Message, Op, Update
+
+
+def commit_in(message: Message) -> Op | None:
+    return next((op for op in message.ops if op.kind == COMMIT), None) if isinstance(message, Update) else None
+
+
+@pytest.mark.parametrize("setting", ["a", "z"], ids=["the anchor is only read", "the anchor is written"])
+async def test_a_commit_whose_reply_is_lost_is_not_repeated(setting: str) -> None:
+    async with Cluster(3) as cluster:
+        clients = [await cluster.client(host=f"c{i}") for i in range(4)]
+        await clients[0].put_many({setting: b"1", "count": b"0"})
+        silent: list[str] = []
+        counts: list[int] = []
+        stop = asyncio.Event()
+
+        def lose_replies(src: str, dst: str, message: Message) -> Sequence[float]:
+            if src == "c0" and not silent and (op := commit_in(message)) and op.tx and op.tx.keys:
+                silent.append(dst)
+                asyncio.get_running_loop().call_later(0.45, stop.set)
+            return LOST if dst == "c0" and src in silent else (0.0005,)
+
+        async def add(tx: Transaction) -> int:
+            count = sum(int(value or 0) for value in (await tx.get_many([setting, "count"])).values())
+            tx.put("count", b"%d" % count)
+            return count
+
+        async def work(client: DHTClient) -> None:
+            while not (silent if client is clients[0] else stop.is_set()):
+                counts.append(await client.transact(add))
+
+        cluster.rule(lose_replies)
+        await asyncio.gather(*map(work, clients))
+        assert await clients[1].get("count") == b"%d" % len(counts)
