@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Sequence
 
 import pytest
@@ -44,3 +45,34 @@ async def test_a_commit_whose_reply_is_lost_is_not_repeated(setting: str) -> Non
         cluster.rule(lose_replies)
         await asyncio.gather(*map(work, clients))
         assert await clients[1].get("count") == b"%d" % len(counts)
+
+
+@pytest.mark.usefixtures("two_phases")
+@pytest.mark.parametrize("before", [None, b"old"])
+async def test_a_delayed_commit_stays_refused_after_its_retry_has_met_a_lock(before: bytes | None) -> None:
+    async with Cluster(3) as cluster:
+        client, other = await cluster.client(host="c0"), await cluster.client()
+        if before:
+            await client.put_many({"a": before, "b": before})
+        holder, runs = other._steps.new_attempt(0, other._steps.monotonic() + 10), itertools.count()
+        await holder.lock_keys([b"a"])
+        asyncio.get_running_loop().call_later(0.8, holder.release)
+
+        async def change(tx: Transaction) -> None:
+            if next(runs):
+                raise LookupError
+            tx.put("a", b"new")
+            tx.put("b", b"new")
+
+        slow: list[str] = []
+
+        def stall_link(src: str, dst: str, message: Message) -> Sequence[float] | None:
+            if not slow and commit_in(message):
+                slow.append(dst)
+            return (1.2,) if src == "c0" and dst in slow else None
+
+        cluster.rule(stall_link)
+        with pytest.raises(LookupError):
+            await client.transact(change)
+        await asyncio.sleep(2)
+        assert await other.get_many(["a", "b"]) == {"a": before, "b": before}
