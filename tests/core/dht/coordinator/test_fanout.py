@@ -253,3 +253,16 @@ async def test_a_read_truncated_by_replicas_and_coordinator_answers_each_key_onc
         assert [key for key in items if found[key] != items[key]] == []
         reply = await (await cluster.wire(0)).ask(Get(0, level, 2000, [key.encode() for key in items]))
         assert len(reply.errors) == reply.records.count(None)
+@pytest.mark.parametrize("nodes", [4, 8])
+@pytest.mark.parametrize("under_consensus", [False, True])
+async def test_every_group_of_a_batch_may_be_rewritten(nodes: int, under_consensus: bool) -> None:
+    async with Cluster(nodes) as cluster:
+        wire = await cluster.wire(0)
+        if under_consensus:
+            await asyncio.gather(*map((await cluster.client()).incr, NAMES))
+        else:
+            for name in NAMES:
+                for i in cluster.holders(name):
+                    cluster.plant(i, name, b"old", at_ms=cluster.clocks[0].wall_ms() + 100 * bool(i))
+        assert len((await wire.ask(put([b"new"] * 60))).errors or ()) == 0
+        assert values_of((await wire.ask(Get(0, QUORUM, 2000, KEYS))).records) == [b"new"] * 60
