@@ -142,9 +142,7 @@ class KnownCommits:
         if not linked:
             del self._linked[name]
             self._finished[name] = None
-            if (
-                len(self._finished) > FINISHED_COMMITS_MAX
-            ):  # Removing the first entries one by one takes quadratic time.
+            if len(self._finished) > FINISHED_COMMITS_MAX:  # Removing entries one by one takes quadratic time.
                 self._finished = dict.fromkeys([*self._finished][FINISHED_COMMITS_MAX // 2 + 1 :])
 
     def next_to_unlink(self, name: bytes) -> list[bytes]:

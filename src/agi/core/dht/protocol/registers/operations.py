@@ -176,9 +176,7 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Co
         return (op.value, expires_ms, created_ms), int(bool(op.turn))
     if op.kind == TOUCH:
         extends_ttl = state.expires_ms != 0 and (expires_ms == 0 or expires_ms > state.expires_ms)
-        if extends_ttl and (state.value or b"").startswith(
-            LARGE_MANIFEST_PREFIX
-        ):  # The manifest would outlive its chunks.
+        if extends_ttl and (state.value or b"").startswith(LARGE_MANIFEST_PREFIX):  # It would outlive its chunks.
             raise InvalidRequest(
                 "the TTL of a chunked value can be extended only by a Python client or `agi-dht touch`"
             )
