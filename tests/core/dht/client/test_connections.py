@@ -13,7 +13,7 @@ from waiting import until
 from agi.core.dht import DHTClient, Overloaded
 from agi.core.dht.client.cluster import connections
 from agi.core.dht.client.cluster.view import KEPT, LINK_AFTER_CALLS, by_key
-from agi.core.dht.protocol.wire.messages import Get
+from agi.core.dht.protocol.wire.messages import Get, Put
 from agi.core.dht.ring import Ring
 from agi.core.dht.transport.handshake import NullLinkHandler
 from agi.core.dht.transport.sockets import own_hosts
@@ -196,3 +196,17 @@ async def test_no_large_reply_is_lost_on_the_link_of_a_probe() -> None:
         reply = await (await cluster.wire(0)).ask(Get(0, Consistency.ALL, 1000, [b"k"]))
         assert reply.records[0].endswith(value) and not probe.has_carried_bulk
         probe.close()
+
+
+@pytest.mark.parametrize("is_linked", [True, False])
+async def test_puts_are_direct_again_after_a_node_has_left(is_linked: bool) -> None:
+    async with Cluster(4) as cluster:
+        client = await cluster.client()
+        cluster.rule(lambda src, dst, _: (0.3,) if dst == "n3" and src != "client" else None)  # It hears last.
+        await client.leave("n3")
+        client = client if is_linked else await cluster.client(0)
+        await asyncio.sleep(5)
+        sent: list[type] = []
+        cluster.rule(lambda src, dst, message: sent.append(type(message)))
+        await client.put("k", b"v")
+        assert Put not in sent
