@@ -120,3 +120,13 @@ async def test_unresponsive_cluster_fails_a_large_batch_as_soon_as_a_small_one()
             }
             assert "not sent" in str(errors[KEYS[-1]])
         assert client._core.admission.pending == 0
+
+
+@pytest.mark.parametrize("last_read_bytes", [10, 200_000])
+async def test_a_read_that_flow_control_splits_has_time_while_it_progresses(last_read_bytes: int) -> None:
+    async with Cluster(1) as cluster:
+        client, keys = await cluster.client(), KEYS[: 4 * BATCH_KEYS_MAX]
+        await client.put("last", bytes(last_read_bytes))
+        await client.get("last")
+        cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
+        assert await client.get_many(keys) == dict.fromkeys(keys)

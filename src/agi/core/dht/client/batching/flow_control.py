@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any
 
 from agi.core.dht.client.batching.batch import Batch
+from agi.core.dht.client.batching.bulk import renew_deadline
 from agi.core.dht.client.batching.sinks import Sink
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.record_sizes import RecordSizes
@@ -89,7 +90,7 @@ class Pacing:
 
     def withdraw_late(self, now: float) -> list[Batch]:
         """Removes and returns the queued batches whose deadline has passed."""
-        over = [batch for batch in self._waiting if batch.deadline <= now]
+        over = [batch for batch in self._waiting if renew_deadline(batch) <= now]
         if over:
             self._waiting = deque(batch for batch in self._waiting if batch.deadline > now)
         return over
@@ -111,6 +112,7 @@ class Pacing:
                 if self._parts and self.in_flight + expected > WINDOW_BYTES:
                     break
                 batch = self._waiting.popleft()
+                renew_deadline(batch)
                 self._parts += 1
                 self.in_flight += expected
                 batch.sink = _CountingSink(batch.sink, len(batch.keys), partial(self._ended, expected))
