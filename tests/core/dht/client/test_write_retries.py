@@ -142,3 +142,14 @@ async def test_failed_retry_of_a_put_reports_an_unknown_outcome() -> None:
         with pytest.raises(OutcomeUnknown):
             await call
         assert cluster.held("k")[(first + 2) % 3] is not None
+
+
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_an_increment_fails_over_from_a_host_that_drops_packets(is_reset: bool) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        call, remote, _ = await unanswered(cluster, client, lambda: asyncio.ensure_future(client.incr("n")))
+        cluster.rule(lambda src, dst, _: LOST if remote.node_id in (src, dst) else None)
+        if is_reset:
+            cluster.network.cut(remote.links[0])
+        assert await call == await client.incr("n", 0) == 1
