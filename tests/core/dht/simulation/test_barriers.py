@@ -144,3 +144,14 @@ def test_the_innermost_launcher_gives_the_rank(variables, expected):
     else:
         with pytest.raises(InvalidRequest, match="pass rank= and size="):
             rank_of(None, None, environ)
+
+
+@pytest.mark.parametrize("level", ["ONE", "QUORUM", "ALL", "LINEARIZABLE"])
+def test_the_loss_of_a_node_fails_no_rank_at_any_default_level(level):
+    async def main(sim):
+        cluster = await healthy_cluster(sim, 3)
+        sim.hosts["n3"].kill()
+        start = partial(in_new_process, cluster, read_consistency=level, write_consistency=level)
+        await asyncio.gather(*(start(f"p{n}", partial(meet, n, 2, after_s=3 * n)) for n in range(2)))
+
+    simulate(main)

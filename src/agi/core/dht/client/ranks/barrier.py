@@ -137,7 +137,7 @@ class Barrier:
     async def _restore_release(self) -> bool:
         """Replaces a release that has expired or was overwritten. Returns whether it was overwritten."""
         key, core = self._key(self._rank.number, "down"), core_of(self._client)
-        stored = await patiently(self._client, lambda timeout: core.read_summary(key, timeout))
+        stored = await patiently(self._client, lambda timeout: core.read_summary(key, timeout, Consistency.QUORUM))
         if stored is None or stored.version > self._version:
             is_overwritten = stored is not None
             await self._challenge_anew()
