@@ -6,15 +6,8 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Protocol, TypeAlias
 
-from agi.core.dht.client.batching.state_machine import (
-    BatchKind,
-)
-from agi.core.dht.errors import (
-    DHTError,
-    OutcomeUnknown,
-    converted,
-    from_wire,
-)
+from agi.core.dht.client.batching.state_machine import BatchKind
+from agi.core.dht.errors import DHTError, OutcomeUnknown, converted, from_wire
 from agi.core.dht.observability.client_stats import ClientCalls
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.wire.messages import OpResult
@@ -40,11 +33,6 @@ class Callers(Sink, Protocol):
 
     def given_up(self) -> Collection[int]:
         """Returns the places whose calls were cancelled or interrupted."""
-
-
-def carried_out(error: DHTError) -> bool:
-    """Returns whether this error is a definite result from the cluster, as opposed to a retryable or unknown one."""
-    return not is_transient(error)
 
 
 class Futures:
@@ -84,7 +72,7 @@ class Futures:
             count += 1
             if not self.futures[place].done():
                 self.futures[place].set_exception(error)
-        self._calls.ended(self._operation, self._ended(count, carried_out(error)) - self.made, count)
+        self._calls.ended(self._operation, self._ended(count, not is_transient(error)) - self.made, count)
         self._calls.failed(self._operation, error, count)
 
 

@@ -14,18 +14,11 @@ from agi.core.dht.client.cluster.dialer import Dialer
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import ClusterView
 from agi.core.dht.client.core.node_requests import NodeRequests
-from agi.core.dht.errors import (
-    DHTError,
-    Overloaded,
-    ProtocolMismatch,
-    TransportError,
-)
+from agi.core.dht.errors import DHTError, Overloaded, ProtocolMismatch, TransportError
 from agi.core.dht.local_mode.address import SCHEME
 from agi.core.dht.observability.client_stats import ClientCalls, Reports
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.wire.messages import (
-    Query,
-)
+from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S
 from agi.core.dht.watch.subscriptions import WatchManager
