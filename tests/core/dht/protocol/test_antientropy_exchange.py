@@ -375,6 +375,21 @@ def test_ranges_without_a_built_tree_are_skipped() -> None:
     assert converse(mine, link).unknown == 1 and link.messages == {"TreeRoot": 1, "TreeRootReply": 1}
 
 
+@pytest.mark.parametrize("event", ["nothing", "built", "discarded"])
+@pytest.mark.parametrize("moment", [TreeRootReply, TreeNodesReply, TreeRecordsReply])
+def test_range_whose_tree_changes_meanwhile_is_repaired_or_reported(event: str, moment: type) -> None:
+    mine, other = Replica({}), Replica({b"k": record(b"k", 1)})
+    if event == "built":
+        mine.trees.lose()
+
+    def meanwhile(reply: Any) -> Any:
+        if isinstance(reply, moment) and event != "nothing":
+            (mine.build if event == "built" else mine.trees.lose)()
+        return reply
+
+    assert converse(mine, Link(other, spoil=meanwhile)).unknown or mine.records == other.records
+
+
 def test_only_the_ranges_asked_about_are_compared() -> None:
     keys = [b"k%d" % n for n in range(400)]
     one = {key: record(key, 1) for key in keys}

@@ -213,6 +213,7 @@ class Exchange:
         self._fresh = fresh or young
         self._late = late
         self._level = level
+        self._unknown = b""  # The ranges that the root left out, although their trees may be built by its reply.
         self._expand: list[Node] = []
         self._asked: list[tuple[Node, int]] = []
         self._leaves: deque[Node] = deque()
@@ -236,11 +237,11 @@ class Exchange:
         trees = self._trees
         known = [position for position in self._positions if trees.trees[position].known]
         root, records = trees.total(known)
+        self._unknown = _unknown(trees, self._positions)
         return Ask(
             TreeRoot(
                 0, self._epoch, self.trace, *self._bounds, len(self._positions), root, records,
-                _unknown(trees, self._positions),
-                self._completed,
+                self._unknown, self._completed,
             )
         )  # fmt: skip
 
@@ -289,8 +290,8 @@ class Exchange:
 
     def _on_root(self, reply: TreeRootReply) -> Effect:
         trees, positions, report = self._trees.trees, self._positions, self.report
-        theirs = _bits(reply.unknown, len(positions))
-        both = [i for i, position in enumerate(positions) if trees[position].known and not theirs[i]]
+        ours, theirs = _bits(self._unknown, len(positions)), _bits(reply.unknown, len(positions))
+        both = [i for i in range(len(positions)) if not ours[i] and not theirs[i]]
         report.ranges, report.unknown = len(both), len(positions) - len(both)
         differing: list[int] = []
         if reply.totals:
@@ -339,8 +340,6 @@ class Exchange:
                 continue
             if used < below:
                 raise ValueError(f"a peer's Merkle tree nodes must each cover at least 2^{below} tokens; got 2^{used}")
-            if not tree.known:
-                continue  # The tree was invalidated meanwhile; leave it to the next exchange.
             first, ours = tree.children(shift, index, used)
             count = min((index + 1) << shift - used, tree.width_in_nodes(used)) - (index << shift - used)
             theirs = struct.unpack_from(f"<{count}I", sums, at)
