@@ -34,11 +34,9 @@ class RecordSizes:
         """Updates the estimate from a sample of the records that were read. Absent keys are ignored."""
         if len(records) == 1:
             mean: float = len(records[0] or b"")
-            if mean:
-                known = self.mean_bytes
-                self.mean_bytes = mean if mean > known else known + (mean - known) * FORGET
-            return
-        found = list(filter(None, records[:: 1 + len(records) // SAMPLES]))
-        if found:
-            mean, known = sum(map(len, found)) / len(found), self.mean_bytes
+        else:
+            found = list(filter(None, records[:: 1 + len(records) // SAMPLES]))
+            mean = sum(map(len, found)) / len(found) if found else 0
+        if mean:
+            known = self.mean_bytes
             self.mean_bytes = mean if mean > known else known + (mean - known) * FORGET

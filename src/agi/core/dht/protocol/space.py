@@ -137,10 +137,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
         # Only producers create a head record or an idempotency key, and workers then record their progress there.
         if kind in _WORKER_KEY_KINDS or (kind in (b"head", b"job-key") and old is not None):
             return FREES_SPACE
-        if (
-            kind == b"~state" and old is not None and size <= SMALL_BYTES
-        ):  # A submitted job starts, ends or is cancelled.
-            return FREES_SPACE
+        if kind == b"~state" and old is not None and size <= SMALL_BYTES:
+            return FREES_SPACE  # A submitted job starts, ends or is cancelled.
         if _moves_jobs(kind, new):
             return SpaceDemand(-1, size)
     elif key.startswith(RECEIPT_PREFIX) and (old is not None or DELETE_RECEIPT_MARK in new):
@@ -150,9 +148,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
     elif key.startswith(LOCK_PREFIX):
         return SpaceDemand(0, size)  # A lock is temporary, and its holder may be about to delete.
     elif key.startswith(_REDIS_PART_PREFIXES) and is_moved(new):
-        return SpaceDemand(
-            -1, max(size, SMALL_BYTES + 1)
-        )  # One removal may rewrite many parts, so none counts as small.
+        # One removal may rewrite many parts, so none counts as small.
+        return SpaceDemand(-1, max(size, SMALL_BYTES + 1))
     elif old is not None and (manifest := _REDIS_MANIFEST.match(new)) and is_moved(new[manifest.end() :]):
         return SpaceDemand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
     return SpaceDemand(size if old is None else len(new) - len(old), size)

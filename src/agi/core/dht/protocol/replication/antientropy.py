@@ -297,7 +297,7 @@ class Exchange:
         if reply.totals:
             totals = struct.unpack(f"<{len(positions)}Q", reply.totals)
             differing = [i for i in both if trees[positions[i]].sums.total != totals[i]]
-        report.differing = max(report.differing, len(differing))
+        report.differing = len(differing)
         for i in set(both).difference(differing):
             trees[positions[i]].strikes = 0
         self._expand = [(i, trees[positions[i]].bits, 0) for i in reversed(differing)]
@@ -584,9 +584,8 @@ def _nodes(trees: MerkleTrees, positions: Sequence[int], request: TreeNodes | Tr
             "malformed repair request from a peer: its list of Merkle tree nodes is incomplete or too long"
         )
     for i, shift, index in zip(request.ranges, request.shifts, request.indexes, strict=True):
-        if not 0 <= i < len(positions) or not 0 <= shift <= 64 or index < 0:
-            raise InvalidRequest(f"a peer requested a Merkle tree node that does not exist: {(i, shift, index)}")
-        if index >= trees.trees[positions[i]].width_in_nodes(shift):
+        has_level = 0 <= i < len(positions) and 0 <= shift <= 64
+        if not has_level or not 0 <= index < trees.trees[positions[i]].width_in_nodes(shift):
             raise InvalidRequest(f"a peer requested a Merkle tree node that does not exist: {(i, shift, index)}")
         yield i, shift, index
 
