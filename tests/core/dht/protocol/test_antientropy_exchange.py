@@ -390,6 +390,17 @@ def test_range_whose_tree_changes_meanwhile_is_repaired_or_reported(event: str, 
     assert converse(mine, Link(other, spoil=meanwhile)).unknown or mine.records == other.records
 
 
+@pytest.mark.parametrize("is_rebuilding", [False, True])
+@pytest.mark.parametrize("who", [0, 1])
+def test_write_during_a_rebuild_is_repaired_or_reported(is_rebuilding: bool, who: int) -> None:
+    mine, other = replicas = [Replica({b"k": record(b"k", 1)}) for _ in range(2)]
+    if is_rebuilding:
+        replicas[who].trees.begin(mine.positions, 0, ())
+    assert not converse(mine, Link(other)).unknown
+    replicas[who].merge([b"k"], [record(b"k", 2, b"", flags=TOMBSTONE)])
+    assert converse(mine, Link(other)).unknown or mine.records == other.records
+
+
 def test_only_the_ranges_asked_about_are_compared() -> None:
     keys = [b"k%d" % n for n in range(400)]
     one = {key: record(key, 1) for key in keys}

@@ -24,7 +24,7 @@ record, a record that compares above all of them must have been written since.
 Trees are kept in memory, and saved at a clean stop (`state`, `restore`). Otherwise a range is unknown until a scan has
 built its tree (`begin`, `page`, `finish`), concurrently with writes. Changed keys of a range that is being built stay
 pending, and count as the scan saw them. A range that has outgrown its leaves is rebuilt the same way, and is served
-from its old tree meanwhile.
+from its old tree until one of its keys changes.
 
 A rebuild during a bulk load would cost more than the load itself, so an empty tree starts with enough leaves for
 millions of keys. Replicas compare coarser nodes, which get finer as the number of keys grows (`grain`).
@@ -100,13 +100,14 @@ class TreeState(msgspec.Struct, frozen=True):
 class _Sums:
     """The leaf hashes of one Merkle tree, with their running `total` so that computing the root does not read them."""
 
-    __slots__ = ("count", "leaves", "scanned", "shift", "total")
+    __slots__ = ("count", "has_deferred", "leaves", "scanned", "shift", "total")
 
     def __init__(self, width: int, shift: int) -> None:
         self.shift = shift
         self.leaves = array("Q", bytes(8 * (((width - 1) >> self.shift) + 1)))
         self.count = 0
         self.total = 0
+        self.has_deferred = False
         self.scanned = -1, b""
         """The token and key of the last record that the build has added."""
 
@@ -138,6 +139,11 @@ class Tree:
     def current(self) -> bool:
         """Whether `fold` keeps the tree's hashes up to date, which it does not during a rebuild."""
         return self.known and self.building is None
+
+    @property
+    def comparable(self) -> bool:
+        """Whether the tree is built, and no rebuild has made `fold` leave a changed key out of it (H2)."""
+        return self.known and not (self.building and self.building.has_deferred)
 
     @property
     def bits(self) -> int:
@@ -321,6 +327,7 @@ class MerkleTrees:
                 tree = trees[at]
                 first, last = tree.first, tree.last
             if tree.building is not None:
+                tree.building.has_deferred = True
                 continue
             if not tree.known:
                 if key not in unsettled:
