@@ -171,3 +171,23 @@ async def test_put_after_a_node_wakes_is_newer_than_writes_made_during_its_sleep
         assert after.versions[0] > during.versions[0]
         assert physical_ms(after.versions[0]) > slept.wall_ms() + HOUR_MS // 2
         assert await (await cluster.client()).get("k", consistency=Consistency.ALL) == b"after"
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.parametrize("wrong_hours", [0, 30])
+async def test_a_restart_does_not_return_to_a_time_that_was_corrected(nodes: int, wrong_hours: int) -> None:
+    async with Cluster(nodes, settings={"dht.reclaim.interval_ms": 0}) as cluster:
+
+        async def restart_at(hours: int) -> None:
+            for i in range(nodes):
+                await cluster.node(i).ledger.advance_time(cluster.node(i).clock)
+                await cluster.down(i)
+                cluster.clocks[i].ahead_ms = hours * HOUR_MS
+            for i in range(nodes):
+                await cluster.up(i)
+
+        await restart_at(wrong_hours)
+        await restart_at(0)
+        await (await cluster.client()).put("k", b"v", ttl_seconds=24 * 3600)
+        await restart_at(7)  # The wrong time is now less than a day ahead.
+        assert await (await cluster.client()).get("k") == b"v"
