@@ -3,6 +3,7 @@ the store fails permanently."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,11 +11,13 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, KeptStore
+from test_replica import OK, Bench, record
 from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageError
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
+from agi.core.dht.storage.host_lease import HostLease
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.types import Consistency
 
@@ -141,3 +144,22 @@ async def test_node_reports_a_hung_disk_and_serves_again_when_it_recovers() -> N
         await until(lambda: node.waiting_for == store.hangs)
         store.hangs = ""
         await until(lambda: node.waiting_for == "")
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("wal_sync", WalSync)
+@pytest.mark.parametrize(("owner", "state"), [(HostLease, "is_in_doubt"), (RocksStore, "is_recovering")])
+async def test_writes_wait_while_the_store_defers_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wal_sync: WalSync, owner: type, state: str
+) -> None:
+    store: Any = RocksStore(tmp_path, token_bytes("xxh3"), wal_sync=wal_sync)
+    await store.open()
+    try:
+        with monkeypatch.context() as meanwhile:
+            meanwhile.setattr(owner, state, True)
+            answer = Bench(store).write(record(b"k", b"v", 1000))
+            await asyncio.sleep(0)
+            assert answer == [] and store.read([b"k"]) == [None]
+        await until(lambda: answer == [OK])
+    finally:
+        await store.close()
