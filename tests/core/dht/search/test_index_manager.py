@@ -55,7 +55,8 @@ def test_write_refused_by_a_full_disk_changes_no_index() -> None:
         disk = SimDisk("n1", sim.stream("disk"), sim.trace)
         store, clock = disk.store(), sim.host("n1").clock
         await store.open()
-        replica = Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000)
+        with mock.patch("agi.core.dht.replica.committer.GROUP_BYTES_MAX", 4096):
+            replica = Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000)
         tasks: list[asyncio.Task[None]] = []
         kept = Indexes("n1", replica, clock, lambda work, _: tasks.append(asyncio.ensure_future(work)), 1 << 30)
         now = clock.wall_ms()
@@ -87,6 +88,9 @@ def test_write_refused_by_a_full_disk_changes_no_index() -> None:
         assert await found() == [b"i:a", b"i:b"]
         disk.faults.full_chance = 0.0
         assert await write(item(b"i:a", -1, 0, 1)) is None, "it is older than what was refused"
+        assert await found() == [b"i:b", b"i:far0"]
+        replica.write(FRESH, [b"large"], [pack(b"large", bytes(4096), from_ms(now), 1)], False, lambda *_: None)
+        assert await write(deleted) is not None, "the group commit is full"
         assert await found() == [b"i:b", b"i:far0"]
         for task in tasks:
             task.cancel()
