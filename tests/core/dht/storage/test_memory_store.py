@@ -205,3 +205,19 @@ async def test_values_under_consensus_leave_room_for_repairs() -> None:
     repair.urgent = True
     store.write(repair)
     assert store.read([b"missed"]) != [None]
+
+
+@pytest.mark.parametrize("per_turn", [0, 1, 600])
+async def test_scans_finish_while_new_keys_keep_arriving(per_turn: int) -> None:
+    def write(keys: list[bytes]) -> None:
+        store.write(RecordBatch({key: rec(key, b"") for key in keys}, keys))
+
+    store, old = MemoryStore(token_of), [b"a%04d" % at for at in range(2000)]
+    await store.open()
+    write(old)
+    scans = asyncio.gather(*(store.scan(b"a", b"b", 3000, 1 << 20) for _ in range(2)))
+    for turn in range(30):
+        write([b"z%d:%d" % (turn, at) for at in range(per_turn)])
+        await asyncio.sleep(0)
+    is_done = scans.done()
+    assert [[key for key, _ in page.items] for page in await scans] == [old, old] and is_done
