@@ -11,7 +11,7 @@ from waiting import until
 
 from agi.core.dht.errors import ClockSkew, DHTError, StorageClosed, StorageError, StorageFull, from_wire
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of, pack
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, HELD, REGISTERED, SHRUNK, TOMBSTONE, hlc_of, pack
 from agi.core.dht.protocol.garbage.watermarks import promise_of
 from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
@@ -490,3 +490,11 @@ async def test_during_a_snapshot_a_read_waits_only_for_the_sync_that_is_in_fligh
     assert not seen
     await disk.land()
     assert seen == [[first[1]]] and not written
+
+
+@pytest.mark.parametrize("order", [1, -1])
+async def test_a_late_copy_does_not_hide_transaction_state(memory: Bench, order: int) -> None:
+    acceptor, memory.replica.token_of = KeyAcceptor(memory.replica, memory.clock), lambda key: 0
+    for ms, flags in [(1, 0), (2, HELD)][::order]:
+        memory.write((b"k", pack(b"k", b"", REGISTERED | ms << 16, 1, flags=flags)), mode=REPAIR)
+    assert list(acceptor.unresolved) == [b"k"]
