@@ -8,13 +8,15 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import Cluster, KeptStore
 from test_replica import OK, Bench, record
 from waiting import until
 
-from agi.core.dht.errors import DHTError, StorageError
+from agi.core.dht.errors import DHTError, StorageCorrupt, StorageError
+from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
 from agi.core.dht.storage.host_lease import HostLease
@@ -163,3 +165,18 @@ async def test_writes_wait_while_the_store_defers_them(
         await until(lambda: answer == [OK])
     finally:
         await store.close()
+
+
+@pytest.mark.parametrize("call", ["read", "headers", "put", "delete"])
+async def test_every_request_reports_the_damage_that_it_meets(call: str) -> None:
+    async with Cluster(3) as cluster:
+        client, node, damaged = await cluster.client(), cluster.node(0), list[bytes]()
+        await client.put("k", b"v", consistency=Consistency.ALL)
+        node.replica.on_damage = damaged.append
+        corrupt = mock.Mock(side_effect=StorageCorrupt("the checksum is wrong"))
+        with mock.patch.multiple(node.store, read=corrupt, headers=corrupt):
+            if call in ("read", "headers"):
+                await (await cluster.wire(0)).ask(ReplicaRead(0, node.epoch, "", [b"k"], headers=call == "headers"))
+            else:
+                await (client.put("k", b"w") if call == "put" else client.delete("k"))
+            await until(lambda: b"k" in damaged)
