@@ -46,8 +46,8 @@ latest one and drops the others."""
 WATCH_S = 10.0
 """How often the key file is checked for changes."""
 _HINT = b"\xff"
-"""Prefixes a hint's name in the AES-GCM associated data, so that an encrypted hint cannot pass as a key's record. Keys
-are UTF-8, so none starts with this byte."""
+"""Prefixes a hint's name in the AES-GCM associated data, so that an encrypted hint cannot pass as a key's record.
+Users' keys are UTF-8, so none starts with this byte."""
 
 
 class RecordCipher:
