@@ -351,3 +351,22 @@ async def test_the_sole_survivor_restarts_with_peers_that_joined_after_it() -> N
             await Ledger(cluster.stores[0]).check("n0", cluster.config(0), cluster.addresses[0])
         cluster._per_node[0] = {"dht.cluster.bootstrap_nodes": ",".join(cluster.addresses[1:])}
         assert list((await cluster.up(0)).known_topology.by_id) == ["n0"]
+
+
+@pytest.mark.parametrize(("changed", "dead"), [(False, (2, 3, 4)), (True, (2, 3, 4)), (False, (1, 3, 4))])
+async def test_an_abandoned_recovery_does_not_block_a_later_one(changed: bool, dead: tuple[int, ...]) -> None:
+    async with Cluster(5, settings=HASTY) as cluster:
+        client = await maimed(cluster, 2, 3, 4)
+        end = cluster.rule(lambda src, dst, message: LOST if isinstance(message, EpochAccept) else None)
+        with pytest.raises(OutcomeUnknown):
+            await cluster.node(0).epochs.recovery.propose(["n2", "n3", "n4"], 0.1)
+        end()
+        for i in (2, 3, 4):
+            await cluster.up(i)
+        if changed:
+            await cluster.add()
+        for i in dead:
+            await cluster.down(i)
+        await noticed(cluster, *dead)
+        after = await client.recover([f"n{i}" for i in dead], confirm="dht")
+        assert [member["node_id"] for member in after["members"]] == [node.node_id for node in cluster.living()]

@@ -21,12 +21,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection
+from functools import partial
 
 import structlog
 
 from agi.core.dht.errors import ChangeRefused, ClusterError, DHTError, InvalidRequest, OutcomeUnknown, Unavailable
 from agi.core.dht.membership.votes import Voter, reply_of
-from agi.core.dht.protocol.cluster.epoch_paxos import Accept, AcceptorReply, Chosen, Preempted, Proposer
+from agi.core.dht.protocol.cluster.epoch_paxos import Accept, AcceptorReply, AcceptorState, Chosen, Preempted, Proposer
 from agi.core.dht.protocol.wire.node_messages import EpochAccept, EpochPrepare, EpochReply
 from agi.core.dht.ring.topology import GENERATION_EPOCHS, JOINING, Topology, unpack
 from agi.core.dht.ring.transition import majority
@@ -167,7 +168,7 @@ class Recovery(Voter):
             error: DHTError = Unavailable("another recovery is in progress")
             try:
                 prepare = EpochPrepare(0, wanted.epoch, ballot, base.packed, wanted.generation)
-                step = await self._ask(names, prepare, proposer.promised)
+                step = await self._ask(names, prepare, partial(_promised, proposer, wanted))
                 if isinstance(step, Accept):
                     may_be_accepted = True
                     accept = EpochAccept(0, wanted.epoch, ballot, step.value, wanted.generation)
@@ -214,3 +215,11 @@ class Recovery(Voter):
             if step is not None:
                 return step
         return None
+
+
+def _promised(proposer: Proposer, wanted: Topology, name: str, reply: AcceptorReply) -> Accept | Preempted | None:
+    """Counts a promise. Ignores consent to an abandoned recovery that the survivors would now refuse to complete."""
+    earlier = unpack(reply.state.value or wanted.packed)
+    if earlier.epoch < wanted.epoch or wanted.by_id.keys() - earlier.by_id.keys():
+        reply = AcceptorReply(reply.granted, AcceptorState(reply.state.promised))
+    return proposer.promised(name, reply)
