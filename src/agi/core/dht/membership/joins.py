@@ -62,7 +62,7 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
     new, notes, lost = [], [], []
     for member, replaces in joiners:
         name = member.node_id
-        if not replaces:
+        if not replaces or (replaces == name and name not in base.by_id):  # Its old disk may have been evicted.
             new.append(name)
         elif replaces not in base.by_id:
             raise InvalidRequest(f"{name} cannot replace {replaces!r}, which is not a member")
