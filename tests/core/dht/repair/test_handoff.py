@@ -673,3 +673,17 @@ async def test_healthy_cluster_does_no_hint_work() -> None:
         client = await through(cluster, 0)
         await client.put_many({f"k{i}": b"v" for i in range(50)}, level=ALL)
         assert node.handoff._next(now) == (None, None) and not node.handoff._unsaved.is_set()
+
+
+@pytest.mark.parametrize("down_s", [0, 60])
+async def test_expired_hints_leave_the_store_without_further_writes(down_s: int) -> None:
+    async with Cluster(3, settings={"dht.hints.age_max_s": 10}) as cluster:
+        client = await through(cluster, 0)
+        await cluster.down(2)
+        await asyncio.sleep(down_s)
+        await client.put("k", b"v")
+        await asyncio.sleep(1)
+        assert (await cluster.stores[0].load_hints(b"", 10)).hints
+        await asyncio.sleep(2 * handoff.AGE_CHECK_S)
+        assert not pending(cluster)
+        assert not (await cluster.stores[0].load_hints(b"", 10)).hints

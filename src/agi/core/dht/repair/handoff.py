@@ -135,12 +135,12 @@ class Handoff:
             self.hints.lose(node, len(keys), self._clock.wall_ms())
             self._losses.set()
             return
+        if self._is_reachable(node) or not self.hints:  # The first hint starts the checks for expiry.
+            self._wake.set()
         self.hints.add(node, disk, self._epoch, keys, records, self._clock.wall_ms())
         self._unsaved.set()
         if self.hints.lost:
             self._losses.set()
-        if self._is_reachable(node):
-            self._wake.set()
 
     def connected(self, peer: Peer) -> None:
         """Handles a peer's reconnection by replaying its hints without further backoff."""
@@ -256,6 +256,7 @@ class Handoff:
             self.hints.expire(self._clock.wall_ms())
             if self.hints.lost:
                 self._losses.set()
+                self._unsaved.set()
             now = self._clock.monotonic()
             node, due = self._next(now)
             if node is not None:
