@@ -32,6 +32,7 @@ from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.throttle import Throttle
+from agi.core.dht.storage.base import STORE_TIMEOUT_S
 from agi.core.dht.transport.peers import Peer
 
 _log = structlog.get_logger("agi.core.dht.repair.handoff")
@@ -51,7 +52,6 @@ SAVE_CHANGES_MAX = 1000
 SAVE_BYTES_MAX = 1024 * 1024
 """Limits of one write of hints to the store, since it blocks the event loop."""
 SAVE_RETRY_S = 1.0
-STORE_TIMEOUT_S = 10.0
 LOAD_HINTS = 1000
 
 
