@@ -17,7 +17,7 @@ from queue_crashes import in_virtual_time
 from queue_scenarios import run_all
 from test_queue_races import slowly
 
-from agi.core.dht import InvalidRequest, JobLost, Transaction
+from agi.core.dht import InvalidRequest, JobCancelled, JobLost, Transaction
 from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 
@@ -288,3 +288,31 @@ def test_blocking_clients() -> None:
                 client.transact(generator)
     finally:
         cluster.stop()
+
+
+@pytest.mark.parametrize("then", [None, "done", "fail"])
+@pytest.mark.parametrize("ending", ["cancelled", "cancelled and noticed", "retried", "deleted"])
+def test_a_taken_job_that_no_transaction_can_complete_frees_its_place(ending: str, then: str | None) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        handle = await (queue := client.queue("jobs")).submit(b"job")
+        job = await queue.take()
+        await (queue.delete() if ending == "deleted" else handle.cancel())
+        if ending == "retried":
+            await handle.retry()
+        await asyncio.sleep(5 * (ending == "cancelled and noticed"))
+        with pytest.raises((JobCancelled, JobLost)):
+            await client.transact(lambda tx: job.done(tx=tx))
+        await queue.set_limits(running=1)
+        if then is not None:
+            await getattr(job, then)()
+        await queue.submit(b"next")
+        bodies = []
+        while each := await queue.take(timeout=60):
+            bodies.append(each.body)
+            await each.done()
+        assert bodies == [b"job"] * (ending == "retried") + [b"next"]
+        await queue.join(timeout=0)
+
+    run()

@@ -24,7 +24,7 @@ from agi.core.dht.client.queues.failures import note_traceback
 from agi.core.dht.client.queues.results import JobCodecs, encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import require_awaitable
-from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobLost
+from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobCancelled, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.queues.leases import REDELIVERY_MARK_TTL_S
@@ -94,9 +94,19 @@ class Job(Unsendable):
         if (tx := tx or await enclosing_transaction()) is None:
             await self._end(encoded)
         elif belongs_to(tx, core):
-            await self._end_on_commit(tx, encoded)
+            try:
+                await self._end_on_commit(tx, encoded)
+            except (JobCancelled, JobLost):
+                self._abandon()
+                raise
         else:
             self._end_after_commit(tx, encoded)
+
+    def _abandon(self) -> None:
+        """Hands back a submitted job from `take` that can no longer be completed. The next take removes it (J2)."""
+        delivery, worker = self._delivery, self._delivery.worker
+        if delivery.attempt and delivery.number in worker.manual and not delivery.finish_task and worker.check_lease():
+            delivery.abandoned, delivery.finish_task = True, worker.hand_back(delivery.number)
 
     async def _end(self, result: Result) -> None:
         async def end() -> None:
