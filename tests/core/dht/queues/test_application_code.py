@@ -10,10 +10,10 @@ import warnings
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import in_virtual_time
-from test_job_interface import Request
+from test_job_interface import Request, echo
 from waiting import HANG_S
 
-from agi.core.dht import JobFailed, Json, MessagePack
+from agi.core.dht import InvalidValue, JobFailed, Json, MessagePack
 
 
 class Unprintable(Exception):
@@ -119,3 +119,21 @@ async def test_a_result_that_loses_fields_to_the_codec_of_the_bodies_causes_a_wa
             await cut.result()
         with warnings.catch_warnings(action="error"):
             assert await whole.result() == await client.queue("jobs", result_codec=codec).handle(cut.id).result()
+
+
+@pytest.mark.parametrize("error", [InvalidValue, TypeError, Unprintable])
+def test_a_result_that_a_codec_rejects_fails_its_job_without_a_retry(error: type[Exception]) -> None:
+    class Codec:
+        def encode(self, value):
+            raise error("no")
+
+        decode = encode
+
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        handle = await (queue := (await cluster.client()).queue("jobs", result_codec=Codec())).submit(b"job")
+        await queue.work(echo, idle=0)
+        status = await handle.status()
+        assert (status.state, status.attempts) == ("failed", 1)
+
+    run()

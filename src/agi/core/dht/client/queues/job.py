@@ -24,7 +24,7 @@ from agi.core.dht.client.queues.failures import note_traceback
 from agi.core.dht.client.queues.results import JobCodecs, encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
 from agi.core.dht.client.queues.work_loop import require_awaitable
-from agi.core.dht.errors import DHTError, InvalidRequest, InvalidValue, JobCancelled, JobLost
+from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.queues.leases import REDELIVERY_MARK_TTL_S
@@ -220,5 +220,5 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Res
         return None
     try:
         return codecs.encode_result(value)
-    except InvalidValue as error:  # Another attempt would repeat the job's effects, and fail in the same way.
+    except Exception as error:  # noqa: BLE001  # A retry would repeat the job's effects, and fail in the same way.
         raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None
