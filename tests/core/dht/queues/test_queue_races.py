@@ -13,6 +13,7 @@ from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
 
 from agi.core.dht import Transaction
+from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers.queues import (
     ADDED,
@@ -27,6 +28,7 @@ from agi.core.dht.protocol.registers.queues import (
 )
 from agi.core.dht.queues import backup
 from agi.core.dht.queues.operations import QueueSteps
+from agi.core.dht.runtime.tasks import cancel_all
 
 
 def now() -> float:
@@ -316,3 +318,42 @@ async def test_durations_may_be_timedeltas(cluster: Cluster) -> None:
     assert await queue.take(timeout=0.9) is None
     await (await queue.take(timeout=1)).fail(delay=second)
     assert (await queue.status()).delayed == 1 and queue._consumer._lease_s == 2
+
+
+@pytest.mark.parametrize("call", ["take", "work"])
+def test_a_worker_that_has_lost_its_lease_does_not_record_a_start(call: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, cut = [(await cluster.client(host=host)).queue("jobs", lease=5) for host in ("live", "cut")]
+        handle, start = await queue.submit(b"job"), Attempt.start
+
+        async def start_in_outage(attempt: Attempt) -> bool:
+            asyncio.get_running_loop().call_later(20, cut_off(cluster, "cut"))
+            return await start(attempt)
+
+        with mock.patch.object(Attempt, "start", start_in_outage):
+            stale = asyncio.create_task(cut.take() if call == "take" else cut.work(mock.AsyncMock(return_value=None)))
+            await asyncio.sleep(1)
+        job = await queue.take()
+        await asyncio.sleep(40)
+        await job.report("half")
+        status = await handle.status()
+        assert (status.state, status.progress, status.attempts, stale.done()) == ("running", "half", 1, False)
+        await cancel_all([stale])
+
+    run()
+
+
+@in_virtual_time()
+async def test_a_job_does_not_run_if_its_cancellation_overtakes_the_reply_to_its_start(cluster: Cluster) -> None:
+    client, function = await cluster.client(), mock.AsyncMock(return_value=None)
+    handle, write = await (await cluster.client()).queue("jobs").submit(b"job"), client.compare_and_set
+
+    async def reply_late(*arguments: Any, **options: Any) -> None:
+        await write(*arguments, **options)
+        await handle.cancel()
+        await asyncio.sleep(0.1)
+
+    with mock.patch.object(client, "compare_and_set", reply_late):
+        await client.queue("jobs").work(function, idle=0)
+    function.assert_not_called()

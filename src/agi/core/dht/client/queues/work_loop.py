@@ -285,7 +285,7 @@ class WorkLoop:
     async def _run_job(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Like `_call`, but also records the start and the result of a submitted job, outside of its time limit."""
         attempt, worker = delivery.attempt, delivery.worker
-        if attempt is not None and worker.check_lease() and not await attempt.start():
+        if attempt is not None and not await attempt.start():
             return "it has an outcome already"
         if not worker.check_lease():
             return "its worker's lease expired"
