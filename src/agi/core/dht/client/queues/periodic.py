@@ -148,9 +148,7 @@ class StoredQueueSettings:
 
         try:
             names = await self._first_that_fit(names)
-            await self._submitter.transact(
-                change, queue_timeout_s(), lock=self._keys.settings
-            )  # Every worker tries this.
+            await self._submitter.transact(change, queue_timeout_s(), lock=self._keys.settings)  # All workers race.
         except DHTError as error:
             return dict.fromkeys(names, error)
         return outcomes
