@@ -27,6 +27,7 @@ from agi.core.dht.cli.transfer import formats
 from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.cognitive import SyncSessions
+from agi.core.dht.parts import journals
 from agi.core.dht.redis.model.values import Scores, name_of, prefix_of
 from agi.core.dht.redis.model.values import load as from_redis_value
 
@@ -453,6 +454,26 @@ def test_large_values_are_exported_whole(dht: Any, tmp_path: Path) -> None:
         went = dht("load", "-", "--prefix", "t:w4/", stdin=b"".join(kept))
         assert went.code == 26 and said.replace("t:w/", "t:w4/t:w/") in went.err
     assert dht("get", "t:w4/t:w/split").code == 3
+
+
+def test_a_value_is_reported_if_its_part_failed_in_an_earlier_batch(
+    dht: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    head = journals.JournalHead([journals.RecordRun(1, 1, journals.new_id(journals.RECORDS))])
+    [part] = journals.named("t:late", head)
+    rows = {"t:before": b"1", part: b"2", "t:late": journals.packed(head), "t:after": b"3"}
+    file = tmp_path / "keys.json"
+    file.write_bytes(msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows.items()]))
+
+    def put_many(self: SyncDHTClient, items: dict[str, bytes], **options: Any) -> None:
+        if part in items:
+            raise BatchError({part: Unavailable("no")})
+
+    monkeypatch.setattr(SyncDHTClient, "put_many", put_many)
+    for size in (4, 2):
+        monkeypatch.setattr(load, "BATCH_KEYS", size)
+        went = dht("load", str(file), "--json")
+        assert (went.code, went.json["loaded"], len(went.json["failed"])) == (26, 2, 2)
 
 
 def test_a_value_is_not_loaded_without_its_parts(

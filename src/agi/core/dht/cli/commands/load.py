@@ -503,7 +503,7 @@ def _put_in_order(client: SyncDHTClient, batch: dict[str, LoadItem], lost: set[s
     """Stores a batch, writing the chunks and other parts of multi-key values before the keys that reference them.
     Returns the error for each failed key. `lost` accumulates the parts that have failed so far."""
     parts = {key: item for key, item in batch.items() if is_part(key, item.value)}
-    rest = {key: item for key, item in batch.items() if key not in parts} if parts else batch
+    rest = {key: item for key, item in batch.items() if key not in parts}
     failed = _put(client, parts) if parts else {}
     lost.update(failed)
     if lost:
