@@ -161,3 +161,17 @@ def test_an_index_of_a_queue_may_precede_its_chunks_but_must_not_lack_one() -> N
     assert CHUNKS.references(head.key, head.value) == [index_copy.key] != [dumped[0].key]
     assert CHUNKS.references(index_copy.key, index_copy.value) == [chunk_copy.key] != [dumped[1].key]
     assert list(copy_shared_parts(client, dumped[::2]))[-1] == dumped[-1]
+
+
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_a_value_is_loaded_only_if_its_streamed_part_is(dht: Any, tmp_path: Path, is_complete: bool) -> None:
+    name = f"streamed-part-{is_complete}"
+    manifest = MARK + LONG_LIST + msgspec.msgpack.encode(SequenceHead([Segment(1, PIECE, b"\3" * 9)]))
+    piece = {"piece": "1/1" if is_complete else "1/2", "piece_base64": encode_chunk([b"a"])}
+    rows = [{"key": f"resp:piece:{name}:" + "03" * 9, **piece}, {"key": name, "value_base64": manifest}]
+    file = tmp_path / "keys.json"
+    file.write_bytes(msgspec.json.encode(rows))
+    dht("put", name, "intact")
+    assert dht("load", str(file)).code == (0 if is_complete else 26)
+    after = dht("dump", name)
+    assert after.code == 0 and ("intact" in after.text) != is_complete

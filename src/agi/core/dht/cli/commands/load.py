@@ -596,6 +596,7 @@ def _send_large(client: SyncDHTClient, item: LoadItem, report: LoadReport, progr
         _stop(report, error)
         return
     except DHTError as error:
+        report.lost.add(item.key)
         _record_failure(report, progress, item.source, str(error))
         return
     report.loaded += 1
