@@ -246,3 +246,10 @@ def test_field_names_are_matched_as_words() -> None:
 def test_an_expiry_in_seconds_is_refused() -> None:
     with pytest.raises(InvalidRequest, match="looks like seconds"):
         read(b"key,value,expires_at\na,v,%d\n" % (NOW + 3600))
+
+
+@pytest.mark.parametrize("field", [b"value", b"value_base64"])
+@pytest.mark.parametrize("template", [b'{"key": "a", "%s": ""}', b"key,%s\na,\n"], ids=["json", "csv"])
+def test_a_value_may_be_empty_in_either_field(template: bytes, field: bytes) -> None:
+    [item] = load._from_file(io.BytesIO(template % field), "f", Columns("key", "value", "", len, float), None)
+    assert (item.key, item.value, item.error) == ("a", b"", "")
