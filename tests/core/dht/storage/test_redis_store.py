@@ -577,3 +577,12 @@ def test_missing_client_library_gives_install_instructions(monkeypatch: pytest.M
     monkeypatch.setattr(builtins, "__import__", missing)
     with pytest.raises(ConfigError, match=r"pip install 'agi-hpc\[redis\]'"):
         RedisStore("redis://localhost", "node", token_of)
+
+
+async def test_a_timeout_is_named_in_the_error(server: RedisServer) -> None:
+    async with linked(server) as link, opened(link.url, timeout_s=HANG_S) as store:
+        set_timeout(store, 0.05)
+        link.broken = True
+        with pytest.raises(StorageError, match="a write failed: TimeoutError"):
+            await store.put_meta("m", b"x")
+        set_timeout(store, HANG_S)

@@ -77,7 +77,7 @@ class RedisBackend(StorageBackend):
         try:
             yield self._client
         except (RedisError, OSError) as error:
-            raise StorageError(f"the Redis server failed: {error or type(error).__name__}") from error
+            raise StorageError(f"the Redis server failed: {str(error) or type(error).__name__}") from error
 
     async def get(self, key: str) -> DHTEntry | None:
         async with self._call() as client:

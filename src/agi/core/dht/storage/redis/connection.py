@@ -59,7 +59,7 @@ _CLUSTER_ERRORS = "ClusterCrossSlotError", "MovedError", "AskError", "ClusterDow
 
 
 def _storage_error(error: BaseException, doing: str) -> StorageError:
-    text = f"{doing}: {error or type(error).__name__}"
+    text = f"{doing}: {str(error) or type(error).__name__}"
     if type(error).__name__ in _CLUSTER_ERRORS or "cluster mode" in str(error):
         text += (
             ". This server belongs to a Redis Cluster, which would spread a node's data over several servers. "
