@@ -60,11 +60,9 @@ class FieldNames(Protocol):
 
     Attributes:
         decimal_comma: whether numbers may use a decimal comma, with points as thousands separators.
-        are_defaults: whether the user has left the names of the key and value fields at their defaults.
     """
 
     decimal_comma: bool
-    are_defaults: bool
 
     def lacking(self, names: Sequence[str]) -> list[str]:
         """Returns the names of the required columns, those for the key and the value, that are missing from `names`."""

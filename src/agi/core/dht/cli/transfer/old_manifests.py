@@ -46,9 +46,8 @@ def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
             yield item
     for key, (item, head) in manifests.items():
         yield replace(item, value=b"", blocks=_chunks(client, key, head))
-        if (
-            large.CHUNKS.head(head.chunk_names(key, 0, 1)[0]) is None
-        ):  # The nodes collect only chunks that name their key.
+        # The nodes collect only chunks that name their key.
+        if large.CHUNKS.head(head.chunk_names(key, 0, 1)[0]) is None:
             with contextlib.suppress(DHTError):
                 runner_of(client)(ChunkStore(unwrap(client)).delete_orphans(key))
 
