@@ -32,7 +32,7 @@ def test_it_does_so_at_size(seed: int, features: str) -> None:
     assert report.counts["starts"] > 100
 
 
-async def first_lane(ready):
+async def first_lane(ready, crash_limit):
     return min(ready, key=consumer.rank_of), None
 
 
