@@ -34,3 +34,24 @@ def test_a_skipped_suspect_leaves_the_order_of_the_other_jobs(suspects: int) -> 
         assert order == [*range(8)]
 
     in_virtual_time()(run)()
+
+
+@pytest.mark.parametrize("body", [b"", bytes(1000)], ids=["inline", "chunk"])
+@pytest.mark.parametrize("was_running", [False, True])
+def test_cancelling_all_jobs_drains_a_queue_without_workers(was_running: bool, body: bytes) -> None:
+    """J7."""
+
+    async def run(cluster: Cluster) -> None:
+        client, worker = await cluster.client(), await cluster.client()
+        queue = client.queue("jobs")
+        handles = await queue.submit_many([body] * 5)
+        for _ in range(2 * was_running):
+            await worker.queue("jobs").take()
+        await worker.close()
+        assert await queue.cancel_many(handles) == 5
+        await queue.join(timeout=15)
+        await asyncio.sleep(1)
+        assert not [key async for key in client.iterate_keys("queue:") if ":piece:" in key]
+        assert await handles[0].retry() and (await queue.take()).body == body
+
+    in_virtual_time()(run)()
