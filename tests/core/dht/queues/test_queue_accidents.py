@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from unittest import mock
 
 import pytest
 from cluster import Cluster
 from queue_crashes import in_virtual_time
 
+from agi.core.dht import TimedOut
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
 from agi.core.dht.queues.leases import SPARED_CRASHES
 
@@ -53,5 +55,21 @@ def test_cancelling_all_jobs_drains_a_queue_without_workers(was_running: bool, b
         await asyncio.sleep(1)
         assert not [key async for key in client.iterate_keys("queue:") if ":piece:" in key]
         assert await handles[0].retry() and (await queue.take()).body == body
+
+    in_virtual_time()(run)()
+
+
+@pytest.mark.parametrize("skew_s", [0, -600, 600])
+def test_join_and_status_follow_the_clocks_of_the_nodes(skew_s: int) -> None:
+    async def run(cluster: Cluster) -> None:
+        right = (await cluster.client())._core.clock
+        clock = mock.Mock(wraps=right, wall_ms=lambda: right.wall_ms() + 1000 * skew_s)
+        queue = (await cluster.client(clock=clock)).queue("jobs")
+        await queue.add(b"job", delay=3)
+        await queue.join(timeout=0.5)
+        await asyncio.sleep(5)
+        with pytest.raises(TimedOut):
+            await queue.join(timeout=0.5)
+        assert 2 < (await queue.status()).oldest_s < 4
 
     in_virtual_time()(run)()

@@ -73,7 +73,7 @@ class ResultRescuer:
             (entry,) = (await store.get_entries([records.key_of(job_id)])).values()
             if entry is None or not entry.expires_at or (record := record_of(entry.value)).result is None:
                 return
-            spare_s = (entry.expires_at - store.nodes_ms()) / 1000 - min(MARGIN_S, record.keep_s / 2)
+            spare_s = (entry.expires_at - store.wall_ms()) / 1000 - min(MARGIN_S, record.keep_s / 2)
             if spare_s > FIRST_CHECK_S:
                 self.watch(number, result, spare_s)
             else:
