@@ -6,10 +6,10 @@ import asyncio
 from unittest import mock
 
 import pytest
-from cluster import Cluster
+from cluster import LOST, Cluster
 from queue_crashes import in_virtual_time
 
-from agi.core.dht import TimedOut
+from agi.core.dht import OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
 from agi.core.dht.queues.leases import SPARED_CRASHES
 
@@ -71,5 +71,26 @@ def test_join_and_status_follow_the_clocks_of_the_nodes(skew_s: int) -> None:
         with pytest.raises(TimedOut):
             await queue.join(timeout=0.5)
         assert 2 < (await queue.status()).oldest_s < 4
+
+    in_virtual_time()(run)()
+
+
+@pytest.mark.parametrize("delay", [0, 60])
+def test_an_addition_whose_reply_was_lost_is_not_reported_as_refused(delay: int) -> None:
+    async def run(cluster: Cluster) -> None:
+        queue, is_sent = (await cluster.client(host="producer")).queue("jobs"), False
+
+        def fails_after_the_job(source: str, target: str, message: object) -> object:
+            nonlocal is_sent
+            if is_sent and "producer" in (source, target):
+                return LOST
+            is_sent |= "the body" in repr(message)
+            return None
+
+        cluster.rule(fails_after_the_job)
+        [error] = await asyncio.gather(queue.add(b"the body", delay=delay, timeout=30), return_exceptions=True)
+        status = await (await cluster.client()).queue("jobs").status()
+        assert status.waiting + status.delayed == 1
+        assert isinstance(error, OutcomeUnknown)
 
     in_virtual_time()(run)()
