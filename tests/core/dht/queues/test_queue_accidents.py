@@ -11,7 +11,9 @@ from queue_crashes import in_virtual_time
 
 from agi.core.dht import OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.registers.queues import NextJobs, WorkersLeft
+from agi.core.dht.queues.backup import QueueDump
 from agi.core.dht.queues.leases import SPARED_CRASHES
+from agi.core.dht.queues.records import record_of
 
 
 @pytest.mark.parametrize("suspects", [1, 2])
@@ -92,5 +94,36 @@ def test_an_addition_whose_reply_was_lost_is_not_reported_as_refused(delay: int)
         status = await (await cluster.client()).queue("jobs").status()
         assert status.waiting + status.delayed == 1
         assert isinstance(error, OutcomeUnknown)
+
+    in_virtual_time()(run)()
+
+
+@pytest.mark.parametrize("event", ["none", "fail", "retry_dead", "retry"])
+def test_a_dumped_dead_letter_has_a_failed_record(event: str) -> None:
+    """Q17."""
+
+    async def run(cluster: Cluster) -> None:
+        client = await cluster.client()
+        queue, entries = client.queue("jobs", tries=1), QueueDump.entries
+        handle, job = await queue.submit(b"job"), await queue.take()
+        if event != "fail":
+            await job.fail("why")
+            # The scan then reads the record after the lane, rather than before it.
+            await client.put_many({f"queue:jobs:~padding:{number}": b"" for number in range(1100)})
+
+        async def entries_beside_the_event(dump: QueueDump):
+            if dump._keys.priority and event == "fail":
+                await job.fail("why")
+            async for batch in entries(dump):
+                yield batch
+            if dump._keys.priority and event.startswith("retry"):
+                await (handle.retry() if event == "retry" else queue.retry_dead())
+
+        with mock.patch.object(QueueDump, "entries", entries_beside_the_event):
+            dump = {whole.entry.key: whole.entry.value async for whole in client.iterate_whole("queue:")}
+        [dead] = [key for key in dump if ":job-dead:" in key]
+        records = [record_of(value) for key, value in dump.items() if ":~state:" in key]
+        assert [(each.state, each.error) for each in records] == [("failed", "why")]
+        assert dead.endswith(f"{records[0].entry.hex()}:{records[0].added_ms}")
 
     in_virtual_time()(run)()

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Collection
 from dataclasses import dataclass, replace
 from itertools import groupby
-from typing import Protocol
+from typing import Protocol, TypeAlias
 
 import msgspec
 
@@ -28,7 +28,7 @@ from agi.core.dht.queues.additions import RETRY_MARK_S
 from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.queues.operations import dead_record_of
 from agi.core.dht.queues.outbox import outbox_entry_of
-from agi.core.dht.queues.records import record_of
+from agi.core.dht.queues.records import job_id_of, record_of
 from agi.core.dht.types import Entry
 
 ROUNDS = 16
@@ -36,6 +36,8 @@ ROUNDS = 16
 AT_ONCE = 16
 """How many chunks are read at a time, and about how many keys are yielded together."""
 
+DeadLetters: TypeAlias = dict[str, tuple[bytes, str, int]]
+"""The entry id, error and `added_ms` of dead-lettered submitted jobs, by the keys of their records."""
 _CHUNK = re.compile(rf"{KEYS}[^:]+:(?:~[a-z]+:)?piece:[0-9a-f]{{16}}")
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -101,6 +103,17 @@ def is_missing_from_dump(entry: Entry, dumped: Collection[bytes], within: str) -
         return False
 
 
+def matching_dead_letter(entry: Entry, dead: DeadLetters, dumped: Collection[bytes]) -> Entry:
+    """Marks a job's record as failed if the dump has only its dead letter. The job failed or was retried between the
+    two reads, and would otherwise wait forever in the copy."""
+    if entry.key in dead:
+        job, error, added_ms = dead[entry.key]
+        with contextlib.suppress(InvalidRequest):  # Foreign data.
+            if (record := record_of(entry.value)).is_pending and (record.entry == job or record.entry not in dumped):
+                return replace(entry, value=record.retried(job).failed(error, added_ms=added_ms).encode())
+    return entry
+
+
 def result_key_of(record: Entry) -> str | None:
     """Returns the key of a job's result, if that is too large for the job's record."""
     with contextlib.suppress(InvalidRequest):  # Foreign data.
@@ -127,6 +140,7 @@ class QueueDump:
         self._store = store
         self._keys = keys
         self._jobs: set[bytes] = set()
+        self.dead_letters: DeadLetters = {}
         self._chunks: set[bytes] = set()
         """The chunks that have been read."""
         self._missing: set[bytes] = set()
@@ -287,6 +301,9 @@ class QueueDump:
                 if entry.key not in self._dumped and not (ids and self._jobs.issuperset(ids)):
                     self._jobs.update(ids)
                     self._dumped.add(entry.key)
+                    if ids and prefix == self._keys.dead and self._keys.priority:
+                        packed, error, _ = dead_record_of(entry.value)
+                        self.dead_letters[self._keys.record(job_id_of(ids[0]))] = ids[0], error, job_of(packed).added_ms
                     yield entry
 
     def _ids(self, prefix: str, value: bytes) -> list[bytes]:

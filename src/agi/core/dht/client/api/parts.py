@@ -23,10 +23,12 @@ from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
 from agi.core.dht.queues.backup import (
+    DeadLetters,
     EntryStore,
     QueueDump,
     is_missing_from_dump,
     is_transient,
+    matching_dead_letter,
     queue_of,
     result_key_of,
 )
@@ -115,6 +117,7 @@ class PartsScan:
     queue: QueueKeys | None = None
     dump: tuple[QueueDump, AsyncIterator[list[tuple[Entry, str]]]] | None = None
     submitted_job_ids: set[bytes] = field(default_factory=set)
+    dead_letters: DeadLetters = field(default_factory=dict)
 
     @property
     def over(self) -> bool:
@@ -286,6 +289,7 @@ class PartsStore:
                 if is_transient(entry.key) or (cursor.queue is not None and QueueDump.covers(cursor.queue, entry.key)):
                     cursor.entries.popleft()
                     continue
+                entry = cursor.entries[0] = matching_dead_letter(entry, cursor.dead_letters, cursor.submitted_job_ids)
                 if is_missing_from_dump(entry, cursor.submitted_job_ids, cursor.prefix):
                     if not named:
                         found = await self._reread_if_finished(cursor, cursor.entries.popleft())
@@ -323,6 +327,7 @@ class PartsStore:
         found = await anext(cursor.dump[1], None)
         if found is None:
             cursor.submitted_job_ids |= cursor.dump[0].job_ids if queue.priority else set()
+            cursor.dead_letters |= cursor.dump[0].dead_letters
             cursor.queue = cursor.dump = None
         return [EntryWithParts(entry, lacks=lacks) for entry, lacks in found or ()]
 
