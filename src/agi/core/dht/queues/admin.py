@@ -132,19 +132,6 @@ async def status(steps: QueueSteps, head: QueueHead, count: CountStored = count_
     )
 
 
-def combine_statuses(lanes: list[QueueStatus]) -> QueueStatus:
-    """Combines the statuses of a queue's lanes into one. An idle worker appears in every lane, and is counted once."""
-    return QueueStatus(
-        waiting=sum(lane.waiting for lane in lanes),
-        delayed=min(sum(lane.delayed for lane in lanes), COUNT_MAX),
-        dead=min(sum(lane.dead for lane in lanes), COUNT_MAX),
-        done=sum(lane.done for lane in lanes),
-        oldest_s=max(lane.oldest_s for lane in lanes),
-        idle=max(lane.idle for lane in lanes),
-        running=tuple(job for lane in lanes for job in lane.running),
-    )
-
-
 async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
     """Returns whether a job is about to enter the queue: one that a transaction has committed, that is due, or that
     awaits a retry."""

@@ -139,7 +139,7 @@ class QueueDump:
     def __init__(self, store: EntryStore, keys: QueueKeys) -> None:
         self._store = store
         self._keys = keys
-        self._jobs: set[bytes] = set()
+        self.job_ids: set[bytes] = set()
         self.dead_letters: DeadLetters = {}
         self._chunks: set[bytes] = set()
         """The chunks that have been read."""
@@ -147,11 +147,6 @@ class QueueDump:
         self._indexes: dict[bytes, list[Segment]] = {}
         self._dumped: set[str] = set()
         """The keys of the delayed jobs, dead-lettered jobs and outbox entries in the dump."""
-
-    @property
-    def job_ids(self) -> set[bytes]:
-        """The ids of the jobs that have been read."""
-        return self._jobs
 
     @staticmethod
     def covers(keys: QueueKeys, key: str) -> bool:
@@ -191,7 +186,7 @@ class QueueDump:
             marks.append(await self._marks())
             (since, old), (_, new) = marks[0], marks[-1]
             if len(marks) == marks.maxlen and self._store.boottime() - since < RETRY_MARK_S / 2:  # None has expired.
-                retried = {job for _, job in new - old if job not in self._jobs}
+                retried = {job for _, job in new - old if job not in self.job_ids}
                 elusive = retried if elusive is None else elusive & retried
                 if not elusive:
                     break
@@ -206,8 +201,8 @@ class QueueDump:
         """Returns the jobs of a dumped head record, inline or in chunks, that the live queue does not have."""
         _, own = await self._head()
         async for _, jobs in self._read(own.segments):
-            self._jobs.update(job_of(job).id for job in jobs)
-        if not self._jobs:
+            self.job_ids.update(job_of(job).id for job in jobs)
+        if not self.job_ids:
             return NewJobs(dumped, own.loaded)
         head = head_of(dumped)
         _remove_workers(head)
@@ -220,7 +215,7 @@ class QueueDump:
     async def _absent_segments(self, run: Segment) -> list[Segment]:
         """Returns the parts of a dumped segment whose jobs are not among those read from the live queue."""
         if run.level == MEMBERS:
-            jobs = [job for job in run.members if job_of(job).id not in self._jobs]
+            jobs = [job for job in run.members if job_of(job).id not in self.job_ids]
             return [Segment(len(jobs), MEMBERS, run.id, run.start, jobs)] if jobs else []
         key = self._keys.chunk_key(run.id)
         if (chunk := (await self._store.get_entries([key]))[key]) is None:
@@ -230,7 +225,7 @@ class QueueDump:
             kept = [part for each in below for part in await self._absent_segments(each)]
             return [run] if kept == below else kept
         jobs = members_of(chunk.value)
-        stretches = groupby(range(run.start, run.start + run.count), lambda at: job_of(jobs[at]).id in self._jobs)
+        stretches = groupby(range(run.start, run.start + run.count), lambda at: job_of(jobs[at]).id in self.job_ids)
         absent = [list(places) for is_present, places in stretches if not is_present]
         return [Segment(len(places), PIECE, run.id, places[0]) for places in absent]
 
@@ -251,7 +246,7 @@ class QueueDump:
 
     async def _first_round(self, head: QueueHead) -> AsyncIterator[Entry]:
         async for chunk, jobs in self._read(head.segments):
-            self._jobs.update(job_of(job).id for job in jobs)
+            self.job_ids.update(job_of(job).id for job in jobs)
             if chunk is not None:
                 yield replace(chunk, expires_at=None)  # An index chunk gets a TTL once it is expanded.
         async for entry in self._outside():
@@ -261,9 +256,9 @@ class QueueDump:
         """Yields the jobs that are new to the dump. Those in the head record become delayed jobs that are due."""
         async for _, jobs in self._read(head.segments):
             for packed in jobs:
-                if (job := job_of(packed)).id not in self._jobs:
-                    self._jobs.add(job.id)
-                    self._dumped.add(key := f"{self._keys.later}{1:013d}:{len(self._jobs):012x}{job.id.hex()}")
+                if (job := job_of(packed)).id not in self.job_ids:
+                    self.job_ids.add(job.id)
+                    self._dumped.add(key := f"{self._keys.later}{1:013d}:{len(self.job_ids):012x}{job.id.hex()}")
                     yield Entry(key, packed, 0, None, job.added_ms, job.added_ms)
         async for entry in self._outside():
             yield entry
@@ -298,8 +293,8 @@ class QueueDump:
         for prefix in (self._keys.outbox, self._keys.later, self._keys.dead):
             async for entry in self._store.iterate_entries(prefix):
                 ids = self._ids(prefix, entry.value)
-                if entry.key not in self._dumped and not (ids and self._jobs.issuperset(ids)):
-                    self._jobs.update(ids)
+                if entry.key not in self._dumped and not (ids and self.job_ids.issuperset(ids)):
+                    self.job_ids.update(ids)
                     self._dumped.add(entry.key)
                     if ids and prefix == self._keys.dead and self._keys.priority:
                         packed, error, _ = dead_record_of(entry.value)

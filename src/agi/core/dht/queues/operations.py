@@ -14,12 +14,7 @@ from dataclasses import dataclass, replace
 import msgspec
 import xxhash
 
-from agi.core.dht.protocol.formats.chunked_list import (
-    PIECE,
-    Segment,
-    decode_index,
-    members_of,
-)
+from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, decode_index, members_of
 from agi.core.dht.protocol.registers.queues import (
     IndexRead,
     InFlightJob,

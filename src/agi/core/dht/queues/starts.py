@@ -128,10 +128,12 @@ class StartGate:
         free = self._free_places(known._replace(tickets=tickets))
         for place in wanted:
             is_new, previous_ms = place not in self.places, tickets.last_start_ms
-            most, ahead_ms = (min(free, 1), PREFETCH_MS) if is_new else (1, DELAYED_AHEAD_MS)
-            for at_ms in tickets.reserve_starts(limits, most, now_ms, ahead_ms):
-                granted[place] = None if limits.per_second is None else Start(at_ms, previous_ms)
-                free -= is_new
+            at_ms = tickets.next_start_ms(limits, now_ms)
+            if (is_new and free <= 0) or at_ms > now_ms + (PREFETCH_MS if is_new else DELAYED_AHEAD_MS):
+                continue
+            granted[place], free = None, free - is_new
+            if limits.per_second is not None:
+                granted[place], tickets.last_start_ms = Start(at_ms, previous_ms), at_ms
         tickets.set_count(self.worker, 0 if limits.running is None else len(self.places.union(granted)))
         if granted or not self.is_candidate or limits.running is None:
             tickets.withdraw(self.worker)
