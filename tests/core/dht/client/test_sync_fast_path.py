@@ -298,3 +298,26 @@ def test_idle_sockets_are_closed(nodes: ThreadedCluster, monkeypatch: pytest.Mon
         calls = _fast_path(client)
         blocking_until(lambda: calls._keeper is None and not calls._wires.by_node)
         assert client.get("k") == client.get("k", timeout=5)
+
+
+@pytest.mark.parametrize("closes", [False, True])
+def test_a_signal_handler_can_use_the_client_during_a_direct_call(
+    client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch, closes: bool
+) -> None:
+    def handler(_: int) -> list[Any]:
+        if threading.current_thread() is not caller:
+            return []
+        if closes:
+            client.close()
+            assert path._loop.is_closed()
+        else:  # It takes so long that the sockets look idle.
+            monkeypatch.setattr(fast_path, "REST_S", 0.0)
+            threading.Event().wait(1.5 * fast_path.CHECK_S)
+            assert pool.submit(client.put, "checkpoint", b"1").result(HANG_S)
+        raise SystemExit
+
+    path, caller = _fast_path(client), threading.current_thread()
+    monkeypatch.setattr(path._wires, "receive", handler)
+    with concurrent.futures.ThreadPoolExecutor(1) as pool, pytest.raises(SystemExit):
+        blocking_until(lambda: client.get("absent"))
+    assert not path._wires.by_node
