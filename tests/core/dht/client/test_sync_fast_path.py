@@ -321,3 +321,12 @@ def test_a_signal_handler_can_use_the_client_during_a_direct_call(
     with concurrent.futures.ThreadPoolExecutor(1) as pool, pytest.raises(SystemExit):
         blocking_until(lambda: client.get("absent"))
     assert not path._wires.by_node
+
+
+def test_every_call_after_close_raises_client_closed(client: SyncDHTClient) -> None:
+    client.close()
+    for _ in range(LONE_CALLS):
+        with pytest.raises(ClientClosed):
+            client.get("k")
+        with pytest.raises(ClientClosed):
+            client.put("k", b"1")

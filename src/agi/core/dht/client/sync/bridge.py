@@ -34,6 +34,17 @@ class CoroutineRunner(Protocol):
     def __call__(self, coroutine: Coroutine[Any, Any, T], /) -> T: ...
 
 
+def post(loop: asyncio.AbstractEventLoop, callback: Callable[..., object], *args: object) -> bool:
+    """Schedules a callback from any thread. Returns False if the loop is closed."""
+    try:
+        loop.call_soon_threadsafe(callback, *args)
+    except RuntimeError:
+        if not loop.is_closed():  # A signal handler raised it.
+            raise
+        return False
+    return True
+
+
 def in_this_process(call: CoroutineRunner) -> CoroutineRunner:
     """Restricts a runner to this process. A client reconnects in a fork, but its locks stay with the parent."""
     pid = os.getpid()
