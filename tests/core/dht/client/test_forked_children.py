@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 import traceback
@@ -105,3 +106,10 @@ def test_a_job_and_a_writer_stay_with_the_parent(client: SyncDHTClient) -> None:
     assert succeeds_in_a_child(check)
     job.done()
     assert writer.commit()
+
+
+@pytest.mark.parametrize("name", [name for name in dir(SyncDHTClient) if name.startswith("iterate")])
+def test_any_iterator_can_be_the_first_call_of_a_copy(client: SyncDHTClient, name: str) -> None:
+    client.put("listed", b"1")
+    with copy.copy(client) as other:
+        assert len(list(getattr(other, name)("listed"))) == 1
