@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import copy
 import os
+import signal
 import time
 import traceback
 import warnings
 from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 from cluster import ThreadedCluster
+from waiting import HANG_S
 
-from agi.core.dht import ClientClosed, InvalidRequest, SyncDHTClient
+from agi.core.dht import ClientClosed, DHTClient, InvalidRequest, SyncDHTClient
 from agi.core.dht.cognitive import SyncSessions
 
 pytestmark = [pytest.mark.real_time, pytest.mark.posix]
@@ -113,3 +116,21 @@ def test_any_iterator_can_be_the_first_call_of_a_copy(client: SyncDHTClient, nam
     client.put("listed", b"1")
     with copy.copy(client) as other:
         assert len(list(getattr(other, name)("listed"))) == 1
+
+
+def test_a_signal_handler_can_use_a_copy_that_is_connecting(
+    client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def connect_with_signal(*args: Any, **kwargs: Any) -> None:
+        os.kill(os.getpid(), signal.SIGUSR1)
+        await connect(*args, **kwargs)
+
+    def check() -> None:
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(int(HANG_S))
+        signal.signal(signal.SIGUSR1, lambda *_: client.put("handled", b"1"))
+        assert client.get("handled") == b"1"
+
+    connect = DHTClient.connect
+    monkeypatch.setattr(DHTClient, "connect", connect_with_signal)
+    assert succeeds_in_a_child(check)
