@@ -23,7 +23,6 @@ FORWARDERS = {
     "agi.core.dht.client.sync.forwarders": [
         client.SyncDHTClient,
         client.SyncCollection,
-        client.SyncJob,
         client.SyncJobHandle,
         client.SyncQueue,
         client.SyncTransaction,

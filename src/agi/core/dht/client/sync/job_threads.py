@@ -14,17 +14,11 @@ from typing import Any
 from agi.core.dht.client.queues.descriptions import DescribedFailure, describe, log_failure
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
 from agi.core.dht.client.queues.job import delivery_of, result_to_store
-from agi.core.dht.client.queues.queue import (
-    Queue,
-    attribute_calls_to,
-)
+from agi.core.dht.client.queues.queue import Queue, attribute_calls_to
 from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.client.queues.work_loop import WrongFunctionKind
 from agi.core.dht.client.sync import greenlets
-from agi.core.dht.client.sync.bridge import (
-    CoroutineRunner,
-    unwrap,
-)
+from agi.core.dht.client.sync.bridge import CoroutineRunner, unwrap
 from agi.core.dht.client.sync.jobs import SyncJob
 
 thread_job: ContextVar[tuple[str, SyncJob]] = ContextVar("the queue and the job that this thread is running")

@@ -11,19 +11,12 @@ from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.handles import JobHandle
 from agi.core.dht.client.queues.job import Job, delivery_of, report_encoded
 from agi.core.dht.client.queues.results import NO_CODECS, JobCodecs, encode_progress
-from agi.core.dht.client.sync.bridge import (
-    CoroutineRunner,
-    ReopenedAfterFork,
-    unwrap,
-)
-from agi.core.dht.client.sync.forwarders import (
-    JobForwarders,
-    JobHandleForwarders,
-)
+from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper, unwrap
+from agi.core.dht.client.sync.forwarders import JobHandleForwarders
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
 
 
-class SyncJob(JobForwarders):
+class SyncJob(SyncWrapper[Job]):
     """A job delivered to this worker. Finish one from `SyncQueue.take` with `done` or `fail`.
 
     Attributes:

@@ -7,14 +7,8 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Self
 
 from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, split_at_chunks, write_all
-from agi.core.dht.client.sync.bridge import (
-    CoroutineRunner,
-    ReopenedAfterFork,
-    SyncWrapper,
-)
-from agi.core.dht.client.sync.forwarders import (
-    ValueReaderForwarders,
-)
+from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper
+from agi.core.dht.client.sync.forwarders import ValueReaderForwarders
 from agi.core.dht.errors import ClientClosed, DHTError
 
 if TYPE_CHECKING:

@@ -14,13 +14,7 @@ from typing import Any
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.job import hand_back
 from agi.core.dht.client.queues.mapping import SLICE_S, MapWindow, inputs_of
-from agi.core.dht.client.queues.queue import (
-    GRACE_S,
-    MAP_BUFFER_SIZE,
-    RESULT_TTL_S,
-    Queue,
-    map_window,
-)
+from agi.core.dht.client.queues.queue import GRACE_S, MAP_BUFFER_SIZE, RESULT_TTL_S, Queue, map_window
 from agi.core.dht.client.queues.results import NO_CODECS, JobCodecs
 from agi.core.dht.client.queues.signals import sigterm_handler
 from agi.core.dht.client.queues.submissions import checked_job_body
@@ -33,9 +27,7 @@ from agi.core.dht.client.sync.bridge import (
     iterate_blocking,
     unwrap,
 )
-from agi.core.dht.client.sync.forwarders import (
-    QueueForwarders,
-)
+from agi.core.dht.client.sync.forwarders import QueueForwarders
 from agi.core.dht.client.sync.job_threads import JobThreads, thread_job
 from agi.core.dht.client.sync.jobs import SyncJob, SyncJobHandle
 from agi.core.dht.client.sync.loop_thread import is_exiting

@@ -5,12 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from agi.core.dht.client.api.search import Collection
-from agi.core.dht.client.sync.bridge import (
-    ReopenedAfterFork,
-)
-from agi.core.dht.client.sync.forwarders import (
-    CollectionForwarders,
-)
+from agi.core.dht.client.sync.bridge import ReopenedAfterFork
+from agi.core.dht.client.sync.forwarders import CollectionForwarders
 from agi.core.dht.protocol.formats.metadata import Field
 from agi.core.dht.protocol.formats.vectors import Definition, Vector
 

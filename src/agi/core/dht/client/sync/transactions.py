@@ -5,12 +5,8 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from agi.core.dht.client.sync.bridge import (
-    unwrap,
-)
-from agi.core.dht.client.sync.forwarders import (
-    TransactionForwarders,
-)
+from agi.core.dht.client.sync.bridge import unwrap
+from agi.core.dht.client.sync.forwarders import TransactionForwarders
 
 
 class SyncTransaction(TransactionForwarders):

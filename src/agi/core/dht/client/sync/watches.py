@@ -11,10 +11,7 @@ from typing import Any, Self, TypeVar
 
 from agi.core.dht.client.api.cache import Cache, cached_entry
 from agi.core.dht.client.arguments import keys_of
-from agi.core.dht.client.sync.bridge import (
-    CoroutineRunner,
-    ReopenedAfterFork,
-)
+from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork
 from agi.core.dht.errors import ClientClosed, InvalidRequest
 from agi.core.dht.runtime.paired_mapping import PairedMapping
 from agi.core.dht.watch.inbox import WatchEvent
@@ -32,6 +29,9 @@ class _Subscription(ReopenedAfterFork[Subscribed]):
         self._is_closed = True
         with contextlib.suppress(ClientClosed):  # Closing the client has already ended the subscription.
             self._call(self._inner.close())
+
+    def __exit__(self, *_: object) -> None:
+        self._close()
 
     def _resume(self, inner: Any) -> Any:
         if self._is_closed:
@@ -75,9 +75,6 @@ class SyncWatch(_Subscription[Watch], Iterator[WatchEvent]):
     def __enter__(self) -> Self:
         self._call(self._inner.__aenter__())
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
 
 
 class SyncLiveCopy(_Subscription[LiveCopy], PairedMapping[bytes]):
@@ -142,9 +139,6 @@ class SyncLiveCopy(_Subscription[LiveCopy], PairedMapping[bytes]):
         self._call(self._inner.__aenter__())
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
-
 
 class SyncCache(_Subscription[Cache]):
     """A read-through cache for the keys under a prefix, with bounded staleness. Returned by `SyncDHTClient.cache`.
@@ -173,6 +167,3 @@ class SyncCache(_Subscription[Cache]):
 
     def __enter__(self) -> Self:
         return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()
