@@ -6,6 +6,7 @@ import os
 import random
 import subprocess
 import sys
+import tracemalloc
 from pathlib import Path
 
 import pytest
@@ -102,6 +103,7 @@ def test_a_half_written_entry_is_not_read(tmp_path: Path) -> None:
 
 READS = """
 import sys
+import tracemalloc
 from pathlib import Path
 from agi.core.dht.transport import shm_table
 from agi.core.dht.transport.shm_table import TableReader
@@ -174,3 +176,19 @@ def test_the_table_of_an_earlier_process_is_replaced(tmp_path: Path) -> None:
     second = TableWriter(first.path, RUN + 1, ["a"], 1 << 20, 0o600)
     first.close()  # It must not remove its successor's file.
     assert TableReader(second.path, RUN + 1).prefixes == (b"a",)
+
+
+@pytest.mark.parametrize("later_values", [0, 9], ids=["present", "overwritten"])
+def test_a_lookup_copies_no_more_than_its_own_entry(tmp_path: Path, later_values: int) -> None:
+    writer = _writer(tmp_path)
+    reader = TableReader(writer.path, RUN)
+    writer.put(b"first", bytes(100))
+    writer.put(b"k", b"v")
+    for number in range(later_values):
+        writer.put(b"%d" % number, b"x" * 120_000)
+    tracemalloc.start()
+    try:
+        assert reader.get(b"k") == (None if later_values else b"v")
+        assert tracemalloc.get_traced_memory()[1] < 100_000
+    finally:
+        tracemalloc.stop()

@@ -187,7 +187,9 @@ class TableReader:
             if slot >> 48 == tag:
                 at = (slot & _PLACE) << 4
                 check, expires_ns, key_size, value_size = _ENTRY.unpack_from(self._map, at)
+                if key_size != len(key) or self._map[at + 24 : at + 24 + key_size] != key:
+                    continue  # An overwritten entry has arbitrary sizes, which may span the whole table.
                 entry = self._map[at + 8 : at + 24 + key_size + value_size]
-                if _hash(entry, named) == check and key_size == len(key) and entry.startswith(key, 16):
+                if _hash(entry, named) == check and entry.startswith(key, 16):
                     return None if expires_ns and boot_ns() >= expires_ns else entry[16 + key_size :]
         return None
