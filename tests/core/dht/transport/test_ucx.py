@@ -16,7 +16,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, LinkClosed
 from agi.core.dht.protocol.wire.messages import Hello
-from agi.core.dht.transport import ucx, ucx_links
+from agi.core.dht.transport import base, ucx, ucx_links
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.factory import create_transport
 from agi.core.dht.transport.native import NativeTransport
@@ -181,3 +181,18 @@ async def test_ucx_and_tls_are_mutually_exclusive() -> None:
     client = DHTClient(transport="infiniband")
     with pytest.raises(ConfigError, match="transport must be one of tcp, ucx; got 'infiniband'"):
         await client.connect("localhost:1")
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("growth", [0, 1], ids=["equal sizes", "different sizes"])
+async def test_a_steady_stream_does_not_count_as_unread(
+    ucx_transport: Callable[..., UcxTransport], growth: int
+) -> None:
+    one, other = ucx_transport(bytes_min=1000, ping_interval_s=1000), ucx_transport(bytes_min=1000)
+    loop = asyncio.get_running_loop()
+    async with linked(one, other) as (link, _, _):
+        for number in range(base.UNREAD_PINGS + 2):
+            link.send(large(1, 10_000 + growth * number))
+            one._ping(loop, loop.time())  # Each check finds one message in flight.
+            assert not link.closed, link.error
+            await until(lambda: not link._in_flight_bytes)

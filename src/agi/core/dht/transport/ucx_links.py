@@ -292,8 +292,8 @@ class UcxLink(NativeLink):
         self._moved_at = self.loop.time()
 
     @property
-    def blocked_bytes(self) -> int | None:
-        return self._in_flight_bytes or super().blocked_bytes
+    def backlog_mark(self) -> float | None:
+        return self._moved_at if self._in_flight_bytes else super().backlog_mark
 
     # --- receiving
 
