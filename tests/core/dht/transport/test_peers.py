@@ -367,3 +367,24 @@ async def test_a_node_of_a_new_cluster_stops_waiting_for_lost_peers(monkeypatch:
         await asyncio.sleep(SETTLE_NEW_S - 1)
         assert not cluster.node(0).serving
         await until(lambda: cluster.node(0).serving)
+
+
+@pytest.mark.parametrize("breaks", [False, True])
+async def test_a_renewal_leaves_no_links_behind(monkeypatch: pytest.MonkeyPatch, breaks: bool) -> None:
+    monkeypatch.setattr(peers, "seconds_until_expiry", lambda identity, links: 60.0)
+    async with Cluster(2) as cluster:
+        peer, renewing = cluster.node(0).peers.connected["n1"], asyncio.Event()
+        session = next(each for each in cluster.node(1).sessions if each.name == "n0")
+        before = peer.links
+
+        def slow_hellos(src: str, dst: str, message: Message) -> Sequence[float]:
+            if len(session.links) > len(before):
+                renewing.set()
+            return [0.01]
+
+        cluster.network.policy = slow_hellos
+        await asyncio.wait_for(renewing.wait(), 60)
+        if breaks:
+            cluster.network.cut(before[0])
+        await asyncio.sleep(peers.DRAIN_S + 1)
+        assert len(session.links) == len(peer.links) == len(before)
