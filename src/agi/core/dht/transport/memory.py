@@ -268,8 +268,8 @@ class _MemoryLink(Link):
         self._transport = transport
         self._network = transport.network
         self._handler = handler
-        self._heard_at = self._network.now()
-        self._keepalive = Keepalive(transport.ping_interval_s, transport.idle_timeout_s, self._heard_at)
+        self.heard_at = self._network.now()
+        self._keepalive = Keepalive(transport.ping_interval_s, transport.idle_timeout_s, self.heard_at)
         self._asks, self.unanswered = not accepted, False  # As in NativeLink.
         self._in_flight_bytes = 0
         self._last_arrival = 0.0
@@ -287,7 +287,7 @@ class _MemoryLink(Link):
     def last_heard(self) -> float:
         """A real link would be reporting the progress of a large message that is in flight."""
         is_transferring = max(self._in_flight_bytes, self.other._in_flight_bytes) >= BULK_VALUE_BYTES
-        return self._network.now() if is_transferring else self._heard_at
+        return self._network.now() if is_transferring else self.heard_at
 
     def send_frame(self, frame: bytes) -> None:
         if self.closed:
@@ -305,7 +305,7 @@ class _MemoryLink(Link):
         if self.closed:
             return
         network = self._network
-        self._forget()
+        self.vanish()
         network.at(network.now(), partial(self._report_closed, error))
         if network.can_connect(self._transport.host, self.other._transport.host):
             network.carry(self, 0, max(network.now(), self._last_arrival), partial(self.other.ended, None))
@@ -315,14 +315,11 @@ class _MemoryLink(Link):
     def ended(self, error: DHTError | None) -> None:
         """Called by the network when the link has closed."""
         if not self.closed:
-            self._forget()
+            self.vanish()
             self._report_closed(error)
 
     def vanish(self) -> None:
-        """Closes the link without a callback, because the host has crashed."""
-        self._forget()
-
-    def _forget(self) -> None:
+        """Closes the link without notifying its handler or the other end."""
         self.closed = True
         self._transport.links.pop(self, None)
 
@@ -369,7 +366,7 @@ class _MemoryLink(Link):
             self._network.trace(f"drop {self.name} {_describe(frame, message)} {why}")
 
     def _receive(self, message: Message) -> None:
-        self._heard_at, self.unanswered = self._network.now(), False
+        self.heard_at, self.unanswered = self._network.now(), False
         if message.__class__ is Ping:
             with contextlib.suppress(Overloaded):
                 self.send_frame(_PONG)
@@ -385,9 +382,9 @@ class _MemoryLink(Link):
         if self.closed:
             return
         now = self._network.now()
-        action = self._keepalive.judge(self._heard_at, now, now, unanswered=self.unanswered)
+        action = self._keepalive.judge(self.heard_at, now, now, unanswered=self.unanswered)
         if action is KeepaliveAction.GONE:
-            self.close(LinkClosed(f"{self.peer} was silent for {now - self._heard_at:.1f} s"))
+            self.close(LinkClosed(f"{self.peer} was silent for {now - self.heard_at:.1f} s"))
             return
         if action is KeepaliveAction.ASK:
             with contextlib.suppress(Overloaded):
