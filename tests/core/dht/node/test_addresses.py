@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
+from pathlib import Path
+from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
@@ -11,6 +13,7 @@ from structlog.testing import capture_logs
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.node.lifecycle import addresses as whereabouts
+from agi.core.dht.node.lifecycle.per_host import check_data_directories
 
 pytestmark = pytest.mark.real_time
 Book = dict[str, list[str]]
@@ -112,3 +115,15 @@ async def test_is_here_accepts_only_addresses_unique_to_this_machine(
     assert [host for host in hosts if await whereabouts.is_here(host)] == ["10.0.0.1", "fd00::1", "me"]
     own.add("192.0.2.1")  # Simulates a machine that allows non-local binds.
     assert not await whereabouts.is_here("10.0.0.1")
+
+
+@pytest.mark.parametrize("own", [{}, {"network__host": "0.0.0.0"}, {"node__advertise": "127.0.0.1:7000"}])
+async def test_a_supervisor_needs_only_the_names_of_its_peers(book: Book, tmp_path: Path, own: dict[str, str]) -> None:
+    book["dht-2"] = ["127.0.0.1"]
+    settings = {"node__per_host": "2", "cluster__bootstrap_nodes": "dht-2:9000", "storage__path": str(tmp_path / "n")}
+    with mock.patch("agi.core.dht.node.lifecycle.per_host.check_before_start") as check:
+        await check_data_directories(config(**own, **settings))
+    assert [call.args[1:] for call in check.call_args_list] == [
+        (tmp_path / "n", "127.0.0.1:7000"),
+        (tmp_path / "n-1", "127.0.0.1:7001"),
+    ]

@@ -63,6 +63,12 @@ def _replaced(config: Config) -> list[str]:
     return [name for name in config.cluster.replaces.split(",") if name]
 
 
+async def _first_address(config: Config) -> tuple[str, int]:
+    if config.finds_address:
+        return (await own_addresses(config))[0], config.network.port
+    return parse_address(config.advertised_address())
+
+
 async def config_of(config: Config, index: int) -> Config:
     """Returns the settings of the host's node with this index. Waits until the host's address is known."""
     node, network, storage = config.node, config.network, config.storage
@@ -74,10 +80,7 @@ async def config_of(config: Config, index: int) -> Config:
         return f"{name.rstrip('/')}-{index}" if name and index else name
 
     # Other hosts learn of the siblings from this list (T11), so it needs the address at which they reach them.
-    if config.finds_address:
-        host, first = (await own_addresses(config))[0], network.port
-    else:
-        host, first = parse_address(config.advertised_address())
+    host, first = await _first_address(config)
     siblings = [format_address(host, first + other) for other in range(node.per_host) if other != index]
     domains = numa.own_domains()
     return replace(
@@ -117,9 +120,10 @@ async def check_data_directories(config: Config) -> None:
         return
     with contextlib.suppress(TimeoutError):  # The host's address is not known yet. Each node then checks for itself.
         async with asyncio.timeout(CHECK_S):
+            host, first = await _first_address(config)
             for index in range(config.node.per_host):
                 own = await config_of(config, index)
-                await check_before_start(own, own.storage_path(), own.advertised_address())
+                await check_before_start(own, own.storage_path(), format_address(host, first + index))
 
 
 class Supervisor:
