@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -9,11 +11,15 @@ from unittest import mock
 
 import pytest
 from structlog.testing import capture_logs
+from waiting import until
 
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.node.lifecycle import addresses as whereabouts
+from agi.core.dht.node.lifecycle.decommissioned import mark
 from agi.core.dht.node.lifecycle.per_host import check_data_directories
+from agi.core.dht.node.lifecycle.ports import Ports
+from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 
 pytestmark = pytest.mark.real_time
 Book = dict[str, list[str]]
@@ -127,3 +133,32 @@ async def test_a_supervisor_needs_only_the_names_of_its_peers(book: Book, tmp_pa
         (tmp_path / "n", "127.0.0.1:7000"),
         (tmp_path / "n-1", "127.0.0.1:7001"),
     ]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("own", [{}, {"network__host": "127.0.1.1", "node__advertise": "here:7000"}])
+async def test_a_decommissioned_node_answers_probes_at_its_address(
+    book: Book, tmp_path: Path, own: dict[str, str]
+) -> None:
+    book["here"] = book["127.0.1.1"] = ["127.0.1.1"]
+    settings = config(
+        cluster__bootstrap_nodes="here:7001",
+        cluster__stay_out="true",
+        storage__path=str(tmp_path),
+        network__port="0",
+        node__id="a",
+        **own,
+    )
+    mark(settings, 0)
+    shutdown = ShutdownRequests()
+    with mock.patch.object(Ports, "admit", autospec=True, side_effect=Ports.admit) as admit:
+        running = asyncio.create_task(keep_running(settings, shutdown, lambda *_: None))
+        await until(lambda: admit.called or running.done())
+    try:
+        reader, writer = await asyncio.open_connection("127.0.1.1", admit.call_args.args[0].port)
+        with contextlib.closing(writer):
+            writer.write(b"GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+            assert b"decommissioned" in await reader.read()
+    finally:
+        shutdown.end()
+        await running

@@ -15,7 +15,7 @@ from agi.core.dht import system
 from agi.core.dht.config import Config
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.http.endpoints import decommissioned_server
-from agi.core.dht.node.lifecycle.addresses import listen_hosts
+from agi.core.dht.node.lifecycle.addresses import listen_hosts, own_addresses
 from agi.core.dht.node.lifecycle.ports import Ports
 from agi.core.dht.node.lifecycle.tls_setup import certificate_of
 
@@ -34,8 +34,8 @@ def mark(config: Config, port: int) -> None:
         system.sync_path(path)
 
 
-async def stay_out(config: Config, port: int, ended: asyncio.Event) -> None:
-    """Waits until the marker file is deleted or `ended` is set, answering health probes as alive but not ready.
+async def stay_out(config: Config, port: int) -> None:
+    """Waits until the marker file is deleted, answering health probes as alive but not ready.
 
     Raises ConnectFailed if the port cannot be bound.
     """
@@ -45,20 +45,19 @@ async def stay_out(config: Config, port: int, ended: asyncio.Event) -> None:
     reason = f"this node was decommissioned: delete {file} to let it rejoin its cluster"
     identity = certificate_of(config, config.node.id or config.store_name(port), "localhost")
     server, ports, hosts = decommissioned_server(reason, identity), Ports(config), await listen_hosts(config)
+    if config.listens_towards_peers:
+        hosts += [host for host in await own_addresses(config) if host not in hosts]
     try:
         ports.open(hosts, port)
         ports.open_legacy_ports(hosts)
         ports.admit(server.arrivals)
         _log.warning("stays_out", reason=reason)
-        while file.exists() and not ended.is_set():
-            try:
-                await asyncio.wait_for(ended.wait(), POLL_INTERVAL_S)
-            except TimeoutError:
-                if identity is not None:
-                    with contextlib.suppress(DHTError):  # The previous certificate stays in use.
-                        await asyncio.to_thread(identity.refresh)
+        while file.exists():
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if identity is not None:
+                with contextlib.suppress(DHTError):  # The previous certificate stays in use.
+                    await asyncio.to_thread(identity.refresh)
     finally:
         await ports.stop(0.0)
         await server.close()
-    if not ended.is_set():
-        _log.warning("joins_again")
+    _log.warning("joins_again")
