@@ -18,6 +18,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.config import Config
+from agi.core.dht.config.field_types import PORT_MAX
 from agi.core.dht.errors import ConfigError, ConnectFailed, DHTError, FolderMismatch, FolderUnusable, KeyFileUnusable
 from agi.core.dht.node.lifecycle.addresses import own_addresses
 from agi.core.dht.node.lifecycle.data_dir import NODE_ID, check_before_start
@@ -28,7 +29,6 @@ from agi.core.dht.types import format_address, parse_address
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.per_host")
 
-PORT_MAX = 65535
 RESTART_S = 2.0
 CHECK_S = 5.0
 SETUP_ERRORS = frozenset(
