@@ -16,6 +16,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 import msgspec
 import xxhash
@@ -215,7 +216,8 @@ class Claim:
         while ops and node.clock.boottime() < until:
             if node.clock.monotonic() >= self._until:
                 raise TimedOut("timed out waiting for an earlier attempt")
-            probes = [Op(op.name, op.key, PUT, IF_VERSION, b"", _NO_VERSION, retry=True, since=op.since) for op in ops]
+            probe = partial(Op, kind=PUT, condition=IF_VERSION, version=_NO_VERSION, retry=True)
+            probes = [probe(op.name, op.key, since=op.since, needs_all=op.needs_all) for op in ops]
             for op, result in zip(ops, await run(probes), strict=True):
                 if result.error is not None and result.error[0] == VersionConflict.code:
                     op.since = max(op.since, result.version)
