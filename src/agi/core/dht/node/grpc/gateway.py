@@ -124,6 +124,8 @@ class Gateway:
 
     def new_call(self, request: Any, context: Context) -> ServiceCall:
         left_s = context.time_remaining()
+        if left_s is not None and left_s <= 0:  # This process may have been paused since gRPC received the call.
+            raise Unavailable("the call's deadline has passed; nothing was written")
         left_ms = self.node.config.network.timeout_ms if left_s is None else min(left_s * 1000, TIMEOUT_MS_MAX)
         call = ServiceCall(request, self.next_number(), left_ms, trace_of(context), self.node.config.replication)
         call.context, call.write, call.peer = context, context.write, context.peer
