@@ -56,9 +56,9 @@ from agi.core.dht.protocol.registers.locks import (
     holder_s,
     pack_lock,
 )
-from agi.core.dht.protocol.wire.messages import Get, GetReply, LockWait, LockWaitReply, Op, Update, UpdateReply
+from agi.core.dht.protocol.wire.messages import Get, GetReply, LockWait, LockWaitReply, Op, Query, Update, UpdateReply
 from agi.core.dht.runtime.clock import Clock
-from agi.core.dht.runtime.tasks import answered
+from agi.core.dht.runtime.tasks import answered, cancel_all
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import Consistency, lock_key
 
@@ -70,7 +70,8 @@ HOLDER_BYTES_MIN = 16
 """Rejects ids such as "worker-1", which may not be unique. Two callers with the same `holder` would both get the
 lock."""
 FORWARD_TIMEOUT_S = 1.0
-"""How long a node waits for the key's coordinator to write a record before it tries the next node."""
+"""How long a node waits for the key's coordinator to write a record before it tries the next node. It waits five
+times as long for one that still answers queries."""
 AVOID_COORDINATOR_S = 5.0
 """How long a call avoids a coordinator that was not serving or did not answer."""
 LAST_ATTEMPT_MARGIN_S = 1.0
@@ -132,7 +133,7 @@ class _NodeLockStore:
                 result = await self._node.ready_coordinator().proposer.operate(op, timeout)
             else:
                 request = Update(0, math.ceil(timeout * 1000), [op])
-                reply = await self._forward(name, request, min(timeout, FORWARD_TIMEOUT_S))
+                reply = await self._forward_write(name, request, timeout)
                 if not isinstance(reply, UpdateReply):
                     raise OutcomeUnknown(f"{name} did not confirm the write of {key}")
                 result = result_of(reply)
@@ -174,7 +175,19 @@ class _NodeLockStore:
                 return name
         return node.node_id
 
-    async def _forward(self, name: str, request: Update | LockWait, timeout: float) -> Any:
+    async def _forward_write(self, name: str, request: Update, timeout: float) -> Any:
+        """Like `_forward`, but gives up early on a silent peer. If only the disks are slow, a second coordinator would
+        just preempt the first."""
+        write = asyncio.create_task(self._forward(name, request, min(timeout, 5 * FORWARD_TIMEOUT_S)))
+        try:
+            while not (await asyncio.wait([write], timeout=FORWARD_TIMEOUT_S / 2))[0]:
+                if await self._forward(name, Query(0, "topology", 0, b""), FORWARD_TIMEOUT_S / 2) is None:
+                    return None
+            return write.result()
+        finally:
+            await cancel_all([write])
+
+    async def _forward(self, name: str, request: Update | LockWait | Query, timeout: float) -> Any:
         """Sends a request to a peer. Returns its reply, or None if the peer is not serving or does not answer."""
         try:
             async with asyncio.timeout(timeout):
