@@ -54,14 +54,14 @@ def audit(node: ClusterNode, call: ServiceCall, level: int, event: str, keys: Ca
     auditor = node.auditor
     if auditor is not None and level <= auditor.level:
         who = author_of(call.who, getattr(call.request, "client_id", "") or "gRPC")
-        auditor.write(event, who, caller_address(call.peer()), list(keys()), call.trace)
+        auditor.write(event, who, caller_address(call.context.peer()), list(keys()), call.trace)
 
 
 def authorize(node: ClusterNode, message: messages.Message, call: ServiceCall) -> None:
     """Checks the caller's permissions for a message. Raises AccessDenied, unless only some keys of a batch are
     denied: those keys then fail individually."""
     if call.permissions is not None and (denials := refused(call.permissions, message)):
-        node.deny(caller_address(call.peer()), call.who, message)
+        node.deny(caller_address(call.context.peer()), call.who, message)
         assert node.guard is not None
         denial, batch = node.guard.denial(call.who, call.permissions), getattr(call, "batch", None)
         if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
@@ -82,7 +82,7 @@ async def run_while_allowed(
     def permit(permissions: Permissions | None) -> None:
         call.permissions = permissions
         if permissions is not None and refused(permissions, message):
-            node.deny(caller_address(call.peer()), call.who, message)
+            node.deny(caller_address(call.context.peer()), call.who, message)
             raise guard.denial(call.who, permissions)
 
     guard.admissions.add(admission := Admission(end, call.who, apply_permissions=permit))

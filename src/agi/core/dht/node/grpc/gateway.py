@@ -128,8 +128,7 @@ class Gateway:
             raise Unavailable("the call's deadline has passed; nothing was written")
         left_ms = self.node.config.network.timeout_ms if left_s is None else min(left_s * 1000, TIMEOUT_MS_MAX)
         call = ServiceCall(request, self.next_number(), left_ms, trace_of(context), self.node.config.replication)
-        call.context, call.write, call.peer = context, context.write, context.peer
-        call.downloads, call.uploads = self._downloads, self._uploads
+        call.context, call.downloads, call.uploads = context, self._downloads, self._uploads
         guard = self.node.guard
         if guard is not None:
             call.who = caller_of(context)
@@ -273,15 +272,10 @@ class Gateway:
     async def write(
         self, write: messages.Put | messages.Delete, call: ServiceCall
     ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
-        """Runs an unconditional put or delete, and returns the per-key results and errors."""
+        """Runs an unconditional put or delete, and returns the per-key results and errors. Without an idempotency key,
+        its write id lets this node deduplicate retries."""
         if call.claim is not None:
             return await self._write_once(write, call, call.claim)
-        return await self.write_plain(write, call)
-
-    async def write_plain(
-        self, write: messages.Put | messages.Delete, call: ServiceCall
-    ) -> tuple[Sequence[int], list[messages.KeyError_] | None]:
-        """Runs a plain (non-consensus) put or delete. Its write id lets this node deduplicate retries."""
         if getattr(call.request, "retry", False):
             raise InvalidRequest("retry is only for writes with a condition or a fence: omit it from a plain write")
         client, write.id = self._write_id(call)

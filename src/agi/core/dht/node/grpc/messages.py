@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import IntEnum
 from functools import partial
 from typing import Any, TypeAlias, assert_never
@@ -167,8 +167,6 @@ class ServiceCall:
         batch: the validated keys, if this is a batch call.
         context: gRPC's context of the call.
         downloads, uploads: the flow control of chunks, which all calls of the node share.
-        write: sends one response of a streaming call.
-        peer: returns the caller's address, as gRPC reports it.
         who: the authenticated caller, or None without TLS.
         permissions: what the caller may do, or None if it is unrestricted.
         claim: the call's claim on its idempotency key, if it has one.
@@ -183,7 +181,6 @@ class ServiceCall:
         "downloads",
         "levels",
         "number",
-        "peer",
         "permissions",
         "request",
         "stage",
@@ -191,7 +188,6 @@ class ServiceCall:
         "trace",
         "uploads",
         "who",
-        "write",
     )
 
     def __init__(self, request: Any, number: int, left_ms: float, trace: str, levels: ReplicationConfig) -> None:
@@ -205,8 +201,6 @@ class ServiceCall:
         self.context: Context
         self.downloads: TransferWindow
         self.uploads: TransferWindow
-        self.write: Callable[[Any], Awaitable[None]]
-        self.peer: Callable[[], str]
         self.who: Principal | None = None
         self.permissions: Permissions | None = None
         self.claim: Claim | None = None

@@ -170,9 +170,6 @@ def query(what: str) -> Callable[[Any, ServiceCall], messages.Query]:
 def watch(request: pb.WatchRequest, call: ServiceCall) -> messages.Follow:
     if request.key and request.prefix:
         raise InvalidRequest("a watch takes either a key or a prefix, not both")
-    span = of_key(encode_key(request.key)) if request.key else of_prefix(_prefix(request.prefix))
+    prefix = encode_key(request.prefix) if request.prefix else b""
+    span = of_key(encode_key(request.key)) if request.key else of_prefix(prefix)
     return messages.Follow(call.number, *span)
-
-
-def _prefix(prefix: str) -> bytes:
-    return encode_key(prefix) if prefix else b""

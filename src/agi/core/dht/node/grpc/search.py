@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, TypeAlias
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable, from_wire
+from agi.core.dht.errors import InvalidRequest, NotFound, OutcomeUnknown, Unavailable
 from agi.core.dht.node.auth.audit import keys_as_text
 from agi.core.dht.node.grpc.access import audit, authorize
 from agi.core.dht.node.grpc.gateway import Gateway
@@ -54,8 +54,7 @@ class Definitions(DefinitionStore):
         call, keys = self._call, [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
         message = Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
         reply: GetReply = await self._request(self._coordinator.get, message, call)
-        for _, error in reply.errors or ():
-            raise from_wire(*error)
+        raise_first(reply.errors)
         return [record and record[HEADER:] for record in reply.records]
 
     async def scan(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
@@ -194,7 +193,7 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
             deleted += await call.claim.remove(versions, call.timeout_ms)
             continue
         call.number = gateway.next_number()  # Otherwise the page would count as a retry of the last.
-        existed, errors = await gateway.write_plain(write, call)
+        existed, errors = await gateway.write(write, call)
         if len(errors or ()) < len(keys) or any(e[0] == OutcomeUnknown.code for _, e in errors or ()):
             call.stage = Stage.WRITTEN
         raise_first(errors)

@@ -121,7 +121,7 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
 async def _send(call: ServiceCall, response: pb.GetStreamResponse) -> None:
     try:
         async with asyncio.timeout(IDLE_S):
-            await call.write(response)
+            await call.context.write(response)
     except TimeoutError:
         raise Unavailable(f"the caller read nothing for {IDLE_S:g} s") from None
 

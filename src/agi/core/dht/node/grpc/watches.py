@@ -36,7 +36,7 @@ async def watch(gateway: Gateway, native: messages.Follow, call: ServiceCall) ->
                 message.value = event.value
             else:
                 message.gone = not event.complete
-            await call.write(message)
+            await call.context.write(message)
     finally:
         gateway.in_flight += 1
         listener.close()

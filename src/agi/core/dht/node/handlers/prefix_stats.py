@@ -49,9 +49,7 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
         for part in ring.partitions_of(node.node_id)
         if next((name for name in part.replicas if name not in down), "") == node.node_id
     ]
-    width = seen = keys = 0
-    for part in mine:
-        width += part.width
+    width, seen, keys = sum(part.width for part in mine), 0, 0
     found: dict[bytes, list[int]] = {}
     now_ms = node.clock.wall_ms()
     for part in mine:

@@ -223,7 +223,7 @@ class Queries:
             "missed": lambda: node.antientropy.schedule.missed(number),
             "repair": lambda: node.antientropy.repair(_bounds(key)),
             "give_up": lambda: node.antientropy.repair(_bounds(key), lose_data=True),
-            "change": lambda: node.changes.order(_order(key)),
+            "change": lambda: node.changes.order(decode_request(key, MemberCommand)),
             "room": lambda: node.reclaimer.leftovers.ready_for_change(gains=bool(key)),
             PUBLISH_BARRIER_QUERY: self._pubsub.wait_until_drained,
             "repair_state": node.antientropy.repair_state,
@@ -434,13 +434,6 @@ class Queries:
             return reply.records[0]
         records: list[bytes | None] = await answered(partial(node.replica.read, [key]))
         return records[0]
-
-
-def _order(packed: bytes) -> MemberCommand:
-    try:
-        return msgpack_decoder(MemberCommand)(packed)
-    except UNREADABLE as error:
-        raise InvalidRequest(f"malformed membership command: {error}") from None
 
 
 def _key_range(packed: bytes) -> tuple[bytes, bytes]:
