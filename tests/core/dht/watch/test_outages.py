@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Sequence
+from itertools import count, islice
 
 import pytest
 from cluster import LOST, Cluster
@@ -19,6 +20,7 @@ from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.watch.feeds import INLINE_BYTES, FeedPace
 from agi.core.dht.watch.ranges import of_prefix
 from agi.core.dht.watch.reader import CopiedValues
+from agi.core.dht.watch.reconcile import READ_KEYS
 from agi.core.dht.watch.subscriptions import WatchIntervals
 
 DATA = {f"k{number}": b"v" for number in range(50)}
@@ -116,6 +118,25 @@ async def test_a_copy_waits_for_a_majority_of_every_key() -> None:
                 await running.catch_up(2)
             with pytest.raises(Unavailable, match=r"missing: n0, n1$"):
                 await client.copy("k").__aenter__()
+
+
+@pytest.mark.parametrize("unreadable", [1, 5 * READ_KEYS])
+async def test_keys_without_a_quorum_do_not_starve_the_reads_of_others(unreadable: int) -> None:
+    """Expired keys and large values both need a read. The first retry is due before all reads have failed."""
+    async with Cluster(4) as cluster:
+        client = await cluster.client()
+        keys = (f"k{number}" for number in count())
+        healthy = next(key for key in keys if 0 not in cluster.holders(key))
+        expiring = islice((key for key in keys if {0, 1} <= {*cluster.holders(key)}), unreadable)
+        await client.put_many(dict.fromkeys(expiring, b""), ttl_seconds=1)
+        async with client.copy("k") as copy:
+            cluster.rule(lambda src, dst, message: (0.1,) if isinstance(message, Get) else None)
+            for i in (0, 1):
+                await cluster.down(i)
+            await asyncio.sleep(1.5)
+            await client.put(healthy, bytes(INLINE_BYTES + 1))
+            await copy.changed(20)
+            assert healthy in copy
 
 
 # --- the timeout of a watch that is starting
