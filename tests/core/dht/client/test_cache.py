@@ -15,6 +15,7 @@ from agi.core.dht import Cache, ClientClosed, InvalidKey, InvalidRequest
 from agi.core.dht.protocol.wire.messages import Follow, Get, Message, ReplicaPut, ReplicaRead, ReplicaWrite
 from agi.core.dht.watch.cache_entries import CacheEntries
 from agi.core.dht.watch.feeds import FeedPace
+from agi.core.dht.watch.invalidation import IDLE_S
 
 
 @pytest.fixture
@@ -286,3 +287,21 @@ def test_a_transaction_that_only_reads_a_key_does_not_change_it(size: int) -> No
             assert await cache.get("config:fee") == copy["config:fee"] == b"2" * size
 
     run()
+
+
+@pytest.mark.parametrize("is_hit", [False, True])
+async def test_an_idle_cache_resumes_its_probes_whether_it_first_hits_or_misses(cluster: Cluster, is_hit: bool) -> None:
+    client = await cluster.client()
+    async with client.cache("k") as cache:
+        for pause_s in (2, IDLE_S + 2):
+            await cache.get("k")
+            await asyncio.sleep(pause_s)
+        for _ in range(200):  # The entry is valid just after each of the idle probes.
+            if (cache._kept.get(b"k") is not None) == is_hit:
+                break
+            await asyncio.sleep(0.1)
+        reads = _count_reads(cluster)
+        for _ in range(50):
+            await cache.get("k")
+            await asyncio.sleep(0.1)
+        assert len(reads) == len(set(reads)), "the key was read more than once"
