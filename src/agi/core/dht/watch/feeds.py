@@ -361,7 +361,7 @@ class Feeds:
         its memory (W7)."""
         if len(feed.dirty) <= self.pace.keys_max:
             return
-        if not feed.listing:  # A cache's feed: its client has never requested the state of the range.
+        if not feed.listing:  # Never asked for the state of the range: a cache, or a watch that skipped it (W9).
             self._behind.add(feed)
             if len(feed.dirty) > self.pace.keys_max + self.pace.cache_keys_max // len(self._behind):
                 self._renew(feed)

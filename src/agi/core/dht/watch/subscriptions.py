@@ -759,8 +759,7 @@ class WatchManager:
                 del reads[number]
 
     def _fail(self, subscription: Subscription, error: DHTError) -> None:
-        listeners = list(subscription.listeners)
-        for listener in listeners:
+        for listener in list(subscription.listeners):
             self.close(listener)
             listener.failed(error)
 
