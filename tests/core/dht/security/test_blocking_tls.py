@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import multiprocessing
 import random
 import time
 from collections.abc import AsyncIterator
@@ -111,3 +112,22 @@ async def test_the_socket_is_replaced_before_a_certificate_expires(
             return
         await asyncio.sleep(0.05)
     pytest.fail("the socket still uses the old certificates")
+
+
+@pytest.mark.posix
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("directory", [".", ".."])
+async def test_a_forked_client_survives_chdir(
+    directory: str, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def read_in_child() -> bool:
+        monkeypatch.chdir(tmp_path)
+        with SyncDHTClient.open(cluster.addresses[0], identity="certs/ann.pem", unix=False) as client:
+            monkeypatch.chdir(directory)
+            reader, writer = multiprocessing.Pipe(duplex=False)
+            child = multiprocessing.get_context("fork").Process(target=lambda: writer.send(client.get("k")))
+            child.start()
+            child.join()
+            return reader.poll()
+
+    assert await asyncio.to_thread(read_in_child)

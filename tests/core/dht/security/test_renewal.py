@@ -198,3 +198,16 @@ def test_a_client_warns_once_of_an_identity_that_it_cannot_use(
     for _ in range(3):
         identity.check()
     assert len(caplog.messages) == 1 and "the previous identity stays in use" in caplog.text
+
+
+@pytest.mark.parametrize("directory", ["own", "other", "."])
+def test_a_relative_identity_survives_chdir(directory: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    own = Certificates(tmp_path / "own")
+    own.make("ann", "reader")
+    Certificates(tmp_path / "other").make("ann", "admin")
+    monkeypatch.chdir(own.folder)
+    identity = identity_of("ann.pem")
+    monkeypatch.chdir(tmp_path / directory)
+    own.make("ann", "writer")
+    identity.check()
+    assert identity.principal.roles == ("writer",)
