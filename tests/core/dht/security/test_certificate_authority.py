@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -138,3 +139,13 @@ def test_an_inconsistent_ca_directory_is_refused(tmp_path: Path) -> None:
     (own.folder / "ca.key").unlink()
     with pytest.raises(ConfigError, match=r"has no ca.key: issue certificates on the machine that has it"):
         open_authority(own.folder, "dht")
+
+
+@pytest.mark.parametrize("name", ["n3.pem", "node.pem"])
+def test_a_preissued_certificate_without_ca_crt_gets_no_new_ca(name: str, tmp_path: Path) -> None:
+    own = Certificates(tmp_path / "kept apart")
+    own.make("n3", kind=NODE).replace(tmp_path / name)
+    with contextlib.suppress(ConfigError):
+        node_identity(tmp_path, "dht", "n3", [], plain=False)
+    (tmp_path / "ca.crt").write_bytes(trusted := (own.folder / "ca.crt").read_bytes())
+    assert node_identity(tmp_path, "dht", "n3", [], plain=False).parts.trusted == trusted

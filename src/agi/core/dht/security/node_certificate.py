@@ -36,7 +36,8 @@ def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[s
         plain: whether to accept plaintext connections too, and to fall back to plaintext if TLS fails.
     """
     principal = Principal(cluster, NODE, node_id)
-    if has_authority(directory) or not (directory / CA_CERTIFICATES).exists():
+    given = CA_CERTIFICATES, f"{file_name(node_id)}.pem", ANY_NODE
+    if has_authority(directory) or not any((directory / name).exists() for name in given):
         open_authority(directory, cluster)
     return Identity(_reader(directory, principal, hosts), str(directory), names=principal, plain=plain)
 
@@ -79,7 +80,7 @@ def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
     except FileNotFoundError:
         raise ConfigError(
             f"{trusted.parent} has no certificate for {principal}: run `agi-dht certs node {principal.name}` where "
-            f"{CA_KEY} is kept, and copy {file_name(principal.name)}.pem here"
+            f"{CA_KEY} is kept, and copy {file_name(principal.name)}.pem and {CA_CERTIFICATES} here"
         ) from None
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror or error}") from None
