@@ -14,7 +14,7 @@ from certificates import PARTS, Certificates
 from agi.core.dht import system
 from agi.core.dht.errors import ConfigError, IdentityRefused
 from agi.core.dht.protocol.access import NODE
-from agi.core.dht.security.authority import open_authority
+from agi.core.dht.security.authority import drop_old, open_authority, rotate
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.node_certificate import RENEW_AFTER_S, node_identity
 
@@ -149,3 +149,12 @@ def test_a_preissued_certificate_without_ca_crt_gets_no_new_ca(name: str, tmp_pa
         node_identity(tmp_path, "dht", "n3", [], plain=False)
     (tmp_path / "ca.crt").write_bytes(trusted := (own.folder / "ca.crt").read_bytes())
     assert node_identity(tmp_path, "dht", "n3", [], plain=False).parts.trusted == trusted
+
+
+@pytest.mark.parametrize("length", [3, 64])
+def test_a_new_ca_has_a_name_of_its_own(length: int, tmp_path: Path) -> None:
+    cluster = "c" * length
+    rotate(tmp_path, cluster)
+    rotate(tmp_path, cluster)
+    Certificates(tmp_path, cluster).make("n3", kind=NODE)
+    assert drop_old(tmp_path) == []
