@@ -5,13 +5,16 @@ from __future__ import annotations
 import fcntl
 import resource
 import socket
+import threading
 import time
 
 import numpy as np
 import pytest
+from cluster import Cluster
 
+from agi.core.dht import NewItem
 from agi.core.dht.protocol.formats.vectors import Definition
-from agi.core.dht.search import dense, faiss_index
+from agi.core.dht.search import dense, faiss_index, manager
 from agi.core.dht.search.dense import DenseVectors
 from agi.core.dht.search.faiss_index import FaissVectors
 
@@ -77,3 +80,17 @@ def test_helper_that_fails_to_start_is_retried_later(
     vectors._retry_at = 0.0
     monkeypatch.setattr(faiss_index, "START_S", 60.0)
     assert finds_all(vectors) and vectors._finder is not None
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("under", ["", "0:"])
+async def test_the_event_loop_never_waits_for_the_helper(under: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads: list[int] = []
+    monkeypatch.setattr(faiss_index, "has_faiss", lambda: threads.append(threading.get_ident()))
+    monkeypatch.setattr(faiss_index, "LARGE", faiss_index.LARGE // 20)
+    monkeypatch.setattr(manager, "INLINE_NUMBERS", manager.INLINE_NUMBERS // 20)
+    async with Cluster(1) as cluster:
+        items, vector = await (await cluster.client()).collection("a:", dims=384), np.ones(384)
+        await items.put_many({f"{n % 6}:{n}": NewItem(vector) for n in range(2700)})
+        await items.search(vector, 1, under=under)
+    assert threads and threading.get_ident() not in threads
