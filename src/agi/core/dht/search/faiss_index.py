@@ -12,7 +12,6 @@ import contextlib
 import os
 import socket
 import subprocess
-import sys
 import time
 import weakref
 from collections.abc import Sequence
@@ -179,7 +178,7 @@ class CandidateFinder:
         with theirs:
             try:
                 self._process = subprocess.Popen(
-                    [sys.executable, "-P", "-m", MODULE, str(dims), metric],
+                    [*working_directory.module_command(MODULE), str(dims), metric],
                     stdin=theirs.fileno(),
                     stdout=subprocess.DEVNULL,
                     process_group=0,  # Ctrl+C is for the node.

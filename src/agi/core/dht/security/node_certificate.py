@@ -1,4 +1,4 @@
-"""A node's certificate: self-issued if the node can read the CA key, otherwise loaded from a pre-issued file."""
+"""A node's certificate: self-issued if its directory has the CA key, otherwise loaded from a pre-issued file."""
 
 from __future__ import annotations
 
