@@ -401,3 +401,22 @@ def test_a_program_for_the_postgres_store_may_tune_it_and_run_its_sweeper(nodes,
             assert await store.sweep_ttl() == 0 and await store.stop_ttl_sweeper(timeout=1)
 
         asyncio.run(sweep())
+
+
+@pytest.mark.parametrize("level", ["ONE", "QUORUM"])
+@pytest.mark.parametrize("stale", range(3))
+async def test_pruning_keeps_the_values_of_a_fork_that_a_replica_missed(stale: int, level: str) -> None:
+    async with Cluster(3) as cluster:
+        saver, pruner = DHTSaver(await cluster.client()), DHTSaver(await cluster.client(read_consistency=level))
+        thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+
+        async def save(parent, version: int, changed: dict):
+            checkpoint = generate_checkpoint(channel_values={"a": version}, channel_versions={"a": version})
+            return await saver.aput(parent, checkpoint, generate_metadata(), changed)
+
+        first = await save(thread, 1, {"a": 1})
+        await save(first, 2, {"a": 2})
+        with cluster.missing_writes(stale):
+            await save(first, 1, {})
+        await pruner.aprune(["1"])
+        assert (await saver.aget_tuple(thread)).checkpoint["channel_values"] == {"a": 1}

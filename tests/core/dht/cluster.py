@@ -394,6 +394,16 @@ class Cluster:
         self._rules.insert(0, rule)
         return lambda: self._rules.remove(rule)
 
+    @contextlib.contextmanager
+    def missing_writes(self, i: int) -> Iterator[None]:
+        """Makes a node miss the writes that others send to its replica."""
+        kinds = "ReplicaPut", "ReplicaDelete", "ReplicaWrite", "RegisterPrepare", "RegisterAccept"
+        remove = self.rule(lambda _, dst, sent: LOST if dst == self.names[i] and type(sent).__name__ in kinds else None)
+        try:
+            yield
+        finally:
+            remove()
+
     def _policy(self, src: str, dst: str, message: Message) -> Sequence[float]:
         for rule in self._rules:
             delays = rule(src, dst, message)

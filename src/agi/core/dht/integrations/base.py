@@ -191,6 +191,8 @@ class Integration:
     default_prefix: ClassVar[str]
     patience_s: ClassVar[float] = RETRY_FOR_S
     """How long calls are retried during node failures."""
+    _needs_quorum: ClassVar[bool] = False
+    """Whether the keys depend on each other, so that a default level of ONE must not apply."""
     _arguments: tuple[tuple[Any, ...], dict[str, Any]]
     _owns_client = False
 
@@ -213,6 +215,7 @@ class Integration:
             self._shared_client.client  # noqa: B018  # Connect now, to fail early.
         shared = self._shared_client
         self._keys = OwnKeys(lambda: shared.dht, self.prefix, self.patience_s)
+        self._keys.needs_quorum = self._needs_quorum
 
     @classmethod
     def connect(

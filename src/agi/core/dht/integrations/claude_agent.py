@@ -63,6 +63,7 @@ class DHTSessionStore(KeepsValues, SessionStore):
     """
 
     default_prefix = "claude-agent:"
+    _needs_quorum = True
 
     async def append(self, key: SessionKey, entries: list[SessionStoreEntry]) -> None:
         if entries:

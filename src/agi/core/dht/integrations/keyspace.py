@@ -31,6 +31,7 @@ from agi.core.dht.client.api.large_values import LargeValues
 from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
+from agi.core.dht.client.batching.state_machine import DELETE, GET, PUT, BatchKind
 from agi.core.dht.client.core.base import new_op
 from agi.core.dht.errors import (
     AccessDenied,
@@ -49,7 +50,7 @@ from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.registers.consensus import IF_VERSION, TOUCH
 from agi.core.dht.runtime.retry import is_retryable, retry_until_known
 from agi.core.dht.runtime.tasks import all_of
-from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Entry
+from agi.core.dht.types import SCAN_LIMIT_MAX, VALUE_BYTES_MAX, Consistency, Entry
 
 T = TypeVar("T")
 
@@ -97,6 +98,7 @@ class OwnKeys:
 
     Attributes:
         ttl_seconds: the default TTL of writes.
+        needs_quorum: whether calls use QUORUM if the client's default level is ONE.
     """
 
     def __init__(self, client: Callable[[], DHTClient], prefix: str | None, retry_for_s: float = RETRY_FOR_S) -> None:
@@ -105,6 +107,10 @@ class OwnKeys:
         self._retry_for_s = retry_for_s
         self.known_start = "" if prefix is None else None
         self.ttl_seconds: float | None = None
+        self.needs_quorum = True
+
+    def level(self, kind: BatchKind) -> Consistency | None:
+        return core_of(self._client()).strong_level(kind) if self.needs_quorum else None
 
     async def start(self) -> str:
         """Returns the string that all of this integration's keys start with: its prefix, plus a hash suffix if the
@@ -141,23 +147,29 @@ class OwnKeys:
 
     async def get(self, name: str) -> bytes | None:
         key = await self.start() + name
-        return await self.call_with_retries(lambda client, timeout: client.get(key, timeout=timeout))
+        return await self.call_with_retries(
+            lambda client, timeout: client.get(key, consistency=self.level(GET), timeout=timeout)
+        )
 
     async def exists(self, name: str) -> bool:
         key = await self.start() + name
-        return await self.call_with_retries(lambda client, timeout: client.exists(key, timeout=timeout))
+        return await self.call_with_retries(
+            lambda client, timeout: client.exists(key, consistency=self.level(GET), timeout=timeout)
+        )
 
     async def get_many(self, names: Iterable[str]) -> dict[str, bytes | None]:
         start = await self.start()
         keys = [start + name for name in names]
-        found = await self._call_in_slices(keys, lambda client, some, timeout: client.get_many(some, timeout=timeout))
+        found = await self._call_in_slices(
+            keys, lambda client, some, timeout: client.get_many(some, consistency=self.level(GET), timeout=timeout)
+        )
         return {key[len(start) :]: value for key, value in found.items()}
 
     async def get_entries(self, names: Iterable[str]) -> dict[str, Entry | None]:
         start = await self.start()
         keys = [start + name for name in names]
         found = await self._call_in_slices(
-            keys, lambda client, some, timeout: client.get_entries(some, timeout=timeout)
+            keys, lambda client, some, timeout: client.get_entries(some, consistency=self.level(GET), timeout=timeout)
         )
         return {key[len(start) :]: entry and self._to_named_entry(entry) for key, entry in found.items()}
 
@@ -179,6 +191,7 @@ class OwnKeys:
             end=None if end is None else before + end,
             page_size=page_size,
             reverse=reverse,
+            consistency=self.level(GET),
         )
         while not span.over:
             for key in await self.call_with_retries(lambda client, _: next_keys(core_of(client), span)):
@@ -188,7 +201,9 @@ class OwnKeys:
     async def iterate_entries(self, under: str = "", *, page_size: int = SCAN_LIMIT_MAX) -> AsyncIterator[Entry]:
         """Yields the entries whose keys begin with `under`. `under` and each entry's `key` are relative to the
         integration's prefix."""
-        span = start_scan(core_of(self._client()), await self.start() + under, page_size=page_size)
+        span = start_scan(
+            core_of(self._client()), await self.start() + under, page_size=page_size, consistency=self.level(GET)
+        )
         while not span.over:
             for entry in await self.call_with_retries(lambda client, _: next_entries(core_of(client), span)):
                 if self.owns_key(entry.key):
@@ -201,7 +216,14 @@ class OwnKeys:
         its entry holds the manifest."""
         start = await self.start()
         last = None if end is None else start + end
-        span = start_scan(core_of(self._client()), start + under, end=last, page_size=page_size, reverse=reverse)
+        span = start_scan(
+            core_of(self._client()),
+            start + under,
+            end=last,
+            page_size=page_size,
+            reverse=reverse,
+            consistency=self.level(GET),
+        )
         span.wants_manifests = True
         while not span.over:
             page = await self.call_with_retries(lambda client, _: next_entries(core_of(client), span))
@@ -219,7 +241,7 @@ class OwnKeys:
         versions = await self._call_in_slices(
             [*small],
             lambda client, some, timeout: client.put_many(
-                {key: small[key] for key in some}, ttl_seconds=ttl_seconds, timeout=timeout
+                {key: small[key] for key in some}, ttl_seconds=ttl_seconds, consistency=self.level(PUT), timeout=timeout
             ),
         )
         for key in large:
@@ -350,7 +372,10 @@ class OwnKeys:
         return found
 
     async def _delete(self, keys: list[str]) -> dict[str, bool]:
-        return await self._call_in_slices(keys, lambda client, some, timeout: client.delete_many(some, timeout=timeout))
+        return await self._call_in_slices(
+            keys,
+            lambda client, some, timeout: client.delete_many(some, consistency=self.level(DELETE), timeout=timeout),
+        )
 
     async def _put_large(self, key: str, value: bytes, ttl_seconds: float | None) -> int:
         """Stores a large value. Only its manifest has a TTL, so that renewing it copies nothing. The nodes delete the
@@ -397,24 +422,24 @@ class OwnKeys:
     async def _is_legacy_prefix(self, client: DHTClient) -> bool:
         """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash
         suffix. The first call records the answer in the cluster."""
-        marker = _marker_key(self._prefix)
+        marker, level = _marker_key(self._prefix), core_of(client).strong_level(GET)
         with contextlib.suppress(AccessDenied):
-            if (known := await client.get(marker)) is not None:
+            if (known := await client.get(marker, consistency=level)) is not None:
                 return known == HELD
         stored = False
         with contextlib.suppress(AccessDenied):  # Without permission for the marker, every process has to scan.
-            stored = await self._has_legacy_keys(client)
+            stored = await self._has_legacy_keys(client, level)
             try:
                 await client.put(marker, HELD if stored else FREE, if_absent=True)
             except VersionConflict:
-                return await client.get(marker) == HELD
+                return await client.get(marker, consistency=level) == HELD
         return stored
 
-    async def _has_legacy_keys(self, client: DHTClient) -> bool:
+    async def _has_legacy_keys(self, client: DHTClient, level: Consistency) -> bool:
         """Returns whether the prefix holds any key written by a version before 0.7.0, by scanning it."""
         after: str | None = None
         while True:
-            key = await anext(client.iterate_keys(self._prefix, start=after, page_size=1), None)
+            key = await anext(client.iterate_keys(self._prefix, start=after, page_size=1, consistency=level), None)
             if key is None:
                 return False
             reserved = (each for each in RESERVED_PREFIXES if key.startswith(each) and len(each) > len(self._prefix))
@@ -430,7 +455,7 @@ class OwnKeys:
         their owner by a hash suffix, so it looks up which prefixes are registered in the cluster."""
         markers = {_marker_key(key[:end]): key[:end] for end in range(1, len(key) + 1) if key[:end] != self._prefix}
         try:
-            found = await client.get_many(markers)
+            found = await client.get_many(markers, consistency=core_of(client).strong_level(GET))
         except BatchError as error:
             if not any(isinstance(each, AccessDenied) for each in error.failed.values()):
                 raise

@@ -29,6 +29,7 @@ from weakref import WeakSet
 
 from agi.core.dht import system
 from agi.core.dht.client import DHTClient, SyncDHTClient
+from agi.core.dht.client.batching.state_machine import GET
 from agi.core.dht.errors import DHTError, InvalidRequest
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.frameworks import needs, private, wrap_once
@@ -100,6 +101,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     """
 
     default_prefix = "optuna:"
+    _needs_quorum = True
 
     def __init__(self, client: DHTClient | SyncDHTClient | None = None, *, prefix: str | None = None) -> None:
         super().__init__(client, prefix=prefix)
@@ -240,7 +242,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         start = self._keys.known_start
         if self._sync is not None and start is not None:  # Read in this thread, saving a thread switch.
             with contextlib.suppress(DHTError):
-                return opened(self._sync.get(f"{start}journal"))
+                return opened(self._sync.get(f"{start}journal", consistency=self._keys.level(GET)))
         return opened(self._call_cluster(self._keys.get("journal")))
 
     async def _store(self, lines: list[bytes]) -> int:

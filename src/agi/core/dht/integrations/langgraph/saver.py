@@ -60,6 +60,7 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
     """
 
     default_prefix = "langgraph:"
+    _needs_quorum = True
 
     def __init__(
         self,
