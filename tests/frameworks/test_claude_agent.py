@@ -103,3 +103,18 @@ def test_works_under_trio(nodes, client, prefix) -> None:
 
     for store in (DHTSessionStore(client, prefix=prefix), DHTSessionStore.connect(nodes, prefix=prefix)):
         assert anyio.run(work, store, backend="trio") == [{"type": "user", "uuid": "1"}]
+
+
+@pytest.mark.parametrize("earlier_days", [None, 0.5, 1, 1.5, 30])
+def test_subagents_survive_a_change_of_the_ttl(earlier_days: float | None) -> None:
+    day_s, key, said = 86_400, {"project_key": "p", "session_id": "s"}, [{"type": "user"}]
+    with Rig() as rig:
+        client = rig.client()
+        for name, days in (("earlier", earlier_days), ("later", 1)):
+            store = DHTSessionStore(client, ttl_seconds=days and days * day_s)
+            for each in (key, {**key, "subpath": name}):
+                rig.run(store.append(each, said))
+        for _ in range(3):
+            rig.move_clock(0.8 * day_s)
+            rig.run(store.append(key, said))
+        assert rig.run(store.list_subkeys(key)) == ["earlier", "later"]

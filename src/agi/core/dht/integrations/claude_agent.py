@@ -124,17 +124,20 @@ class DHTSessionStore(KeepsValues, SessionStore):
 
     def _is_renewal_due(self, marker: Entry | None) -> bool:
         """Returns whether it is time to renew the TTLs of a session's subagents, which could otherwise expire before
-        the session's newest entry. `marker` is the key that records their last renewal."""
+        the session's newest entry. `marker` is the key that records their last renewal, and the TTL at that time."""
         if marker is None or marker.expires_at is None:
             return bool(self.ttl_seconds)
         left_s = (marker.expires_at - core_of(self._dht).time.latest_expiry_ms()) / 1000
-        return not self.ttl_seconds or left_s < (MARKER_TTLS - RENEWED_AFTER) * self.ttl_seconds
+        is_same_ttl = float(marker.value or 0) == self.ttl_seconds
+        return not self.ttl_seconds or not is_same_ttl or left_s < (MARKER_TTLS - RENEWED_AFTER) * self.ttl_seconds
 
     def _ttl(self, factor: float) -> float | None:
         return self.ttl_seconds and min(factor * self.ttl_seconds, TTL_MS_MAX / 1000)
 
     async def _mark(self, session: str, factor: float) -> None:
-        await self._keys.put_many({_renewal_marker_key(session): b""}, self._ttl(factor))
+        await self._keys.put_many(
+            {_renewal_marker_key(session): str(self.ttl_seconds or "").encode()}, self._ttl(factor)
+        )
 
     async def _has_ended(self, session: str) -> bool:
         # The marker is written after the transcript, so it must be read first.
