@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import ntpath
+import posixpath
 import subprocess
 import sys
+import types
 
 import numpy
 import pydantic
@@ -230,3 +233,15 @@ def test_a_changed_default_of_a_pydantic_model_is_a_change(client, prefix):
         return cached.check_call_in_cache(), cached()
 
     assert [*map(rate_with, (0.1, 0.5, 0.1))] == [(False, 0.1), (False, 0.5), (True, 0.1)]
+
+
+@pytest.mark.parametrize("path", [posixpath, ntpath])
+def test_results_are_found_and_cleared_with_either_separator(path, request, client, prefix, monkeypatch):
+    for name in ("joblib.memory", "joblib._store_backends", module.__name__):
+        monkeypatch.setattr(f"{name}.os", types.SimpleNamespace(path=path, sep=path.sep))
+    square = request.getfixturevalue("square")
+    assert (square(2), square(2), square.ran) == (4, 4, [2])
+    square.call_and_shelve(2).clear()
+    assert (square(2), square.ran) == (4, [2, 2])
+    square.clear(warn=False)
+    assert [key.rpartition("/")[2] for key in client.iterate_keys(prefix)] == [module.CODE]

@@ -69,7 +69,7 @@ class Results(CachesValues):
 
 
 def _name(path: str) -> str:
-    return "/".join(map(part, path.split("/")))
+    return "/".join(map(part, path.replace(os.sep, "/").split("/")))
 
 
 _registered: Results | None = None
@@ -133,7 +133,7 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
             warnings.warn(f"a result was not stored: {error}", CacheWarning, stacklevel=2)
 
     def clear_location(self, location: str) -> None:
-        self._results.delete(_SOURCE_HASH_IN_PATH.sub("", location))
+        self._results.delete(_SOURCE_HASH_IN_PATH.sub("", location.replace(os.sep, "/")))
 
     def get_items(self) -> list[Any]:
         raise NotImplementedError(
