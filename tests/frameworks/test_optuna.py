@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
 
 import optuna
 import pytest
@@ -352,3 +353,19 @@ def test_a_preempted_trial_is_failed_and_retried_as_with_a_database(nodes, prefi
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
     _, failed, retried = study.trials
     assert retried.value == failed.params["x"] and RetryFailedTrialCallback.retried_trial_number(retried) == 1
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_storage_keeps_its_position_while_another_one_reads(is_shared, client, prefix, monkeypatch):
+    backend = DHTJournalBackend(client, prefix=prefix)
+    behind = JournalStorage(backend)
+    ahead = JournalStorage(backend if is_shared else DHTJournalBackend(client, prefix=prefix))
+    optuna.create_study(storage=ahead)
+
+    def switch_threads():
+        monkeypatch.undo()
+        ahead.get_all_studies()
+        return 0.0
+
+    monkeypatch.setattr(module, "time", mock.Mock(monotonic=switch_threads))
+    assert len(behind.get_all_studies()) == 1

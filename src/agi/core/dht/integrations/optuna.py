@@ -203,7 +203,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         if ahead and log_number_from != self._read + ahead:
             yield from map(_log, self._since(log_number_from))
             return
-        self._read = log_number_from - ahead
+        self._read = first = log_number_from - ahead  # Another storage's thread may change `_read`.
         if own := self._unread.pop(threading.get_ident(), None):
             for line in own:
                 self._early.append((line[:ID_BYTES], _log(line)))
@@ -215,8 +215,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
             is_fresh = self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S
             if is_fresh and self._trial_run.is_active:
                 return
-            lines = self._since(self._read)
-            self._end, self._polled_at = self._read + len(lines), now
+            lines = self._since(first)
+            self._end, self._polled_at = first + len(lines), now
         for line in lines:
             self._read += 1
             if self._early and self._early[0][0] == line[:ID_BYTES]:
