@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import copy
 import multiprocessing
@@ -16,6 +17,7 @@ from unittest import mock
 
 import optuna
 import pytest
+from cluster import press_ctrl_c
 from optuna.exceptions import StorageInternalError
 from optuna.storages import JournalStorage, RDBStorage, RetryFailedTrialCallback
 from optuna.storages.journal._storage import JournalOperation
@@ -369,3 +371,25 @@ def test_a_storage_keeps_its_position_while_another_one_reads(is_shared, client,
 
     monkeypatch.setattr(module, "time", mock.Mock(monotonic=switch_threads))
     assert len(behind.get_all_studies()) == 1
+
+
+@pytest.mark.parametrize("is_buffered", [False, True])
+def test_a_study_continues_after_ctrl_c_during_a_write(is_buffered, studies, monkeypatch):
+    study, _ = studies
+    client = study._storage._backend._dht
+
+    async def interrupted(*arguments, **named):
+        monkeypatch.undo()
+        stored = await client.update(*arguments, **named)
+        press_ctrl_c()
+        await asyncio.sleep(0.2)
+        return stored
+
+    def objective(trial):
+        monkeypatch.setattr(client, "update", interrupted)
+        return trial.suggest_float("x", 0, 1) if is_buffered else 1
+
+    with pytest.raises((KeyboardInterrupt, UnboundLocalError)):  # Optuna's own cleanup raises the latter.
+        study.optimize(objective, n_trials=1)
+    study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
+    assert [trial.state.name for trial in study.trials] == ["COMPLETE"] * 2
