@@ -351,3 +351,14 @@ def test_script_cache_evicts_the_least_recently_used(monkeypatch: pytest.MonkeyP
     assert scripts.get(first) is not None
     third = scripts.add(b"3" * 10)
     assert [scripts.get(name) is None for name in (first, second, third)] == [False, True, False]
+
+
+def test_random_numbers_differ_between_calls_but_not_between_reruns() -> None:
+    def draw(seed: int) -> bytes:
+        said("math.randomseed(1)")  # As in a new worker.
+        work = ScriptRequest(b"return math.random(1e9)", [], [], {}, "", 0, 2, False, seed=seed)
+        reply = run_here(work).reply
+        assert run_here(work).reply == reply
+        return reply
+
+    assert draw(1) != draw(2)

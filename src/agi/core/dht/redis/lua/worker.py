@@ -68,7 +68,8 @@ _MANY = 4000
 because Lua limits calls to a few thousand arguments."""
 _PREPARE = b"""
 local call, call_many, many, sha1hex, json, null, pack, unpack_, bits, is_trial, steps = ...
-local version, text, code, keys, argv = select(12, ...)
+local version, text, code, keys, argv, seed = select(12, ...)
+math.randomseed(seed)
 local fail, catch, compile = error, pcall, loadstring
 local function ask(...)
   if select('#', ...) > many then return call_many({...}, select('#', ...)) end
@@ -206,7 +207,7 @@ class ScriptRequest(msgspec.Struct, array_like=True):
         key_waits: how many commands may wait for their keys to be loaded. After that the run becomes a trial, which
             treats missing keys as absent and only serves to find out which keys to load.
         time_us: the result of TIME, in microseconds.
-        seed: determines the members that commands such as SPOP draw.
+        seed: determines the results of `math.random`, and the members that commands such as SPOP draw.
     """
 
     text: bytes
@@ -307,7 +308,7 @@ class _Script:
             ok, reply = prepare(
                 _bytecode(_PREPARE, b"=redis"), self._call, self._call_many, _MANY, _sha1, self._json(), NULL, _packed,
                 self._unpacked, _bits, lambda: bool(self.missing), TRIAL_RUN_INSTRUCTIONS_MAX, VERSION.encode(),
-                work.text, code, table(work.keys), table(work.argv),
+                work.text, code, table(work.keys), table(work.argv), SAMPLING_RNG.getrandbits(31),
             )  # fmt: skip
         except MemoryError:
             ok, reply = False, _NO_MEMORY
