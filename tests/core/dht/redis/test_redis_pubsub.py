@@ -321,3 +321,15 @@ async def test_publish_flood_is_throttled_by_the_ports_of_other_nodes(
             await until(lambda: pipe.taken + pipe.size == 50_000)
         else:
             assert now() - began < relay.CONFIRM_S + 1 and pipe.size == 21_000
+
+
+@pytest.mark.parametrize("command", ["SUBSCRIBE task", "PSUBSCRIBE task:*", "SSUBSCRIBE task"])
+async def test_subscribing_does_not_examine_other_subscriptions(command: str) -> None:
+    class Unlisted(dict[bytes, Any]):
+        def __iter__(self) -> Any:
+            pytest.fail("all subscriptions were listed")
+
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        ask.session.port.channels.subscribers[""] = Unlisted()
+        await ask(command)

@@ -69,7 +69,8 @@ def _register_subscribe(name: str, kind: str) -> None:
         for word in words:
             session.port.channels.add(session, kind, word)
             replies.append(Push([title, word, session.subscriptions(kind)]))
-        await session.port.notices.begin()
+        if any(b"__key".startswith(literal(word)[:5]) for word in words):  # `begin` examines every subscription.
+            await session.port.notices.begin()
         return Replies(replies)
 
     async def end(session: Session, *words: bytes) -> Any:
