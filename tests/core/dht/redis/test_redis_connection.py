@@ -274,3 +274,11 @@ async def test_a_port_that_cannot_reach_the_cluster_sends_sentinel_clients_away(
         port.close_clients_when_answered()
         assert await connected == b"+PONG\r\n"
         await cancel_all([advertising])
+
+
+async def test_hosts_in_one_domain_have_different_cluster_node_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        places = [endpoints.PortAddress(f"dht-{i}.dht.default.svc.cluster.local", 6379) for i in range(3)]
+        monkeypatch.setattr(ask.session.port.places, "alive", AsyncMock(return_value=places))
+        assert len({line.split()[0] for line in (await ask("CLUSTER NODES")).splitlines()}) == 3

@@ -5,6 +5,7 @@ Every port serves every key, so these commands list the live ports, and clients 
 
 from __future__ import annotations
 
+from hashlib import sha1
 from typing import Any
 
 from agi.core.dht.redis.engine.command_table import call
@@ -17,7 +18,7 @@ SLOTS = 16384
 
 def _id_of(place: PortAddress) -> bytes:
     """Returns a Redis Cluster node id (40 hexadecimal digits), derived from the host and port of a Redis endpoint."""
-    return f"{place.host}:{place.port}".encode().hex().ljust(40, "0")[-40:].encode()
+    return sha1(f"{place.host}:{place.port}".encode(), usedforsecurity=False).hexdigest().encode()
 
 
 @call(-2)
