@@ -96,3 +96,7 @@ def test_other_protocols_get_a_protocol_specific_error() -> None:
 )
 def test_inline_commands_support_quotes(line: bytes, words: list[bytes]) -> None:
     assert split_line(line) == words
+
+
+def test_an_inline_argument_may_hold_an_http_request_line() -> None:
+    assert Parser().feed(b'RPUSH log "GET / HTTP/1.1"\r\n') == [[b"RPUSH", b"log", b"GET / HTTP/1.1"]]

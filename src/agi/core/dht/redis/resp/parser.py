@@ -189,7 +189,7 @@ class Parser:
                 raise ProtocolError("too big inline request")
             return None, at, end + 1
         text = buffer[at:line].rstrip(b"\r")
-        if b" HTTP/" in text or text[:5].lower() == b"host:" or text[:5] == b"POST ":
+        if text[:-3].endswith(b" HTTP/") or text[:5].lower() == b"host:" or text[:5] == b"POST ":
             raise NotRedis(HTTP_ANSWER)
         return split_line(text), line + 1, line + 1
 
