@@ -100,3 +100,7 @@ def test_inline_commands_support_quotes(line: bytes, words: list[bytes]) -> None
 
 def test_an_inline_argument_may_hold_an_http_request_line() -> None:
     assert Parser().feed(b'RPUSH log "GET / HTTP/1.1"\r\n') == [[b"RPUSH", b"log", b"GET / HTTP/1.1"]]
+
+
+def test_blank_lines_do_not_hold_back_a_login() -> None:
+    assert Parser(trusted=False).feed(b"\r\nAUTH x\r\nPING\r\n") == [[b"AUTH", b"x"]]

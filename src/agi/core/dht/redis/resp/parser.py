@@ -129,7 +129,7 @@ class Parser:
                 break
             if request:
                 requests.append(request)
-            if not self.trusted:  # This may be the login, which raises the limits for the next request.
+            if request and not self.trusted:  # This may be the login, which raises the limits for the next request.
                 break
         self._parts, self._size = ([buffer[at:]], end - at) if at < end else ([], 0)
         return requests
