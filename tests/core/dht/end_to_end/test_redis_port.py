@@ -217,3 +217,10 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
                 pass  # Its connection ends within some seconds.
         with pytest.raises(redis.ConnectionError):
             hearer.get_message(timeout=WAIT_S)
+
+
+def test_a_client_may_connect_long_before_its_first_command(cluster: ClusterOfThreads) -> None:
+    port = port_of(cluster, 1)
+    with redis.Redis(port=port, retry=PATIENT) as client, socket.create_connection(("127.0.0.1", port)) as silent:
+        address = f"127.0.0.1:{silent.getsockname()[1]}"
+        blocking_until(lambda: any(each["addr"] == address for each in client.client_list()))
