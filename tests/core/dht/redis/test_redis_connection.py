@@ -282,3 +282,12 @@ async def test_hosts_in_one_domain_have_different_cluster_node_ids(monkeypatch: 
         places = [endpoints.PortAddress(f"dht-{i}.dht.default.svc.cluster.local", 6379) for i in range(3)]
         monkeypatch.setattr(ask.session.port.places, "alive", AsyncMock(return_value=places))
         assert len({line.split()[0] for line in (await ask("CLUSTER NODES")).splitlines()}) == 3
+
+
+async def test_the_system_probes_idle_clients() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        served = Connection(Caller(await cluster.client()).session.port)
+        with socket.socket() as sock:
+            served.connection_made(Mock(get_extra_info={"socket": sock}.get))
+            served.connection_lost(None)
+            assert sock.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
