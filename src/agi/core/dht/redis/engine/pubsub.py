@@ -108,8 +108,7 @@ class Channels:
         return sum(push_to(subscribers, [*begins, message]) for _, begins, subscribers in self.matching(kind, channel))
 
     async def wait_for_readers(self) -> None:
-        """Waits for subscribers with a backlog, as long as they keep reading, so that a publisher cannot outrun
-        them."""
+        """Waits up to CATCH_UP_S for subscribers with a backlog, so that a publisher cannot outrun them."""
         now = asyncio.get_running_loop().time
         behind = [
             (subscriber, backlog)
