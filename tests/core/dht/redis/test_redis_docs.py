@@ -17,7 +17,7 @@ from redis_callers import Caller, pairs, quiet
 from waiting import until
 
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.errors import AccessDenied, StorageFull, VersionConflict
+from agi.core.dht.errors import AccessDenied, OutcomeUnknown, StorageFull, VersionConflict
 from agi.core.dht.parts.redis_trees import HEADS
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
@@ -106,9 +106,21 @@ async def test_scan_cursors_last_ten_minutes_and_pages_are_large() -> None:
         assert cursor != b"0" and len(members) >= 100
 
 
-async def test_scan_continues_when_the_disks_are_full(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_scan_continues_after_a_slow_page(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(keyspace, "PAGE", 2)
+    monkeypatch.setattr(keyspace, "CURSOR_S", 1)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET a 1 b 1 c 1")
+        cursor, _ = await ask("SCAN 0 COUNT 1")
+        await asyncio.sleep(2)
+        assert await ask(f"SCAN {cursor.decode()} COUNT 1") == [b"0", [b"c"]]
+
+
+@pytest.mark.parametrize("error", [StorageFull, OutcomeUnknown], ids=["all", "some"])
+async def test_scan_continues_when_the_disks_are_full(monkeypatch: pytest.MonkeyPatch, error: type[Exception]) -> None:
     async def refuse(*_: object) -> None:
-        raise StorageFull("the disk is full")
+        raise error("the disk is full")
 
     monkeypatch.setattr(keyspace, "PAGE", 2)
     async with Cluster(1, factor=1) as cluster:
