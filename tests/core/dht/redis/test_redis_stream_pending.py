@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster
+from cluster import Cluster, HostClock
 from redis_callers import Caller, quiet
 
 from agi.core.dht import Unavailable
@@ -145,3 +145,14 @@ def _as_json(reply: Any) -> Any:
     return (
         reply.decode() if isinstance(reply, bytes) else list(map(_as_json, reply)) if isinstance(reply, list) else reply
     )
+
+
+@pytest.mark.parametrize("ahead_ms", [0, 500])
+@pytest.mark.parametrize("command", ["XPENDING s g - + 9", "XCLAIM s g b 0 7", "XAUTOCLAIM s g b 0 0"])
+async def test_an_entry_is_pending_whatever_the_clock_that_delivered_it(command: str, ahead_ms: int) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        clock = HostClock()
+        clock.ahead_ms = ahead_ms
+        ask, other = Caller(await cluster.client()), Caller(await cluster.client(clock=clock))
+        await other.together("XADD s 7 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >")
+        assert "7-0" in str(await ask(command))

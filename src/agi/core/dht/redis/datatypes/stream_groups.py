@@ -271,9 +271,9 @@ def xpending(loaded: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
         return [sum(count for _, count in counts), format_id(oldest), format_id(newest(group)), listed]
     pending = listed_from(group, first, *rest[3:])
     found = (
-        [format_id(each.name), each.consumer, loaded.now - each.since, each.times]
+        [format_id(each.name), each.consumer, each.idle_ms(loaded.now), each.times]
         for each in takewhile(lambda each: each.name <= last, pending)
-        if loaded.now - each.since >= idle
+        if each.idle_ms(loaded.now) >= idle
     )
     return list(islice(found, most))
 
@@ -297,7 +297,7 @@ class _Claim:
         taken: list[Any] = []
         for each in wanted:
             before = given.get(each.name, each)
-            if each.name in found and self._now - before.since >= self._idle:
+            if each.name in found and before.idle_ms(self._now) >= self._idle:
                 times = self.count if self.count >= 0 else before.times + (not self.only_ids)
                 given[each.name] = PendingEntry(each.name, self._consumer, self.since, times)
                 name = format_id(each.name)
@@ -365,7 +365,7 @@ def xautoclaim(
     while some := list(islice(pending, min(left, most - len(ready)))):
         left -= len(some)
         there = found_in(claim.stream.entries, [each.name for each in some])
-        ready += [each for each in some if each.name not in there or loaded.now - each.since >= idle]
+        ready += [each for each in some if each.name not in there or each.idle_ms(loaded.now) >= idle]
     following = next(pending, None)
     taken = claim.take(ready)
     return [format_id(following.name if following else FIRST), taken, list(map(format_id, claim.deleted))]

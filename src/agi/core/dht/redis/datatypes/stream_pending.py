@@ -36,6 +36,9 @@ class PendingEntry(NamedTuple):
     since: int
     times: int
 
+    def idle_ms(self, now: int) -> int:
+        return max(0, now - self.since)  # The delivering port's clock may be ahead.
+
 
 def _pending(member: bytes, consumer: bytes) -> PendingEntry:
     return PendingEntry(member[:ID_BYTES], consumer, *_decode(member[ID_BYTES:]))
