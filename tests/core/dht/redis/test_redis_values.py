@@ -116,3 +116,9 @@ def test_range_arguments_are_parsed_as_in_redis() -> None:
         assert ONE_KEY[title].run(Item(b"\x0f"), 0, *words) == wanted
     with pytest.raises(RedisError, match="syntax"):
         ONE_KEY["ZREVRANGE"].run(Item(Scores({b"a": 1.0})), 0, b"0", b"1", b"BYSCORE")
+
+
+@pytest.mark.parametrize("by", [b"0.1", b"9007199254740993", b"1234567890.123456789"])
+def test_float_increments_are_exact(by: bytes) -> None:
+    assert ONE_KEY["INCRBYFLOAT"].run(Item(), 0, by) == by
+    assert ONE_KEY["HINCRBYFLOAT"].run(Item(), 0, b"field", by) == by

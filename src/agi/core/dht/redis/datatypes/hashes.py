@@ -19,7 +19,7 @@ from agi.core.dht.redis.model.item import (
     register_query,
 )
 from agi.core.dht.redis.model.large_collections import SAMPLING_RNG, LargeCollection, preload
-from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, number_text, wrong_arity
+from agi.core.dht.redis.resp.replies import OK, OVERFLOW, Pairs, RedisError, wrong_arity
 
 POOL_MEMBERS_MIN = 2048
 """Below this size, random members are drawn from a copy of the collection. That covers every collection that is stored
@@ -103,12 +103,11 @@ def hincrby(item: Item, now: int, field: bytes, by: bytes) -> Any:
 
 @command(4, writes=True)
 def hincrbyfloat(item: Item, now: int, field: bytes, by: bytes) -> Any:
-    delta = floating(by)
-    if abs(delta) == float("inf"):
+    if abs(floating(by)) == float("inf"):
         raise RedisError("ERR value is NaN or Infinity")
     value = item.get(dict).get(field, b"0")
     floating(value, RedisError("ERR hash value is not a float"))
-    text = summed(value, number_text(delta))
+    text = summed(value, by)
     hset(item, now, field, text)
     return text
 
