@@ -12,7 +12,17 @@ from agi.core.dht.redis import read
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.model.glob import glob, literal
 from agi.core.dht.redis.model.item import Item
-from agi.core.dht.redis.model.values import MARK, Scores, dump, key_of, kind_of, kind_stored, load, name_of
+from agi.core.dht.redis.model.values import (
+    MARK,
+    Scores,
+    dump,
+    key_of,
+    kind_of,
+    kind_stored,
+    load,
+    name_of,
+    store_prefix_for,
+)
 from agi.core.dht.redis.resp.replies import NO_LIST, OK, Pairs, RedisError, Status, Verbatim, encode
 
 PARTS = [
@@ -122,3 +132,10 @@ def test_range_arguments_are_parsed_as_in_redis() -> None:
 def test_float_increments_are_exact(by: bytes) -> None:
     assert ONE_KEY["INCRBYFLOAT"].run(Item(), 0, by) == by
     assert ONE_KEY["HINCRBYFLOAT"].run(Item(), 0, b"field", by) == by
+
+
+def test_a_pattern_scans_only_the_keys_with_its_prefix() -> None:
+    for key in map(b"".join, itertools.product([*PARTS, b"resp:"], repeat=3)):
+        assert all(name_of(key).startswith(store_prefix_for(key[:end], "")) for end in range(len(key) + 1))
+    assert store_prefix_for("user:zoë:".encode(), "") == "user:zoë:"
+    assert store_prefix_for(b"user:\xff", "") == "user:"

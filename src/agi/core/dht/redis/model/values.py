@@ -234,7 +234,7 @@ def _private(found: re.Match[str]) -> str:
 
 def store_prefix_for(begin: bytes, prefix: str) -> str:
     """Returns the store key prefix shared by all Redis keys that start with `begin`."""
-    text = begin.decode() if begin.isascii() else ""
+    text = _SPECIAL.split(begin.decode("utf-8", "surrogateescape"))[0]  # It may end within a character.
     if not prefix and text.startswith(("large:", "resp:")):
         text = text.partition(":")[0]  # The colon is escaped in some of these keys.
     return prefix + text
