@@ -158,14 +158,13 @@ def _lag(stream: Stream, group: StreamGroup) -> int | None:
     return stream.added - read if read >= 0 else None
 
 
-def _stream_and_group(item: Item, name: bytes, key: bytes) -> tuple[Stream, StreamGroup]:
-    """Returns the stream and the named group, for XGROUP and XINFO. Raises RedisError."""
-    stream = held_stream(item)
+def _named_group(stream: Stream, name: bytes, key: bytes) -> StreamGroup:
+    """Like `_group`, with the error of XGROUP and XINFO. Raises RedisError."""
     if name not in stream.groups:
         raise RedisError(
             f"NOGROUP No such consumer group '{format_argument(name)}' for key name '{format_argument(key)}'"
         )
-    return stream, stream.groups[name]
+    return stream.groups[name]
 
 
 _ARITY = {
@@ -215,7 +214,7 @@ def xgroup(loaded: LoadedKeys, *words: bytes) -> Any:
         if there := stream.groups.pop(name, None) is not None:
             item.put(stream)
         return int(there)
-    stream, group = _stream_and_group(item, name, key)
+    group = _named_group(stream, name, key)
     if what == b"SETID":
         group.last, group.read = _since(stream, rest[0]), read
         item.put(stream)
@@ -381,13 +380,13 @@ def xinfo(loaded: LoadedKeys, *words: bytes) -> Any:
     if what == b"GROUPS":
         return [_about_group(stream, name) for name in sorted(stream.groups)]
     if what == b"CONSUMERS":
-        _, group = _stream_and_group(item, words[2], words[1])
+        group = _named_group(stream, words[2], words[1])
         return [
             {b"name": who, b"pending": count_of_pending(one), b"idle": max(0, loaded.now - one.seen)}
             for who, one in sorted(group.consumers.items())
         ]
     entries = stream.entries
-    first, last = listed(entries[:1]), listed(entries[-1:]) if len(entries) else []
+    first, last = listed(entries[:1]), listed(entries[-1:])
     nodes = -(-len(entries) // ROUGHLY)  # Matches Redis as long as no entry was removed.
     about = {
         b"length": len(entries), b"radix-tree-keys": nodes, b"radix-tree-nodes": nodes + 1,

@@ -186,7 +186,7 @@ def perform(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
 
 
 async def perform_with(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
-    """Runs a multi-key command, loading any missing keys and chunks on demand. Raises RedisError, OverBudget, and
+    """Runs a command, loading any missing keys and chunks on demand. Raises RedisError, OverBudget, and
     the errors of `load`."""
     with PinnedChunks() as pinned:
         while True:
