@@ -1145,3 +1145,25 @@ def test_a_file_hides_a_directory_of_its_name_unless_a_transfer_is_recursive(fs)
         fs.mv("both/", "moved")
     fs.copy("both", "copy"), fs.copy("tree/b", "both"), fs.copy("tree", "both", recursive=True)
     assert fs.cat(["copy", "both", "both/tree/b"]) == {"copy": b"file", "both": b"b", "both/tree/b": b"b"}
+
+
+def test_an_unclosed_file_replaces_the_old_content_only_if_it_has_any(fs, options):
+    cases = {
+        f"{mode}-{ending}-{text}": text
+        for mode in ("w", "wb", "w+", "w+b")
+        for ending in ("gc", "exit")
+        for text in ("", "new")
+    }
+    fs.pipe(dict.fromkeys(cases, b"old"))
+    program = f"""
+import fsspec
+fs, kept = fsspec.filesystem("dht", **{options!r}), []
+for name in {[*cases]}:
+    mode, ending, text = name.split("-")
+    kept.append(fs.open(name, mode))
+    kept[-1].write(text.encode() if "b" in mode else text)
+    kept[-1].seek(0) if "+" in mode else None
+    kept.pop() if ending == "gc" else None
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    assert fs.cat([*cases]) == {name: text.encode() or b"old" for name, text in cases.items()}
