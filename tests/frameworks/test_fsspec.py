@@ -1167,3 +1167,22 @@ for name in {[*cases]}:
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
     assert fs.cat([*cases]) == {name: text.encode() or b"old" for name, text in cases.items()}
+
+
+def test_a_file_is_closed_while_other_threads_open_files(fs):
+    """The profiler stands in for a thread switch at each call."""
+    file, others = fs.open("f", "wb"), []
+
+    def switch(_frame, event, _argument):
+        if event == "call":
+            others.append(fs.open("other", "wb", autocommit=False))
+
+    file.write(b"new")
+    sys.setprofile(switch)
+    try:
+        file.close()
+    finally:
+        sys.setprofile(None)
+        for other in others:
+            other.discard()
+    assert fs.cat("f") == b"new"
