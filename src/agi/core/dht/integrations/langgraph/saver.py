@@ -298,7 +298,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         rebuild its delta channels."""
         name = max(steps)
         metadata = self.serde.loads_typed(steps[name].metadata)
-        missing, kept = {*metadata.get("counters_since_delta_snapshot", ())}, set()
+        written = self.serde.loads_typed(steps[name].checkpoint)["channel_versions"]
+        missing, kept = written.keys() & metadata.get("counters_since_delta_snapshot", ()), set()
         while step := steps.get(name):
             kept.add(name)
             missing -= step.held.keys()
