@@ -431,3 +431,13 @@ def test_pruning_keeps_only_what_written_delta_channels_need(client, prefix, upd
     assert len([*saver.list(thread)]) == 1 and program.get_state(thread).values == before
     assert program.invoke({"messages": ["b"]}, thread)["messages"].count("b") == 1
     assert program.get_state(thread).values["messages"].count("b") == 1
+
+
+@pytest.mark.parametrize("checkpoint_id", [None, ""])
+def test_an_empty_checkpoint_id_means_the_newest(client, prefix, checkpoint_id) -> None:
+    thread, seen = {"configurable": {"thread_id": "1", "checkpoint_id": checkpoint_id}}, []
+    for saver in (DHTSaver(client, prefix=prefix), InMemorySaver()):
+        program = StateGraph(State).add_node("a", lambda _: {}).add_edge(START, "a").compile(checkpointer=saver)
+        results = [program.invoke({"total": 1, "messages": ["a"]}, thread) for _ in range(2)]
+        seen.append((results, [each.parent_config is None for each in saver.list(thread, before=thread)]))
+    assert seen[0] == seen[1]

@@ -27,7 +27,6 @@ with needs("langgraph"):
         CheckpointMetadata,
         CheckpointTuple,
         DeltaChannelHistory,
-        get_checkpoint_id,
         get_checkpoint_metadata,
         writes_sort_key,
     )
@@ -87,13 +86,13 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
     def get_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
     ) -> Mapping[str, DeltaChannelHistory]:
-        place = _place(config, get_checkpoint_id(config) or "")
+        place = _place(config, _checkpoint_id(config) or "")
         return self._to_histories(self._wait(self._steps.history(place, channels)), channels, place)
 
     async def aget_delta_channel_history(
         self, *, config: RunnableConfig, channels: Sequence[str]
     ) -> Mapping[str, DeltaChannelHistory]:
-        place = _place(config, get_checkpoint_id(config) or "")
+        place = _place(config, _checkpoint_id(config) or "")
         return self._to_histories(await self._run(self._steps.history(place, channels)), channels, place)
 
     def list(
@@ -211,7 +210,7 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
                 {name: value for name, value in checkpoint.items() if name != "channel_values"}
             ),
             metadata=self.serde.dumps_typed(get_checkpoint_metadata(config, metadata)),
-            parent=get_checkpoint_id(config),
+            parent=_checkpoint_id(config),
             held={channel: versions[channel] for channel in values if channel in versions},
         )
         new = {name: self.serde.dumps_typed(values[name]) for name in new_versions if name in step.held}
@@ -281,11 +280,9 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
 
         thread = namespace = checkpoint = None
         if config is not None:
-            thread, checkpoint = _thread(config["configurable"]["thread_id"]), get_checkpoint_id(config)
+            thread, checkpoint = _thread(config["configurable"]["thread_id"]), _checkpoint_id(config)
             namespace = config["configurable"].get("checkpoint_ns")
-        return self._steps.iterate(
-            thread, namespace, checkpoint, get_checkpoint_id(before) if before else None, limit, fits
-        )
+        return self._steps.iterate(thread, namespace, checkpoint, _checkpoint_id(before), limit, fits)
 
     def _select_by_run(self, run_ids: Iterable[str]) -> Callable[[Mapping[str, CheckpointStep]], Iterable[str]]:
         runs = {*run_ids}
@@ -313,9 +310,14 @@ def _order(write: Write) -> Any:
     return writes_sort_key(write.path, write.task, write.index)
 
 
+def _checkpoint_id(config: RunnableConfig | None) -> str | None:
+    """An empty id is no id, as in LangGraph's own savers."""
+    return (config and config["configurable"].get("checkpoint_id")) or None
+
+
 def _checkpoint_address(config: RunnableConfig) -> tuple[str, str, str | None]:
     place = _place(config, "")
-    return place.thread, place.namespace, get_checkpoint_id(config)
+    return place.thread, place.namespace, _checkpoint_id(config)
 
 
 def _thread(id: object) -> str:
