@@ -18,7 +18,7 @@ from waiting import until
 from agi.core.dht import AccessDenied, InvalidRequest
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.integrations import keyspace
-from agi.core.dht.integrations.langgraph import DHTSaver, checkpoints, leases
+from agi.core.dht.integrations.langgraph import DHTSaver, checkpoints, leases, migrate
 
 TTL_S = 100_000
 THREAD = {"configurable": {"thread_id": "ada"}}
@@ -305,3 +305,18 @@ async def test_an_older_thread_is_copied_onto_an_expired_one(chat: Chat, age: fl
     assert (await chat.seen())[0] == template
     await chat.wait(0.4)
     assert (await chat.say("new"))["said"] == [*template["said"], "new", "answer"]
+
+
+async def test_a_thread_that_is_imported_again_stays_whole(chat: Chat) -> None:
+    """The `moving` command has no TTL."""
+    source = DHTSaver(chat.client, prefix="source:")
+    await chat.graph.builder.compile(checkpointer=source).ainvoke({"said": ["old"]}, THREAD)
+    await asyncio.to_thread(migrate.copy_threads, source, DHTSaver(chat.client))
+    state = await chat.say("new")
+    await chat.renewed()
+    await asyncio.to_thread(migrate.copy_threads, source, DHTSaver(chat.client))
+    await chat.wait(1.6)
+    assert (await chat.seen())[0] == state
+    await chat.say("expires again")
+    await chat.wait(1.6)
+    assert await chat.keys() == []

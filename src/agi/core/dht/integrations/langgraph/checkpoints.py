@@ -239,8 +239,10 @@ class Steps:
 
     async def _copy_lease(self, thread: str) -> Lease:
         """Returns the lease under which to store the checkpoints that are copied to a thread. If the saver has no TTL,
-        the lease's id is empty."""
+        the whole thread becomes permanent, like the copies."""
         if not self._keys.ttl_seconds:
+            if await self._keys.exists(f"{self._thread(thread)}e"):
+                await self._leases.persist(self._thread(thread))
             return Lease("")
         return (await self._lease_for(StepPlace(thread, "", ""), None, False))[0]
 
