@@ -13,9 +13,8 @@ from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.cache_base import CachesValues, harmless
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.langgraph.writes import Typed
+from agi.core.dht.integrations.langgraph.writes import typed
 from agi.core.dht.parts.escaping import part
-from agi.core.dht.runtime.decoders import msgpack_decoder
 
 with needs("langgraph"):
     from langgraph.cache.base import BaseCache, FullKey, Namespace
@@ -25,7 +24,6 @@ READ_FAILED = "cached results of nodes cannot be read, so the nodes run"
 WRITE_FAILED = "results of nodes were not cached"
 
 _encode = msgspec.msgpack.Encoder().encode
-_typed = msgpack_decoder(Typed)
 
 
 class DHTNodeCache(CachesValues, BaseCache[Any]):
@@ -94,7 +92,7 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
         return by_ttl
 
     def _deserialize(self, keys: Sequence[FullKey], stored: Mapping[str, bytes | None]) -> dict[FullKey, Any]:
-        return {key: self.serde.loads_typed(_typed(value)) for key in keys if (value := stored[_name(key)]) is not None}
+        return {key: self.serde.loads_typed(typed(value)) for key in keys if (value := stored[_name(key)]) is not None}
 
 
 def _name(key: FullKey) -> str:
