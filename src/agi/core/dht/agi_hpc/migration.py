@@ -134,7 +134,8 @@ class DataMigrator:
 
     - The application may go on writing to the source. Before each copy, the migrator stores an intent record there,
       under `agi-dht-migration:`. A resumed migration therefore recognizes its own copy and replaces it, and deletes the
-      records that the interruption left behind.
+      records that the interruption left behind. A key that is written after the migration has passed it stays in the
+      source, so repeat the call once those writes have stopped.
     - If the application has written a key to both stores, the higher version wins, and then the later `updated_at`. A
       cluster gives entries new versions, so if one store is a cluster, only `updated_at` counts and the clocks must
       agree. Do not write a key to the target while that key is being copied.
