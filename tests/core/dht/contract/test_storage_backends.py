@@ -194,3 +194,10 @@ def test_backend_names_still_construct_node_stores() -> None:
     store = MemoryBackend(lambda key: key, max_mb=1)
     assert type(store) is MemoryStore and isinstance(store, StorageBackend) and isinstance(store, base.RecordStore)
     assert not hasattr(storage, "NoBackend")
+
+
+@pytest.mark.parametrize("calls", [50, 150])
+async def test_concurrent_calls_may_outnumber_the_connections(store: StorageBackend, calls: int) -> None:
+    puts = (store.put(DHTEntry(f"k{number}", b"")) for number in range(calls))
+    assert await asyncio.gather(*puts, return_exceptions=True) == [True] * calls
+    assert await store.count() == calls

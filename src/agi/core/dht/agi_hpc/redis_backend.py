@@ -63,7 +63,7 @@ class RedisBackend(StorageBackend):
     @asynccontextmanager
     async def _call(self) -> AsyncIterator[Redis]:
         try:
-            from redis.asyncio import Redis
+            from redis.asyncio import BlockingConnectionPool, Redis
             from redis.exceptions import RedisError
         except ImportError:
             raise ConfigError("RedisBackend requires the redis package: pip install 'agi-hpc[redis]'") from None
@@ -71,9 +71,12 @@ class RedisBackend(StorageBackend):
             raise StorageClosed("the store is not open")
         if self._client is None:
             try:
-                self._client = Redis.from_url(self.url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
+                pool = BlockingConnectionPool.from_url(
+                    self.url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
+                )
             except ValueError as error:
                 raise ConfigError(f"invalid Redis URL: {error}") from None
+            self._client = Redis.from_pool(pool)
         try:
             yield self._client
         except (RedisError, OSError) as error:
