@@ -9,7 +9,7 @@ import pytest
 from cluster import Cluster
 from waiting import until
 
-from agi.core.dht import DHTClient, InvalidKey, InvalidRequest, InvalidValue, NotFound, SyncDHTClient
+from agi.core.dht import DHTClient, InvalidKey, InvalidRequest, InvalidValue, NotFound, SyncDHTClient, Unavailable
 from agi.core.dht.cognitive import PlanGraph, SkillAction, SkillDefinition, SkillRegistry, SyncSkillRegistry
 
 GRASP = SkillDefinition(
@@ -149,3 +149,20 @@ def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     assert skills.get(name) == skills.current("grasp") == GRASP == skills.find(text="cup")[0]
     assert skills.record("grasp", success=True).successes == skills.stats("grasp").successes == 1
     assert skills.versions("grasp") == [name] and skills.retire("grasp")
+
+
+@pytest.mark.parametrize("error", [Unavailable, asyncio.CancelledError])
+async def test_a_failed_search_does_not_hide_a_new_skill(
+    client: DHTClient, monkeypatch: pytest.MonkeyPatch, error: type[BaseException]
+) -> None:
+    async def fail(keys: Any) -> None:
+        raise error
+
+    skills = SkillRegistry(client, fresh_seconds=60)
+    assert await skills.find() == []
+    await SkillRegistry(client).register(GRASP)
+    with monkeypatch.context() as patch, pytest.raises(error):
+        patch.setattr(client, "get_many", fail)
+        await asyncio.sleep(1)
+        await skills.find()
+    assert await skills.find() == [GRASP]

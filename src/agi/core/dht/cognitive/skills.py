@@ -184,10 +184,8 @@ class SkillRegistry:
         outdated = began - self._renewed_at >= self._fresh_s
         if not outdated and (self._followed is None or self._followed.changes == self._changes):
             return
-        current = {
-            key.removeprefix(_VERSIONS_PREFIX): _hashes(value)[-1]
-            for key, value in (await self._versions(outdated=outdated)).items()
-        }
+        changes, versions = await self._versions(outdated=outdated)
+        current = {key.removeprefix(_VERSIONS_PREFIX): _hashes(value)[-1] for key, value in versions.items()}
         if outdated:  # Statistics change on every use, so polling is cheaper than a watch.
             self._stats = {
                 key.removeprefix(_STATS_PREFIX): _STATS.decode(value)
@@ -199,13 +197,13 @@ class SkillRegistry:
             if data is not None:
                 name = key.removeprefix(_PREFIX)
                 skills[name] = _checked(name, data)
-        self._skills = skills
+        self._skills, self._changes = skills, changes
         self._current = {skill_id: name for skill_id, name in current.items() if name in skills}
         if outdated:
             self._renewed_at = began
 
-    async def _versions(self, *, outdated: bool) -> Mapping[str, bytes]:
-        """Returns the version lists of all skills, from a live copy or, if watches are unavailable, from a scan."""
+    async def _versions(self, *, outdated: bool) -> tuple[int, Mapping[str, bytes]]:
+        """Returns the live copy's change count and all skills' version lists. Scans if watches are unavailable."""
         followed, self._followed = self._followed, None
         try:
             if followed is None:
@@ -217,9 +215,9 @@ class SkillRegistry:
             raise
         except DHTError as error:
             _log.debug("skills cannot be watched: %s", error)
-            return {key: value async for key, value in self._client.iterate(_VERSIONS_PREFIX)}
-        self._followed, self._changes = followed, changes
-        return versions
+            return 0, {key: value async for key, value in self._client.iterate(_VERSIONS_PREFIX)}
+        self._followed = followed
+        return changes, versions
 
 
 _PREFIX, _VERSIONS_PREFIX, _STATS_PREFIX = "skill:", "skill-versions:", "skill-stats:"
