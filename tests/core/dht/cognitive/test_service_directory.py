@@ -76,3 +76,13 @@ def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
         with directory.follow() as services:
             assert list(services) == [info]
     assert directory.lookup() == []
+
+
+@pytest.mark.parametrize("instance", ["a", "b"])
+async def test_an_instance_that_ends_leaves_its_successor_listed(client: DHTClient, instance: str) -> None:
+    directory = ServiceDirectory(client)
+    old = directory.announce("planner", "old", 1, instance="a")
+    await old.__aenter__()
+    async with directory.announce("planner", "new", 1, instance=instance) as new:
+        await old.__aexit__(None, None, None)
+        assert await directory.lookup() == [new]

@@ -80,7 +80,8 @@ class ServiceDirectory:
         finally:
             await cancel_all([renewal])
             with contextlib.suppress(DHTError):  # The entry expires anyway.
-                await self._client.delete(key)
+                if await self._client.get(key) in (data, None):  # A successor may have taken over the id.
+                    await self._client.delete(key)
 
     async def lookup(self, name: str | None = None) -> list[ServiceInfo]:
         """Returns the instances of one service, or of all services. This scans the cluster, so use `follow` for
