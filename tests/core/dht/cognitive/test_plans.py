@@ -316,3 +316,11 @@ async def test_requests_are_shared_with_earlier_versions(client: DHTClient) -> N
     assert await client.get(key) == b"new" and await plans.find("tea") == new
     await client.put(key, b"old")
     assert await plans.find("tea") == old
+
+
+@pytest.mark.parametrize("callers", [1, 2])
+async def test_a_stored_plan_needs_no_time_to_wait(client: DHTClient, callers: int) -> None:
+    plans = PlanCache(client)
+    plan = await plans.put({}, request="r")
+    calls = (plans.get_or_make("r", PlanGraph, timeout=0) for _ in range(callers))
+    assert await asyncio.gather(*calls) == [plan] * callers

@@ -162,6 +162,8 @@ class PlanCache(Generic[V]):
                 async with asyncio.timeout_at(until):
                     outcome = await asyncio.shield(making)
             except TimeoutError:
+                if (found := await self._lookup(name)) is not None:  # The other caller may only be reading it.
+                    return found
                 raise late from None
             if outcome is not None:
                 if outcome.error is not None:
