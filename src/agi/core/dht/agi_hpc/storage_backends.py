@@ -250,7 +250,7 @@ class MemoryBackend(StoredEntries):
 
 class RocksDBBackend(StoredEntries):
     """Stores entries in a dedicated directory, which is created if needed. An entry survives kill -9 once `put` has
-    returned. A power failure may lose the last 100 ms of writes.
+    returned. A power failure may lose the last 100 ms of writes. A node's directory raises FolderMismatch.
 
     For backward compatibility, passing `token_of` returns a node's RocksDB store instead.
     """
@@ -267,10 +267,6 @@ class RocksDBBackend(StoredEntries):
 
         self.path = str(path)
         super().__init__(RocksStore(Path(path), _TOKEN_OF, wal_sync=base.WalSync.INTERVAL), clock)
-
-    async def open(self) -> None:
-        """Opens the directory. Raises FolderMismatch if it belongs to a node, or a StorageError."""
-        await self._open()
 
     async def _open(self) -> None:
         await self._store.open()
