@@ -183,3 +183,10 @@ def test_remove_takes_several_nodes(
         helpers.until(lambda: run_cli(*command, "--lose-data").code == 0)
         helpers.until(lambda: run_cli("topology", "--json").json["epoch"] == 3)
         assert [member["node_id"] for member in run_cli("topology", "--json").json["members"]] == ["n0", "n1", "n2"]
+
+
+def test_an_address_in_another_cluster_does_not_name_a_member(dht: Any, helpers: Any, tmp_path: Path) -> None:
+    with helpers.local_cluster(1, tmp_path) as other:  # Both clusters have a node n0.
+        for arguments in (["weight", other.connect, "1"], ["leave", other.connect, "--force", "--dry-run"]):
+            told = dht(*arguments)
+            assert told.code == 10 and "there is no node" in told.err

@@ -35,7 +35,8 @@ def _node_id_at(given: str, known: dict[str, str]) -> str:
             return found[0]
         from agi.core.dht.cli.node_queries import node_at
 
-        if (name := node_at(given, QUERY_TIMEOUT_S)) in known:
+        name, advertised = node_at(given, QUERY_TIMEOUT_S)
+        if known.get(name) == advertised:  # Another cluster may use the same ids.
             return name
     shown = [name if name == address else f"{name} ({address})" for name, address in known.items()]
     more = f" and {len(shown) - SHOWN_MAX} more" if len(shown) > SHOWN_MAX else ""
