@@ -179,3 +179,14 @@ def test_identities_are_for_the_cluster_of_their_directory(run_cli: Any, tmp_pat
     password = run_cli("certs", "password", "bob", "--role", "reader", *certs).json["password"]
     assert (bob := user_of(password, (tmp_path / "ca.crt").read_bytes())) and bob.cluster == "files-1"
     assert run_cli("certs", "node", "n2", "--cluster", "dht", *certs).json["cluster"] == "dht"
+
+
+def test_access_skips_a_node_that_is_not_ready(run_cli: Any, cluster: Any, helpers: Any, tmp_path: Path) -> None:
+    def revoke(*addresses: str) -> Any:
+        return run_cli("access", "revoke", "ann", "--connect", ",".join(addresses))
+
+    with helpers.local_cluster(3, tmp_path, start=1) as forming:
+        waiting, down, _ = forming.cluster.addresses
+        helpers.until(lambda: revoke(waiting).code == 13)
+        assert revoke(waiting, down).code == 13
+        assert revoke(waiting, cluster.connect) == revoke(cluster.connect)

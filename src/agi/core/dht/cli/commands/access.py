@@ -145,7 +145,7 @@ def _prefix_text(prefix: str) -> str:
 
 
 def _send_command(order: RoleCommand) -> Table:
-    """Sends a request to show or change access control to the first reachable node. Prints and returns the resulting
+    """Sends a request to show or change access control to the first ready node. Prints and returns the resulting
     roles and revoked users."""
     from agi.core.dht.cli.node_queries import ask_any
     from agi.core.dht.protocol.roles import pack, table_of
