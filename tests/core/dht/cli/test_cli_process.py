@@ -247,3 +247,21 @@ def test_user_text_cannot_inject_output_lines(capsysbinary: Any) -> None:
         "node              state",
         "[/]n1\\nn2  ready  \\u202eready",
     ]
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize(("command", "option", "name"), [("dump", "--to", "SIGTERM"), ("get", "--out", "SIGHUP")])
+def test_a_terminated_export_leaves_no_file(
+    dht: Any, cluster: Any, helpers: Any, tmp_path: Path, command: str, option: str, name: str
+) -> None:
+    program = f"""
+import signal
+from agi.core.dht import cli, system
+signal.signal(signal.{name}, signal.SIG_DFL)
+system.sync_file = lambda file: signal.raise_signal(signal.{name})
+cli.main()
+"""
+    dht("put", "terminated", "v")
+    arguments = [sys.executable, "-c", program, command, "terminated", option, str(tmp_path / "out.jsonl")]
+    done = subprocess.run(arguments, env=helpers.unmeasured(cluster.connect), timeout=HANG_S)
+    assert (done.returncode, [*tmp_path.iterdir()]) == (-signal.Signals[name], [])
