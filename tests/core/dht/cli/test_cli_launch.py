@@ -381,3 +381,12 @@ def test_hosts_without_a_node_get_the_identity_in_the_home_directory(helpers, tm
     out, err = launched.communicate(timeout=WAIT_S)
     assert launched.returncode == 0 and out.startswith(str(home)) == has_home, err
     assert ("hosts without a node cannot connect" in err) != has_home
+
+
+@pytest.mark.heavy
+def test_reusing_a_cluster_warns_of_variables_that_it_lacks(helpers: Any, tmp_path: Path) -> None:
+    again = ("env", "DHT_STORAGE_WAL_SYNC=interval", *helpers.command("launch", "--name", "lab", "--", "true"))
+    with start(helpers, tmp_path, "--name", "lab", "--", *again, HOME=str(tmp_path)) as first:
+        notes = first.communicate(timeout=WAIT_S)[1]
+    assert first.returncode == 0 and "reusing" in notes
+    assert re.findall(r"(\S+) has no effect", notes) == ["DHT_STORAGE_WAL_SYNC"]
