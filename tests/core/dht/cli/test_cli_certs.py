@@ -190,3 +190,11 @@ def test_access_skips_a_node_that_is_not_ready(run_cli: Any, cluster: Any, helpe
         helpers.until(lambda: revoke(waiting).code == 13)
         assert revoke(waiting, down).code == 13
         assert revoke(waiting, cluster.connect) == revoke(cluster.connect)
+
+
+def test_both_cas_are_shown_during_a_rotation(run_cli: Any, tmp_path: Path) -> None:
+    certs = ("--certs", str(tmp_path / "certs"))
+    for step, count in (((), 2), ((), 2), (("--drop-old",), 1)):
+        assert run_cli("certs", "rotate", *step, *certs).code == 0
+        shown = run_cli("certs", "show", *certs, "--json").json
+        assert len({each["name"] for each in shown if each["kind"] == "authority"}) == count
