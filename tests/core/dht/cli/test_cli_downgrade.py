@@ -82,3 +82,8 @@ async def test_a_snapshot_says_which_version_it_needs(run_cli, tmp_path) -> None
         while not snapshot.done():
             await client.transact(pay, timeout=30)
         assert await snapshot == (2, "0.11.0")
+
+
+@pytest.mark.parametrize("command", [("wait-healthy",), ("check-downgrade", "0.11.0")])
+def test_the_wait_may_be_unlimited(dht, command: tuple[str, ...]) -> None:
+    assert dht(*command, "--wait", "inf").code == 0

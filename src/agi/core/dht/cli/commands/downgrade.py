@@ -23,6 +23,7 @@ from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.wire.snapshots import FORMATS
 from agi.core.dht.queues.keys import KEYS, QueueKeys
 from agi.core.dht.search.definitions import is_definition
+from agi.core.dht.types import TIMEOUT_S_MAX
 
 Version: TypeAlias = tuple[int, ...]
 
@@ -121,7 +122,7 @@ async def _ask_all(core: ClientCore, timeout_s: float) -> dict[str, Any]:
 
     async def ask(name: str) -> Any:
         try:
-            return await session.query(name, FORMATS, timeout_s=timeout_s)
+            return await session.query(name, FORMATS, timeout_s=min(timeout_s, TIMEOUT_S_MAX))
         except DHTError as error:
             return error
 
