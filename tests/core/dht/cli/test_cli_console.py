@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import socket
 import subprocess
 import urllib.error
 import urllib.request
@@ -46,3 +47,13 @@ def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> No
         finally:
             process.send_signal(signal.SIGTERM)
         assert process.wait(HANG_S) == 0
+
+
+@pytest.mark.posix
+def test_console_can_be_stopped_while_it_connects(helpers: Any) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(HANG_S)
+        environment = helpers.unmeasured(f"127.0.0.1:{silent.getsockname()[1]}")
+        with subprocess.Popen(helpers.command("console"), env=environment) as console, silent.accept()[0]:
+            console.terminate()
+            assert console.wait(HANG_S) == -signal.SIGTERM

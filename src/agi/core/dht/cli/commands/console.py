@@ -55,14 +55,14 @@ async def _serve(port: int) -> None:
     from agi.core.dht.node.http.server import Answer, HttpServer, PageRequest, Pages
     from agi.core.dht.runtime.clock import SystemClock
 
-    ended = asyncio.Event()
-    for number in (signal.SIGINT, signal.SIGTERM):
-        system.on_signal(asyncio.get_running_loop(), number, ended.set)
     secret = secrets.token_urlsafe(16)
     connect, timeout, _ = connection_options()
     async with DHTClient(timeout=timeout) as client:
         known = addresses(connect)
         await client.connect(known, timeout=find_timeout_s(timeout, len(known)))
+        ended = asyncio.Event()
+        for number in (signal.SIGINT, signal.SIGTERM):
+            system.on_signal(asyncio.get_running_loop(), number, ended.set)
         page = Console(ClientBackend(client), SystemClock())
 
         async def answer(handler: Pages, request: PageRequest) -> Answer | None:
