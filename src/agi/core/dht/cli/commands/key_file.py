@@ -25,7 +25,7 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
 
     A running node reloads a changed file within 10 seconds, after which `agi-dht status --json` shows the new key under
     "sealed". Drop the old keys only once every node that uses the file shows the new one. A stopped node still needs
-    them.
+    them. So do earlier snapshots, so copy the file before --drop-old.
 
     --json prints {"file", "keys": [key ids; the first one encrypts]}.
 

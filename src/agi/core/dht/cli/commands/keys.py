@@ -133,7 +133,7 @@ def put(
     The value comes from VALUE, --file or stdin, and is stored byte for byte. If VALUE or FILE is -, stdin is read.
 
     A value over 8 MiB is streamed in chunks, and atomically replaces the old value once it is fully stored. With
-    --keep-ttl, the whole value is held in memory.
+    --keep-ttl, or a condition at --consistency ALL, the whole value is held in memory.
 
     With --if-version, --if-absent, --fence or --keep-ttl, the write goes through consensus, on at least a majority.
     Exit code 27: the condition failed, and the error gives the key's current version. Exit code 28: a later holder of
@@ -417,7 +417,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
     lock has used it. In both cases nothing was changed.
 
     --prefix also deletes the older turns of conversations and the chunks of large values. The printed count excludes
-    such parts.
+    such parts. --large stops at the first key that cannot be deleted.
 
     --json prints {"existed": {key: whether it had a value}}, or on a conflict {"key", "conflict": true, "version"}.
     With --prefix it prints {"deleted": number}.
