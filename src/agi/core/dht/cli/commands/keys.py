@@ -81,7 +81,8 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
         out = None
     encode_key(key)
     parsed_fence = _fence(fence)
-    _warn_if_consistency_all_ignored(fence is not None)
+    if fence is not None and _level_if_all():  # Consensus satisfies all other levels.
+        options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
     with connected() as client:
         if output.as_json() or (out is None and sys.stdout.isatty()):
             entry = client.get_entry(key, fence=parsed_fence)
@@ -199,12 +200,6 @@ def _store(
 def _level_if_all() -> str | None:
     """Returns the level for a conditional write, which takes none from its client's defaults."""
     return "ALL" if (connection_options().consistency or "").upper() == "ALL" else None
-
-
-def _warn_if_consistency_all_ignored(uses_consensus: bool) -> None:
-    """Warns that `--consistency ALL` has no effect on a fenced read. Consensus satisfies all other levels."""
-    if uses_consensus and _level_if_all():
-        options.warn_unused("--consistency", when="on a request that uses consensus, which waits for a majority")
 
 
 def _check_ttl(ttl: float | None, keep_ttl: bool) -> None:
@@ -436,7 +431,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
         encode_key(prefix)
         with connected(create=True) as client:
             count = client.delete_prefix(prefix)
-        output.document({"deleted": count}) if output.as_json() else output.line(f"deleted {output.keys_text(count)}")
+        output.result({"deleted": count}, f"deleted {output.keys_text(count)}")
         return
     if not keys:
         raise click.BadParameter("either KEY or --prefix is required")
