@@ -16,11 +16,12 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from waiting import HANG_S, blocking_until
+from waiting import HANG_S, NEVER_S, blocking_until
 
 from agi.core.dht import AccessDenied, ConnectFailed, IdentityRefused
 from agi.core.dht.cli import subprocesses
 from agi.core.dht.errors import FolderMismatch
+from agi.core.dht.launch.messages import MEMBER
 
 pytestmark = pytest.mark.linux
 
@@ -390,3 +391,20 @@ def test_reusing_a_cluster_warns_of_variables_that_it_lacks(helpers: Any, tmp_pa
         notes = first.communicate(timeout=WAIT_S)[1]
     assert first.returncode == 0 and "reusing" in notes
     assert re.findall(r"(\S+) has no effect", notes) == ["DHT_STORAGE_WAL_SYNC"]
+@pytest.mark.parametrize(("program", "code"), [((), 0), (("sleep", f"{NEVER_S:.0f}"), 128 + signal.SIGTERM)])
+def test_a_launch_ends_with_its_slurm_job(helpers: Any, tmp_path: Path, program: tuple[str, ...], code: int) -> None:
+    """Under `salloc`, Slurm signals only the nodes, because the launcher is outside the job."""
+    srun = f'[ "$1" = --help ] && exit; echo $$ > pid; SLURM_PROCID=0 SLURM_LOCALID=0 exec {shlex.join(MEMBER)}'
+    for name, script in {"srun": srun, "scontrol": "", "squeue": "echo 7 COMPLETING"}.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o700)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "SLURM_JOB_ID": "7"}
+    with start(helpers, tmp_path, "--open", *program, **variables) as launched:
+        try:
+            assert launched.stderr is not None and "1 node serves in Slurm job 7" in launched.stderr.readline()
+            os.killpg(step := int((tmp_path / "pid").read_text()), signal.SIGTERM)
+            assert launched.wait(HANG_S) == code
+        finally:
+            launched.terminate()
+    with pytest.raises(ProcessLookupError):
+        os.killpg(step, 0)

@@ -6,20 +6,22 @@ import asyncio
 import os
 import select
 import time
+from pathlib import Path
 from unittest import mock
 
 import pytest
-from waiting import HANG_S, NEVER_S
+from waiting import HANG_S, NEVER_S, blocking_until
 
 from agi.core.dht.errors import ConfigError, DHTError, NotReady
 from agi.core.dht.launch import member, nodes
 from agi.core.dht.launch.hosts import LaunchPlan
-from agi.core.dht.launch.messages import LaunchCommand, MemberPlace, NodeFailed, Seat
+from agi.core.dht.launch.messages import TERMINATED, LaunchCommand, MemberPlace, NodeFailed, Seat
 from agi.core.dht.launch.nodes import LaunchedNodes
 
 pytestmark = pytest.mark.real_time
 FAILED = """echo '{"type":"failed","rank":1,"host":"n1","code":%d}'"""
 PLACE = """echo '{"type":"place","rank":%d,"host":"n%d","address":"%s"}'"""
+SIGNALLED = f"echo '{TERMINATED.decode()}'"
 STAY = "; read members; read end"
 
 
@@ -108,3 +110,30 @@ def test_a_hung_login_is_killed_with_its_children(interrupted: bool, monkeypatch
             members.end()
         assert members._starters[0].wait(HANG_S) < 0
         assert select.select([pipe], [], [], HANG_S)[0] and pipe.read() == b""
+
+
+@pytest.fixture
+def jobs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Puts the test into Slurm job 7. A fake `squeue` prints the returned file, and then creates `jobs.asked`."""
+    (tmp_path / "squeue").write_text(f"#!/bin/sh\ncd '{tmp_path}'; cat jobs; touch jobs.asked\n")
+    (tmp_path / "squeue").chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    for name in ("SIGNAL_WAIT_S", "ASK_AGAIN_S"):
+        monkeypatch.setattr(nodes, name, 0)
+    return tmp_path / "jobs"
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("7 RUNNING", "7 COMPLETING"), ("17 TIMEOUT\n7 RUNNING", "7 TIMEOUT"), ("", "7 CANCELLED")]
+)
+def test_signalled_nodes_stop_only_once_their_slurm_job_ends(jobs: Path, before: str, after: str) -> None:
+    jobs.write_text(before)
+    with start(f"{SIGNALLED}; read end; exit 0") as members:
+        members.members = [MemberPlace(0, "n0", "127.0.0.1:1")]
+        blocking_until(lambda: members.has_job_ended() or jobs.with_suffix(".asked").exists())
+        assert not members.has_job_ended()
+        jobs.write_text(after)
+        asyncio.run(asyncio.wait_for(members.ended(), HANG_S))
+        assert members.has_job_ended()
+    assert members._starters[0].returncode == 0
