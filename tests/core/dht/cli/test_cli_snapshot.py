@@ -11,6 +11,7 @@ import os
 import random
 import shutil
 import time
+from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
@@ -876,3 +877,32 @@ async def test_dump_and_load_keep_ttls_although_versions_are_ahead(tmp_path, nod
                 evidence.append(f"{key}: expiry {expires_ms:+} ms, version {version_ms:+} ms, stamped by {writer}")
     ttls = {row["key"]: row["ttl_seconds"] for row in msgspec.json.Decoder().decode_lines(dump.read_bytes())}
     assert ttls == pytest.approx({"before": 550, "loaded": 550}, abs=60), "; ".join(evidence)
+
+
+@contextlib.contextmanager
+def staying_writable(folder: Path, mode: int) -> Iterator[None]:
+    """Checks that the block leaves only files that the directory's owner can write, and its group if `mode` lets it.
+    If the tests run as root, they are another user and group."""
+    if os.geteuid() == 0:
+        for path in (folder, *folder.iterdir()):
+            os.chown(path, 12345, 54321)
+    for path in folder.iterdir():
+        path.chmod(mode & 0o660)
+    folder.chmod(mode)
+    before, umask = folder.stat(), os.umask(0o077)
+    try:
+        yield
+    finally:
+        os.umask(umask)
+    assert (folder / "CURRENT").exists() and folder.stat().st_mode == before.st_mode
+    for path in (folder, *folder.rglob("*")):
+        found = path.stat()
+        assert (found.st_uid, found.st_gid, found.st_mode & 0o666) == (before.st_uid, before.st_gid, mode & 0o660), path
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("mode", [0o700, 0o770, 0o2770], ids=oct)
+async def test_a_restored_store_is_writable_by_the_users_of_its_directory(tmp_path, backup, command, mode):
+    (state := tmp_path / "state").mkdir()
+    with staying_writable(state, mode):
+        assert (await command("restore", backup, "--into", state)).code == 0
