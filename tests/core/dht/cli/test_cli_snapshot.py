@@ -906,3 +906,13 @@ async def test_a_restored_store_is_writable_by_the_users_of_its_directory(tmp_pa
     (state := tmp_path / "state").mkdir()
     with staying_writable(state, mode):
         assert (await command("restore", backup, "--into", state)).code == 0
+
+
+@pytest.mark.posix
+@pytest.mark.parametrize("mode", [0o700, 0o770], ids=oct)
+async def test_a_prepared_copy_is_writable_by_the_users_of_its_directory(tmp_path, nodes_on_disk, command, mode):
+    async with nodes_on_disk(1) as cluster:
+        taken = await (await cluster.client()).snapshot()
+    copy = shutil.copytree(taken["folders"]["n0"], tmp_path / "copy")
+    with staying_writable(copy, mode):
+        assert (await command("restore-folder", copy)).code == 0

@@ -42,6 +42,7 @@ def restore_folder(folder: Path) -> None:
 
         agi-dht serve --node-id n2 --path /new --peers new0:7000 --replace n2
     """
+    from agi.core.dht.local_mode.sharing import share_store_files
     from agi.core.dht.replica.identity import NO_CLUSTER_DATA, Ledger
     from agi.core.dht.ring import token_bytes
     from agi.core.dht.ring.topology import Topology
@@ -67,6 +68,7 @@ def restore_folder(folder: Path) -> None:
             return await Ledger(store).restore(random.Random(secrets.randbits(64)))
         finally:
             await store.close()
+            share_store_files(str(folder))
 
     name, topology = asyncio.run(restore())
     members = [member.node_id for member in topology.members]
