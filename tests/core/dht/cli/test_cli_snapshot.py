@@ -362,8 +362,9 @@ async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_
         await cluster.down(1)
         run = await command("snapshot", "--list", on=cluster)
         assert run.code == errors.BatchError.exit_code and "on n1 are not listed" in run.err
-        run = await command("snapshot", "--delete", listed[1]["name"], on=cluster)
-        assert run.code == errors.BatchError.exit_code and "n1 may still have the snapshot" in run.err
+        for _ in range(2):  # The second time, only the node that is down has it.
+            run = await command("snapshot", "--delete", listed[1]["name"], on=cluster)
+            assert run.code == errors.BatchError.exit_code and "n1 may still have the snapshot" in run.err
         with pytest.raises(errors.Unavailable, match="majority of every replica set: n1"):
             await client.snapshot()
     assert (await command("verify-backup", tmp_path / "b", "--json")).json == {"snapshots": names[1:], "records": 300}

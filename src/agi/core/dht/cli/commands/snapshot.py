@@ -175,6 +175,8 @@ def _delete(name: str, to: Path | None) -> None:
         with connected() as client:
             run, core = runner_of(client), core_of(unwrap(client))
             infos, errors = run(snapshots.list_snapshots(core))
+            if all(info.name != name for info in infos):
+                _check_deleted(errors)
             info = snapshots.named(infos, name)
             run(snapshots.delete_snapshot(core, info))
             errors = {node: error for node, error in errors.items() if node not in info.nodes}
@@ -184,6 +186,10 @@ def _delete(name: str, to: Path | None) -> None:
         with contextlib.closing(BackupDirectory(to).open(write=True)) as backup:
             backup.delete([name])
     output.result({"deleted": [name]}, f"deleted {name}")
+    _check_deleted(errors)
+
+
+def _check_deleted(errors: dict[str, DHTError]) -> None:
     for node, error in sorted(errors.items()):
         output.note(f"error: {node} may still have the snapshot, so delete it again later: {error}")
     if errors:
