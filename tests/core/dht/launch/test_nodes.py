@@ -137,3 +137,11 @@ def test_signalled_nodes_stop_only_once_their_slurm_job_ends(jobs: Path, before:
         asyncio.run(asyncio.wait_for(members.ended(), HANG_S))
         assert members.has_job_ended()
     assert members._starters[0].returncode == 0
+
+
+def test_a_slurm_job_that_ends_while_the_nodes_start_is_noticed(jobs: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    jobs.write_text("7 COMPLETING")
+    monkeypatch.setattr(nodes, "wait_ready", mock.AsyncMock())
+    with start(f"{SIGNALLED}; {PLACE % (0, 0, '127.0.0.1:1')}{STAY}") as members:
+        asyncio.run(members.form(HANG_S))
+        assert members.has_job_ended()

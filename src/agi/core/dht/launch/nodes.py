@@ -245,7 +245,9 @@ class LaunchedNodes:
             try:
                 message = json_decoder(MemberPlace | NodeFailed)(line)
             except msgspec.MsgspecError:  # A node's startup message, or output from a site's prolog scripts.
-                if line.strip() and not line.startswith(b"{"):
+                if line.strip() == TERMINATED:
+                    self._ask_at = time.monotonic()
+                elif line.strip() and not line.startswith(b"{"):
                     sys.stderr.write(line.decode(errors="replace"))
                 continue
             if isinstance(message, MemberPlace):
