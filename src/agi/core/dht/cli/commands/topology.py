@@ -47,7 +47,7 @@ def topology(context: click.Context) -> None:
     with connected() as client:
         found, history = client.topology(), client.history()
     reachable = [member["address"] for member in found["members"] if member["reachable"]]
-    history = histories(reachable, request_timeout_s() or FIND_TIMEOUT_S) or history
+    history = histories(reachable, request_timeout_s() or FIND_TIMEOUT_S, history)
     voters = set(found["voters"])
     members: list[dict[str, Any]] = [
         {name: member[name] for name in ("node_id", "address", "state", "status")}
