@@ -25,9 +25,9 @@ if TYPE_CHECKING:
 
 POLL_S = 0.2
 PROGRESS_S = 2.0
+"""The minimum interval between progress lines."""
 QUIET_S = 10.0
 """`wait-healthy` prints no progress for this long, since most waits are over by then."""
-"""The minimum interval between progress lines."""
 
 node_argument = argument("node", help="Node id, as `status` shows it, or address.")
 force_option = click.option("--force", is_flag=True, help="Proceed even if fewer nodes than replicas remain.")

@@ -72,10 +72,8 @@ def restore_folder(folder: Path) -> None:
 
     name, topology = asyncio.run(restore())
     members = [member.node_id for member in topology.members]
-    if output.as_json():
-        output.document({"folder": str(folder), "node_id": name, "nodes": members})
-    else:
-        output.line(
-            f"{folder} is ready: start it with --node-id {name}. The new cluster needs all of {', '.join(members)}. "
-            "If a copy is lost, start that node on an empty directory with --replace and its own id"
-        )
+    output.result(
+        {"folder": str(folder), "node_id": name, "nodes": members},
+        f"{folder} is ready: start it with --node-id {name}. The new cluster needs all of {', '.join(members)}. "
+        "If a copy is lost, start that node on an empty directory with --replace and its own id",
+    )

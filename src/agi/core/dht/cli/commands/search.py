@@ -254,10 +254,7 @@ def _drop(client: SyncDHTClient, collection: str) -> None:
 
 
 def _number(name: str, number: int) -> None:
-    if output.as_json():
-        output.document({name: number})
-    else:
-        output.row(str(number))
+    output.result({name: number}, str(number))
 
 
 def _show(item: CollectionItem, score: float | None) -> None:
