@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import weakref
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from cluster import Cluster
@@ -12,6 +14,8 @@ from waiting import until
 
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import Overloaded
+from agi.core.dht.node.lifecycle import process
+from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.runtime import memory_limit
 from agi.core.dht.runtime.memory_limit import (
     MIB,
@@ -102,3 +106,23 @@ async def test_a_refused_request_is_freed_immediately() -> None:
         finally:
             gc.enable()
         coordinator.release(0.0, cost, 1)
+
+
+@pytest.mark.parametrize(("mib", "files", "links"), [(64, 8192, 512), (160, 8192, 1024), (8192, 4096, 2048)])
+async def test_memory_and_open_files_limit_the_links_of_a_node(
+    monkeypatch: pytest.MonkeyPatch, mib: int, files: int, links: int
+) -> None:
+    allow(monkeypatch, mib)
+    monkeypatch.setattr(process, "files_allowed", lambda: files)
+    config = load_config(None, {}, {"storage.backend": "memory"})
+    startup = process._Startup(config, mock.Mock(), None, contextlib.ExitStack())  # It binds no port until it runs.
+    budget = startup._create_node("n0", config.advertised_address(), startup._create_store()).descriptors
+    link, hello = mock.Mock(), Hello(1, "client", "c")
+    for _ in range(links):
+        budget.check_link("n0", hello, 0)
+        budget.add_link(link, hello)
+    with pytest.raises(Overloaded, match=f"limit of {links} links.*memory limit"):
+        budget.check_link("n0", hello, 0)
+    budget.check_link("n0", Hello(1, "node", "n1"), 0)  # Peers have a reserve.
+    budget.release_link(link)
+    budget.check_link("n0", hello, 0)

@@ -1,0 +1,41 @@
+"""How the Linux services interpret what the kernel reports."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from agi.core.dht import system
+
+pytestmark = pytest.mark.linux
+
+
+@pytest.mark.parametrize(("kind", "other"), [("9p", "ext4"), ("nfs4", "xfs"), ("lustre", "tmpfs"), ("btrfs", "9p")])
+@pytest.mark.parametrize(
+    "mounts",
+    [
+        pytest.param(["{device} / /elsewhere rw - {kind}", "0:0 / {path} rw - {other}"], id="device"),
+        pytest.param(["0:0 / {path} rw shared:1 master:2 - {kind}", "0:0 / / rw - {other}"], id="longest path"),
+        pytest.param(["0:0 / {path} rw - {other}", "0:0 / {path} rw - {kind}"], id="last mount"),
+        pytest.param(["0:0 / / rw - {kind}", "0:0 / {path.parent}/my rw - {other}"], id="whole names"),
+    ],
+)
+def test_file_system_type_comes_from_the_mount_table(tmp_path: Path, mounts: list[str], kind: str, other: str) -> None:
+    """On 9p, statfs(2) reports the server's type, so a shared directory would pass for a local one."""
+    (directory := tmp_path / "my data").mkdir()
+    number, path = directory.stat().st_dev, Path(str(directory).replace(" ", r"\040"))
+    device = f"{os.major(number)}:{os.minor(number)}"
+    table = "".join(f"2 1 {mount} source rw\n" for mount in mounts)
+    files = {Path("/proc/self/mountinfo"): table.format(device=device, path=path, kind=kind, other=other).encode()}
+    with mock.patch.object(Path, "read_bytes", lambda file: files[file]):
+        scope = system.lock_scope(directory)
+    assert scope == ("local" if kind == "btrfs" else f"{system.boot_id()} {number}")
+
+
+@pytest.mark.parametrize("error", [FileNotFoundError, PermissionError])
+def test_no_directory_is_local_if_the_mount_table_is_hidden(tmp_path: Path, error: type[OSError]) -> None:
+    with mock.patch.object(Path, "read_bytes", side_effect=error):
+        assert system.lock_scope(tmp_path) != "local"
