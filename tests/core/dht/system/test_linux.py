@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import struct
 from pathlib import Path
 from unittest import mock
 
@@ -39,3 +40,11 @@ def test_file_system_type_comes_from_the_mount_table(tmp_path: Path, mounts: lis
 def test_no_directory_is_local_if_the_mount_table_is_hidden(tmp_path: Path, error: type[OSError]) -> None:
     with mock.patch.object(Path, "read_bytes", side_effect=error):
         assert system.lock_scope(tmp_path) != "local"
+
+
+@pytest.mark.parametrize("user", [1000, 2**31, 2**32 - 2])
+def test_a_peer_is_recognised_with_any_user_id(user: int) -> None:
+    sock = mock.Mock(getsockopt=lambda *_: struct.pack("iII", 1, user, user))
+    for own in (user, user - 1):
+        with mock.patch.object(os, "getuid", return_value=own):
+            assert system.is_own_user(sock) == (own == user)
