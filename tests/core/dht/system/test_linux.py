@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import struct
 from pathlib import Path
 from unittest import mock
@@ -48,3 +49,14 @@ def test_a_peer_is_recognised_with_any_user_id(user: int) -> None:
     for own in (user, user - 1):
         with mock.patch.object(os, "getuid", return_value=own):
             assert system.is_own_user(sock) == (own == user)
+
+
+@pytest.mark.parametrize("backlog", [0, 8])
+def test_a_live_socket_is_not_replaced_even_if_its_backlog_is_full(tmp_path: Path, backlog: int) -> None:
+    with system.short_path(str(tmp_path / "s")) as path:
+        with system.bind_local(Path(path)) as first, socket.socket(socket.AF_UNIX) as waiting:
+            first.listen(backlog)
+            waiting.connect(path)
+            with pytest.raises(OSError, match="another process listens there"):
+                system.bind_local(Path(path)).close()
+        system.bind_local(Path(path)).close()

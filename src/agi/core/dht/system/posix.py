@@ -532,7 +532,8 @@ def bind_local(path: Path) -> socket.socket:
         with socket.socket(socket.AF_UNIX) as probe:
             probe.settimeout(0.2)
             try:
-                probe.connect(str(path))
+                with contextlib.suppress(BlockingIOError):  # The backlog is full, so the process is alive.
+                    probe.connect(str(path))
             except OSError:
                 path.unlink()
             else:
