@@ -233,7 +233,6 @@ def calls(world, monkeypatch):
     spy("server", "Supervisor", returning(mock.Mock(run=mock.AsyncMock(return_value=0))))
     for name in ("configure", "log_level", "faulthandler", "keep_freed_memory", "return_freed_memory_if_short"):
         monkeypatch.setattr(f"agi.core.dht.server.{name}", mock.Mock())
-    spy("server", "share_among", returning(None))
     spy("cli.commands.bench", "LocalCluster", returning(contextlib.nullcontext(world.client)))
     monkeypatch.setattr(world.client, "addresses", [world.names["address"]], raising=False)
     spy("cli.commands.bench", "DHTClient")

@@ -16,10 +16,12 @@ import pytest
 from effects import effect_of
 from end_to_end.process_harness import WAIT_S, environment
 
+from agi.core.dht import server
 from agi.core.dht.client import DHTClient
 from agi.core.dht.config import Config, load_config
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.node.lifecycle.per_host import Supervisor, check_per_host, config_of
+from agi.core.dht.runtime import entry_point
 
 
 def configured(**settings: object) -> Config:
@@ -124,3 +126,16 @@ async def test_one_command_runs_restarts_and_stops_the_nodes_of_a_host(tmp_path:
             process.terminate()
             code = await asyncio.wait_for(process.wait(), WAIT_S)
     assert code == 0 and (tmp_path / "n-1" / "CURRENT").exists()
+
+
+@pytest.mark.real_time
+@pytest.mark.posix
+def test_limits_that_are_set_on_import_use_the_share_of_one_node(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    program = "from agi.core.dht.transport.base import SEND_BUFFER_BYTES_MAX as most; print(most >> 20, end='')"
+    monkeypatch.setenv("SLURM_MEM_PER_NODE", "448")
+    monkeypatch.setattr(server, "configure", lambda *_: None)
+    monkeypatch.setattr(server, "_node_command", lambda *_: [sys.executable, "-c", program])
+    assert entry_point.run(server.serve, ["--per-host=2", "--storage=memory"], name="serve") == 0
+    assert capfd.readouterr().out == "8" * 2

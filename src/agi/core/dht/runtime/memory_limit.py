@@ -35,19 +35,10 @@ JOB_MEMORY = {
 """Maps each Slurm memory variable (in MiB) to the variable that holds its per-host multiplier."""
 JOB_VARIABLES = frozenset([*JOB_MEMORY, *filter(None, JOB_MEMORY.values())])
 NODES_ON_HOST_VARIABLE = "AGI_DHT_NODES_ON_HOST"
-"""The environment variable in which `agi-dht launch` tells a node how many nodes share its memory limit."""
+"""The environment variable in which its launcher or supervisor tells a node how many nodes share its memory limit."""
 
 _aside_bytes = 0
 """The shared memory reserved by this process. Cgroups charge it to the process."""
-_processes = 1
-"""The number of nodes that share the memory limit."""
-
-
-def share_among(processes: int) -> None:
-    """Limits this process to an equal share of the memory, because that many nodes run under the same limit."""
-    global _processes
-    _processes = processes
-    _allowed_bytes.cache_clear()
 
 
 def shareable_bytes() -> int:
@@ -97,7 +88,7 @@ def has_room(size: int) -> bool:
 @cache
 def _allowed_bytes() -> int:
     launched = os.environ.get(NODES_ON_HOST_VARIABLE, "")
-    share = memory_bytes() // max(_processes, int(launched) if launched.isdecimal() else 1)
+    share = memory_bytes() // max(1, int(launched) if launched.isdecimal() else 1)
     mapped = system.address_space_limit()  # Unlike the other limits, it applies to each process.
     return share if mapped is None else min(share, max(mapped - UNTOUCHED_BYTES, mapped * 2 // 3))
 
