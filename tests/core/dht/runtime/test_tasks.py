@@ -87,3 +87,14 @@ async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest
     await tasks.cancel_all([running])
     assert ended.is_set() and running.cancelled()
     assert await tasks.in_thread(lambda: 7) == 7
+
+
+@pytest.mark.parametrize("helper", ["all_of", "first_of"])
+@pytest.mark.parametrize("cleanup_s", [0.1, 3.0])
+async def test_no_child_outlives_a_parent_that_is_cancelled_repeatedly(helper: str, cleanup_s: float) -> None:
+    before = asyncio.all_tasks()
+    child = tasks.run_with_graceful_stop(asyncio.sleep(60), lambda: None, cleanup_s)
+    parent = asyncio.create_task(tasks.all_of([child]) if helper == "all_of" else tasks.first_of(child))
+    await asyncio.sleep(0.01)
+    await tasks.cancel_all([parent])
+    assert parent.cancelled() and asyncio.all_tasks() == before

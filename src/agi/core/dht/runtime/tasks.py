@@ -53,6 +53,17 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
                 task.exception()  # Mark it as retrieved; the task's owner handles the error.
 
 
+async def _cancel_children(tasks: list[asyncio.Task[Any]]) -> None:
+    """Like `cancel_all`, but keeps waiting if the caller is cancelled, because the tasks may use its resources."""
+    try:
+        await cancel_all(tasks)
+    except asyncio.CancelledError:
+        while not all(task.done() for task in tasks):
+            with contextlib.suppress(asyncio.CancelledError):
+                await cancel_all(tasks)
+        raise
+
+
 async def in_thread(work: Callable[[], T]) -> T:
     """Runs blocking work in a thread. If cancelled, waits for the work to finish, so that the caller can safely release
     the resources that it uses."""
@@ -91,7 +102,7 @@ async def first_of(*work: Coroutine[Any, Any, object]) -> None:
         await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         next(task for task in tasks if task.done()).result()
     finally:
-        await cancel_all(tasks)
+        await _cancel_children(tasks)
 
 
 async def run_with_graceful_stop(work: Coroutine[Any, Any, None], stop: Callable[[], object], grace_s: float) -> None:
@@ -105,7 +116,7 @@ async def run_with_graceful_stop(work: Coroutine[Any, Any, None], stop: Callable
         while not task.done() and loop.time() < until:
             with contextlib.suppress(asyncio.CancelledError):  # `cancel_all` cancels repeatedly.
                 await asyncio.wait([task], timeout=until - loop.time())
-        await cancel_all([task])
+        await _cancel_children([task])
         raise
     task.result()
 
@@ -124,4 +135,4 @@ async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
                 raise error
         return [task.result() for task in tasks]
     finally:
-        await cancel_all(tasks)
+        await _cancel_children(tasks)
