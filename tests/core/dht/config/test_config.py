@@ -326,6 +326,7 @@ def test_empty_file_gives_the_defaults(tmp_path: Path, text: str) -> None:
             "4: dht.cluster.bootstrap_nodes: each item must be an address",
         ),
         ("dht:\n  network:\n    port: 'x\n", ": not valid YAML: "),
+        ("dht:\n  shared:\n    prefixes:\n      - plan:\n", "or prefix; quote it"),
         ("dht: {}\n---\ndht: {}\n", "2: not valid YAML: but found another document"),
         ("dht: \x01\n", ": not valid YAML: "),
     ],

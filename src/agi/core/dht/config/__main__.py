@@ -29,8 +29,8 @@ A node takes each setting from the first of these sources that has it:
 4. the default
 
 `agi-dht config show --config FILE` prints every setting with its value and source. An unknown key, variable or value is
-an error, and so is a key that is given twice. The error names the file and line, or the variable, and suggests the
-closest valid key.
+an error, and so is a key that the file gives twice. The error names the file and line, or the variable, and suggests
+the closest valid key.
 
 ## Environment variables
 

@@ -56,7 +56,7 @@ class DescriptorBudget:
     def admit_grpc(self, peer: str) -> bool:
         """Takes the descriptors for a gRPC connection, or logs its refusal and returns False."""
         if self.used + DESCRIPTORS_PER_GRPC_CONNECTION > self.most * GRPC_BUDGET_FRACTION:
-            reason = f"connections use nearly all of their {self.most} file descriptors: raise the limit on open files"
+            reason = f"connections use nearly all {self.most} file descriptors: raise the limit on open files or memory"
             self._refusals.add("link_refused", reason, peer=peer)
             return False
         self.used += DESCRIPTORS_PER_GRPC_CONNECTION
