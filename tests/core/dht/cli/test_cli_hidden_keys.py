@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from pathlib import Path
 from typing import Any
 
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from repair.test_damage import SETTINGS, VALUE, damage
+from repair.test_damage import SETTINGS, VALUE, damage, on_disk
 from waiting import until
 
 from agi.core.dht.errors import AccessDenied, DHTError
+from agi.core.dht.node.http.console import Console
+from agi.core.dht.node.http.console_source import NodeSource
+from agi.core.dht.node.http.server import PageRequest
+from agi.core.dht.protocol.formats import record
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from agi.core.dht.protocol.wire.messages import REPAIR
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 from agi.core.dht.storage.base import WalSync
@@ -52,3 +58,22 @@ async def test_status_shows_no_key_that_its_reader_may_not_list(
         for command in ("status", "status --json", "top --once --json"):
             shown = await run(command)
             assert "has damaged data" in shown.text and "secret" not in shown.text + shown.err, command
+
+
+@pytest.mark.real_time
+async def test_statistics_hide_the_key_that_blocks_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.repair.reclaim.leader.REPORT_FAILURES_AFTER_S", 0)
+    async with on_disk(tmp_path, 2, factor=2) as cluster:
+        client, node = await cluster.client(), cluster.node(0)
+        await client.put("secret", VALUE, consistency="ALL")
+        await client.delete("garbage", consistency="ALL")
+        newer = record.pack(b"secret", VALUE[::-1], record.hlc_of(cluster.held("secret")[0]) + 1, 7)
+        await node.replica.merge(REPAIR, [b"secret"], [newer])
+        damage(tmp_path / "n0", newer, 5000)
+        await asyncio.sleep(0.1)  # A round covers only earlier writes.
+        with contextlib.suppress(DHTError):
+            await node.reclaimer.leader.lead_round()
+        page = await Console(NodeSource(node), node.clock)(PageRequest("/console/state", "", {}, "127.0.0.1"))
+        assert page is not None
+        for shown in (page.body, await node.queries.answer("stats", b"")):
+            assert b"fails its checksum" in shown and b"secret" not in shown

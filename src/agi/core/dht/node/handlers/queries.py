@@ -395,7 +395,7 @@ class Queries:
             "keys": stats.records,
             "keys_exact": stats.exact,
             "bytes": stats.bytes,
-            **self._stats.now(),
+            **_without_keys(self._stats.now()),  # The console shows these to remote browsers too.
         }
 
     async def locate(self, key: bytes) -> KeyLocation:
