@@ -12,7 +12,7 @@ from agi.core.dht.coordinator.coordinator import replied
 from agi.core.dht.errors import DHTError
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.node.queue_store import NodeQueueStore
-from agi.core.dht.protocol.access import EVERY, Principal
+from agi.core.dht.protocol.access import EVERY, Principal, before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, refused
 from agi.core.dht.protocol.registers.consensus import QUEUE
 from agi.core.dht.protocol.wire.messages import Op, Query, QueryReply, Scan, ScanReply, Update
@@ -117,6 +117,7 @@ class NodeSource:
         return partial(watches.watch_manager.close, inbox)
 
     async def scan(self, request: Scan) -> ScanReply:
+        request.end = before_reserved(request.end)
         page: ScanReply = await replied(self._node.ready_coordinator().scan, request, "console")
         return page
 
