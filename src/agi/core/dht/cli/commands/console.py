@@ -106,6 +106,9 @@ class ClientBackend:
         """Does nothing. The console calls this to audit the keys that it shows, but the nodes already audit this
         client's reads."""
 
+    def audit_denial(self, peer: str, who: Principal, key: bytes) -> None:
+        """Does nothing, because only the nodes deny this client's reads."""
+
     def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
         watch_manager = core_of(self._client).live().watch_manager
         watch_manager.open(start, end, inbox, QUERY_TIMEOUT_S)

@@ -15,7 +15,7 @@ from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.access import EVERY, Principal, before_reserved
 from agi.core.dht.protocol.catalog import ALL, WRITES, refused
 from agi.core.dht.protocol.registers.consensus import QUEUE
-from agi.core.dht.protocol.wire.messages import Op, Query, QueryReply, Scan, ScanReply, Update
+from agi.core.dht.protocol.wire.messages import Get, Op, Query, QueryReply, Scan, ScanReply, Update
 from agi.core.dht.protocol.wire.search_messages import Nearest, NearestReply
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
@@ -49,6 +49,9 @@ class Source(Protocol):
 
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
         """Records a console read in the audit log. Raises StorageError if it cannot be logged."""
+
+    def audit_denial(self, peer: str, who: Principal, key: bytes) -> None:
+        """Counts and logs a read that the console has denied."""
 
     def follow(self, start: bytes, end: bytes, inbox: Inbox) -> Callable[[], None]:
         """Starts watching a key range and delivers its changes to `inbox`. Returns a function that stops the watch.
@@ -105,6 +108,9 @@ class NodeSource:
 
     def audit_read(self, peer: str, who: Principal | None, what: str, keys: Sequence[bytes]) -> None:
         self._audit(ALL, peer, who, what, [key.decode("utf-8", "backslashreplace") for key in keys])
+
+    def audit_denial(self, peer: str, who: Principal, key: bytes) -> None:
+        self._node.deny(peer, who, Get(0, 0, 0, [key]))
 
     def _audit(self, level: int, peer: str, who: Principal | None, what: str, texts: list[str]) -> None:
         auditor = self._node.auditor
