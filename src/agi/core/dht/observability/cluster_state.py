@@ -140,7 +140,7 @@ class ClusterState:
         return frozenset(name for name in serving if len(serving) == 1 or name in reached)
 
     def _count_failures_tolerated(self) -> int:
-        """Returns how many more nodes may fail before some key has no quorum. Unlike `_tolerated`, this allows for
+        """Returns how many more nodes may fail before some key has no quorum. Unlike `least_spare`, this allows for
         broken connections: a key has a quorum only if one of its replicas is connected to a majority of them."""
         up = self.serving()
         reach = {
@@ -343,13 +343,6 @@ def _copies(topology: Mapping[str, Any]) -> int:
     return min(int(topology["factor"]), len(members))
 
 
-def _tolerated(topology: Mapping[str, Any], up: frozenset[str]) -> int:
-    """Returns how many more nodes can fail before some key loses its quorum, given the nodes that are `up`. Negative if
-    a key already has."""
-    spare: int = least_spare(_quorum_ring(topology), up)
-    return spare
-
-
 def _quorum_ring(topology: Mapping[str, Any]) -> Ring | JointRing:
     """Returns the ring by which to check quorums. During a membership change it has both the old and the new replica
     sets, or only the new ones if nodes have been declared lost."""
@@ -469,7 +462,7 @@ def summarize_topology(topology: Mapping[str, Any], answers: Answers) -> dict[st
     failing = {name for name, answer in answers.items() if "error" in answer or not answer.get("serves", True)}
     if alive & failing and summary["failures_tolerated"] is not None:
         up = frozenset(alive - failing)
-        spare = _tolerated(topology, up)
+        spare = least_spare(_quorum_ring(topology), up)
         summary["failures_tolerated"] = min(summary["failures_tolerated"], max(0, spare))
         placed = Topology.from_reply(topology)
         if summary["host_failures_tolerated"]:
