@@ -321,7 +321,7 @@ class PutRequest(_message.Message):
     """This write's sequence number, starting at 1 and unique per client_id. A retry reuses it."""
     if_version: _builtins.int
     """Write only if the key has this version. Mutually exclusive with `if_absent`. With either, or with a fence,
-    `consistency` is ignored.
+    `consistency` matters only if it is ALL.
     """
     if_absent: _builtins.bool
     """Write only if the key holds no value."""
@@ -335,8 +335,8 @@ class PutRequest(_message.Message):
     the value then never expires.
     """
     idempotency_key: _builtins.str
-    """A random id of this write, such as a UUID, of up to 128 bytes. See "Retries" at the top. `consistency` is then
-    ignored, and `sequence` and `retry` must be unset.
+    """A random id of this write, such as a UUID, of up to 128 bytes. See "Retries" at the top. `consistency` then
+    matters only if it is ALL, and `sequence` and `retry` must be unset.
     """
     @_builtins.property
     def fence(self) -> Global___Fence:
