@@ -49,6 +49,7 @@ WAYS = """
                   superseded -> waiting: rewrite
     cut_off:      process_back -> cut_off: ask_again     coordinator_asked -> coordinated: await
                   maybe_done -> waiting: repeat          failed -> ended: end
+                  silent -> waiting: coordinate
 """
 """The transition table, written out independently so that a wrong entry is caught."""
 

@@ -16,7 +16,7 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import NotReady, OutcomeUnknown, Overloaded
 from agi.core.dht.protocol.registers.consensus import ADD, WINDOW
 from agi.core.dht.protocol.registers.lineage import Lineage
-from agi.core.dht.protocol.wire.messages import Delete, Message, Op, Put, PutReply, Update, UpdateReply
+from agi.core.dht.protocol.wire.messages import Delete, Hello, Message, Op, Put, PutReply, Update, UpdateReply
 from agi.core.dht.types import Consistency
 
 TIMEOUT_S = 8.0
@@ -152,4 +152,15 @@ async def test_an_increment_fails_over_from_a_host_that_drops_packets(is_reset: 
         cluster.rule(lambda src, dst, _: LOST if remote.node_id in (src, dst) else None)
         if is_reset:
             cluster.network.cut(remote.links[0])
+        assert await call == await client.incr("n", 0) == 1
+
+
+@pytest.mark.parametrize("handshake_s", [0.01, 0.4])
+@pytest.mark.parametrize("retry_count", [0, None])
+async def test_a_slow_reconnect_needs_no_retry(retry_count: int | None, handshake_s: float) -> None:
+    async with Cluster(3) as cluster:
+        client = await cluster.client(retry_count=retry_count)
+        call, remote, _ = await unanswered(cluster, client, lambda: asyncio.ensure_future(client.incr("n")))
+        cluster.rule(lambda src, dst, message: (handshake_s,) if isinstance(message, Hello) else None)
+        cluster.network.cut(remote.links[0])
         assert await call == await client.incr("n", 0) == 1
