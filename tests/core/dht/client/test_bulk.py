@@ -130,3 +130,14 @@ async def test_a_read_that_flow_control_splits_has_time_while_it_progresses(last
         await client.get("last")
         cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
         assert await client.get_many(keys) == dict.fromkeys(keys)
+
+
+@pytest.mark.parametrize("level", ["quorum", "all"])
+@pytest.mark.parametrize("last_read_bytes", [10, 4000])
+async def test_a_read_that_nodes_truncate_has_time_while_it_progresses(last_read_bytes: int, level: str) -> None:
+    async with Cluster(1) as cluster:
+        client, keys = await cluster.client(), KEYS[:BATCH_KEYS_MAX]
+        await client.put_many(dict.fromkeys(keys, bytes(30_000)) | {"last": bytes(last_read_bytes)})
+        await client.get("last")
+        cluster.rule(lambda src, dst, message: (0.04,) if isinstance(message, ReplicaRead | Get) else None)
+        assert all((await client.get_many(keys, consistency=level, timeout=0.2)).values())
