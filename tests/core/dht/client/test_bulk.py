@@ -141,3 +141,17 @@ async def test_a_read_that_nodes_truncate_has_time_while_it_progresses(last_read
         await client.get("last")
         cluster.rule(lambda src, dst, message: (0.04,) if isinstance(message, ReplicaRead | Get) else None)
         assert all((await client.get_many(keys, consistency=level, timeout=0.2)).values())
+
+
+@pytest.mark.parametrize("count", [10, 300])
+@pytest.mark.parametrize("call", ["get", "get_many"])
+async def test_a_long_read_starves_no_other(call: str, count: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("last", bytes(3_000_000))
+        await client.get("last")
+        cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
+        long = asyncio.create_task(client.get_many(KEYS[:count]))
+        await asyncio.sleep(0.2)
+        await (client.get("other") if call == "get" else client.get_many(["other"]))
+        assert len(await long) == count

@@ -90,10 +90,9 @@ class Pacing:
 
     def withdraw_late(self, now: float) -> list[Batch]:
         """Removes and returns the queued batches whose deadline has passed."""
-        over = [batch for batch in self._waiting if renew_deadline(batch) <= now]
-        if over:
-            self._waiting = deque(batch for batch in self._waiting if batch.deadline > now)
-        return over
+        waiting = sorted(self._waiting, key=renew_deadline)  # Those that get more time go last, or others would starve.
+        self._waiting = deque(batch for batch in waiting if batch.deadline > now)
+        return [batch for batch in waiting if batch.deadline <= now]
 
     def batches(self) -> list[Batch]:
         """Returns the read batches that flow control has queued and not yet sent."""
