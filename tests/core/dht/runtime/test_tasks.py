@@ -98,3 +98,22 @@ async def test_no_child_outlives_a_parent_that_is_cancelled_repeatedly(helper: s
     await asyncio.sleep(0.01)
     await tasks.cancel_all([parent])
     assert parent.cancelled() and asyncio.all_tasks() == before
+
+
+@pytest.mark.parametrize("cancellations", [1, 2, 20])
+async def test_further_cancellations_do_not_cut_a_childs_cleanup_short(cancellations: int) -> None:
+    cleaned = asyncio.Event()
+
+    async def child() -> None:
+        try:
+            await asyncio.sleep(60)
+        finally:
+            await asyncio.sleep(0.05)
+            cleaned.set()
+
+    parent = asyncio.create_task(tasks.all_of([child()]))
+    for _ in range(cancellations):
+        await asyncio.sleep(0.001)
+        parent.cancel()
+    await asyncio.sleep(0.1)
+    assert parent.cancelled() and cleaned.is_set()

@@ -53,12 +53,21 @@ async def cancel_all(tasks: Iterable[asyncio.Task[Any]]) -> None:
                 task.exception()  # Mark it as retrieved; the task's owner handles the error.
 
 
+async def _wait_despite_cancellation(tasks: list[asyncio.Task[Any]], timeout_s: float) -> None:
+    loop = asyncio.get_running_loop()
+    until = loop.time() + timeout_s
+    while not all(task.done() for task in tasks) and loop.time() < until:
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.wait(tasks, timeout=until - loop.time())
+
+
 async def _cancel_children(tasks: list[asyncio.Task[Any]]) -> None:
     """Like `cancel_all`, but keeps waiting if the caller is cancelled, because the tasks may use its resources."""
     try:
         await cancel_all(tasks)
     except asyncio.CancelledError:
         while not all(task.done() for task in tasks):
+            await _wait_despite_cancellation(tasks, CANCEL_INTERVAL_S)  # They may be cleaning up.
             with contextlib.suppress(asyncio.CancelledError):
                 await cancel_all(tasks)
         raise
@@ -107,15 +116,12 @@ async def first_of(*work: Coroutine[Any, Any, object]) -> None:
 
 async def run_with_graceful_stop(work: Coroutine[Any, Any, None], stop: Callable[[], object], grace_s: float) -> None:
     """Runs a coroutine. If cancelled, calls `stop` and gives the coroutine `grace_s` to end before it cancels it."""
-    task, loop = asyncio.ensure_future(work), asyncio.get_running_loop()
+    task = asyncio.ensure_future(work)
     try:
         await asyncio.wait([task])
     except asyncio.CancelledError:
         stop()
-        until = loop.time() + grace_s
-        while not task.done() and loop.time() < until:
-            with contextlib.suppress(asyncio.CancelledError):  # `cancel_all` cancels repeatedly.
-                await asyncio.wait([task], timeout=until - loop.time())
+        await _wait_despite_cancellation([task], grace_s)
         await _cancel_children([task])
         raise
     task.result()
