@@ -153,3 +153,16 @@ async def test_slow_cluster_discovery_does_not_count_as_a_stall() -> None:
         with pytest.raises((OutcomeUnknown, Unavailable)):
             await client.put("k", b"1", timeout=0.3)
         assert clock() - began < 0.5
+
+
+@pytest.mark.parametrize("stall_s", [0.5, 2.5])
+@pytest.mark.parametrize("call", ["get", "scan"])
+async def test_a_read_survives_a_blocked_event_loop(call: str, stall_s: float) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("k", b"1")
+        cluster.rule(lambda src, dst, message: (0.01,) if dst == "client" else None)
+        pending = asyncio.ensure_future(getattr(client, call)("k"))
+        await asyncio.sleep(0.005)
+        stand_still(stall_s)
+        assert await pending
