@@ -498,3 +498,12 @@ async def test_a_late_copy_does_not_hide_transaction_state(memory: Bench, order:
     for ms, flags in [(1, 0), (2, HELD)][::order]:
         memory.write((b"k", pack(b"k", b"", REGISTERED | ms << 16, 1, flags=flags)), mode=REPAIR)
     assert list(acceptor.unresolved) == [b"k"]
+
+
+@pytest.mark.parametrize("is_register", [False, True])
+async def test_a_version_far_ahead_does_not_move_the_clock(memory: Bench, is_register: bool) -> None:
+    memory.replica.token_of = lambda key: 0
+    register = b"k", register_of(b"k", ballot(NOW_MS, 1), State(1, b"1"))
+    memory.write(register if is_register else record(b"k", b"1", NOW_MS), mode=REPAIR)
+    memory.write(record(b"k", b"2", NOW_MS + 100 * SKEW_MS))
+    assert memory.replica.now_ms() == NOW_MS
