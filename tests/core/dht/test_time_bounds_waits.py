@@ -101,7 +101,7 @@ async def test_a_silent_grpc_stream_ends_after_a_minute() -> None:
             await streams.receive(caller, "data")
     async with takes(60):
         with pytest.raises(Unavailable, match="read nothing"):
-            await streams._send(caller, mock.Mock())
+            await streams._send(mock.Mock(context=caller), mock.Mock())
 
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost: n0\r\n\r\n"], ids=["sends nothing", "reads nothing"])

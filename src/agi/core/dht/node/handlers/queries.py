@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from inspect import isawaitable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 import structlog
@@ -395,7 +395,7 @@ class Queries:
             "keys": stats.records,
             "keys_exact": stats.exact,
             "bytes": stats.bytes,
-            **_without_keys(self._stats.now()),  # The console shows these to remote browsers too.
+            **cast(NodeStatistics, _without_keys(self._stats.now())),  # Remote browsers see these too.
         }
 
     async def locate(self, key: bytes) -> KeyLocation:
