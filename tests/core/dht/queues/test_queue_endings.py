@@ -307,6 +307,8 @@ def test_a_taken_job_that_no_transaction_can_complete_frees_its_place(ending: st
         await queue.set_limits(running=1)
         if then is not None:
             await getattr(job, then)()
+        if ending != "retried":
+            await queue.join(timeout=5)
         await queue.submit(b"next")
         bodies = []
         while each := await queue.take(timeout=60):

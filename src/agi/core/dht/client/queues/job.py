@@ -103,10 +103,10 @@ class Job(Unsendable):
             self._end_after_commit(tx, encoded)
 
     def _abandon(self) -> None:
-        """Hands back a submitted job from `take` that can no longer be completed. The next take removes it (J2)."""
+        """Removes a submitted job from `take` that can no longer be completed (J2)."""
         delivery, worker = self._delivery, self._delivery.worker
         if delivery.attempt and delivery.number in worker.manual and not delivery.finish_task and worker.check_lease():
-            delivery.abandoned, delivery.finish_task = True, worker.hand_back(delivery.number)
+            delivery.abandoned, delivery.finish_task = True, worker.finish(self._consumer.abandon(delivery))
 
     async def _end(self, result: Result) -> None:
         async def end() -> None:
