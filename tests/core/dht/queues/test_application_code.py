@@ -6,6 +6,7 @@ import asyncio
 import concurrent.futures
 import threading
 import warnings
+from unittest import mock
 
 import pytest
 from cluster import Cluster, ThreadedCluster
@@ -137,3 +138,11 @@ def test_a_result_that_a_codec_rejects_fails_its_job_without_a_retry(error: type
         assert (status.state, status.attempts) == ("failed", 1)
 
     run()
+
+
+@in_virtual_time()
+async def test_a_job_is_retried_if_its_codec_lacks_a_resource(cluster: Cluster) -> None:
+    codec = mock.Mock(encode=mock.Mock(side_effect=[OSError, MemoryError, b"result"]), decode=bytes)
+    handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
+    await queue.work(echo, idle=0)
+    assert await handle.result() == b"result"

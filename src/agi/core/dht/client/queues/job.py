@@ -220,5 +220,7 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Res
         return None
     try:
         return codecs.encode_result(value)
+    except (OSError, MemoryError):  # These say nothing about the value.
+        raise
     except Exception as error:  # noqa: BLE001  # A retry would repeat the job's effects, and fail in the same way.
         raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None
