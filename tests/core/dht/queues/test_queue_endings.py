@@ -318,3 +318,22 @@ def test_a_taken_job_that_no_transaction_can_complete_frees_its_place(ending: st
         await queue.join(timeout=0)
 
     run()
+
+
+@pytest.mark.parametrize("call", ["add", "submit"])
+def test_closing_a_client_during_a_take_uses_up_no_attempt(call: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        cluster.rule(lambda *_: (0.002,))
+        for step in range(14):
+            await getattr(queue, call)(b"job")
+            taking = asyncio.create_task((client := await cluster.client()).queue("jobs").take())
+            await asyncio.sleep(0.002 * step)
+            await client.close()
+            await asyncio.gather(taking, return_exceptions=True)
+            job = await queue.take(timeout=0)
+            assert job, step
+            await job.done()
+
+    run()
