@@ -17,7 +17,7 @@ from queue_crashes import in_virtual_time
 from queue_scenarios import run_all
 from test_queue_races import slowly
 
-from agi.core.dht import InvalidRequest, JobCancelled, JobLost, Transaction
+from agi.core.dht import ClientClosed, InvalidRequest, JobCancelled, JobLost, Transaction
 from agi.core.dht.protocol.registers.queues import head_of
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 
@@ -337,3 +337,18 @@ def test_closing_a_client_during_a_take_uses_up_no_attempt(call: str) -> None:
             await job.done()
 
     run()
+
+
+@in_virtual_time()
+async def test_closing_a_client_ends_the_jobs_that_it_requeues(cluster: Cluster) -> None:
+    queue = (client := await cluster.client()).queue("jobs", tries=1)
+    await queue.add_many([b"taken", b"running"])
+    await queue.submit(b"running")
+    job = await queue.take()
+    working = asyncio.create_task(queue.work(lambda _: asyncio.Event().wait(), concurrency=2))
+    await asyncio.sleep(1)
+    await client.close()
+    for call in (lambda: working, job.done, job.fail):
+        with pytest.raises(ClientClosed):
+            await call()
+    assert (await (await cluster.client()).queue("jobs").status()).waiting == 3

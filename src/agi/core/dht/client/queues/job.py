@@ -170,6 +170,7 @@ class Job(Unsendable):
             raise JobLost(f"this attempt of job {self.id} has ended, so the job may have been redelivered")
 
     def _check_unfinished(self) -> None:
+        self._consumer.manager.core.live()  # Closing the client has released its jobs.
         self._check_running()
         if self._delivery.number not in self._delivery.worker.held:
             raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")

@@ -278,7 +278,7 @@ class WorkLoop:
         elif isinstance(failure, DescribedFailure):
             note_traceback(delivery, failure)
             await self._failures.add(delivery, str(failure))
-        elif worker.check_lease():
+        elif worker.check_lease() and not worker.ended:
             await outcome_of(self._failures.count_failed_attempt(delivery, failure))
         return failure is None
 
@@ -287,8 +287,8 @@ class WorkLoop:
         attempt, worker = delivery.attempt, delivery.worker
         if attempt is not None and not await attempt.start():
             return "it has an outcome already"
-        if not worker.check_lease():
-            return "its worker's lease expired"
+        if not worker.check_lease() or worker.ended:
+            return "its worker has ended"
         failure = await self._call(delivery)
         if attempt is not None and isinstance(failure, DescribedFailure) and failure.is_final:
             await attempt.give_up(str(failure), failure.traceback)
