@@ -352,3 +352,31 @@ async def test_closing_a_client_ends_the_jobs_that_it_requeues(cluster: Cluster)
         with pytest.raises(ClientClosed):
             await call()
     assert (await (await cluster.client()).queue("jobs").status()).waiting == 3
+
+
+@pytest.mark.parametrize("call", ["add", "submit"])
+@pytest.mark.parametrize("ending", ["cancel", "stop", "close"])
+def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        other, ran = await cluster.client(), asyncio.Queue[bytes]()
+        cluster.rule(lambda *_: (0.002,))
+
+        async def function(body: bytes) -> None:
+            await asyncio.sleep(1)
+            ran.put_nowait(body)
+
+        for step in range(6):
+            queue = (client := await cluster.client()).queue(f"jobs {step}")
+            handle = await getattr(other.queue(queue.name), call)(b"job")
+            working = asyncio.create_task(queue.work(function))
+            await ran.get()
+            if step:
+                await asyncio.sleep(0.002 * (step - 1))
+            {"cancel": working.cancel, "stop": queue.stop, "close": bool}[ending]()
+            await client.close()
+            await asyncio.gather(working, return_exceptions=True)
+            assert (await other.queue(queue.name).join(timeout=0)).done == 1
+            assert handle is None or await handle.result(0) is None
+
+    run()

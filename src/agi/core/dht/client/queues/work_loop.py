@@ -257,7 +257,7 @@ class WorkLoop:
         worker = delivery.worker
         try:
             failure = await self._run_job(delivery)
-        except (Exception, asyncio.CancelledError):
+        except (Exception, asyncio.CancelledError) as reason:
             task = worker.held.get(delivery.number)
             error = task.exception() if task is not None and task.done() and not task.cancelled() else None
             if delivery.finish_task is not None:  # The function has finished the job itself.
@@ -265,6 +265,8 @@ class WorkLoop:
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
                 note_traceback(delivery, described := DescribedFailure(error))
                 self._failures.count_failed_attempt(delivery, str(described))
+            elif isinstance(reason, asyncio.CancelledError) and delivery.number in worker.succeeded:
+                worker.finish(worker.succeeded.pop(delivery.number)())
             else:
                 self._unfinished.append(delivery)
             raise
@@ -300,7 +302,7 @@ class WorkLoop:
     async def _call(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Calls the function. Returns what it raised, a description of another failure, or None on success."""
         worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
-        task = worker.held[delivery.number] = asyncio.ensure_future(_result(self._function, delivery))
+        task = worker.held[delivery.number] = asyncio.ensure_future(self._result(delivery))
         self._work_call.started[delivery] = self._now()
         if self._time_limit_s is not None:
             worker.set_time_limit(delivery.number, self._time_limit_s)
@@ -330,9 +332,17 @@ class WorkLoop:
             raise error
         return log_failure(error, job.id, name)
 
+    async def _result(self, delivery: Delivery) -> None:
+        """Notes a success in the job's own task, because the function's last step may trigger a shutdown."""
+        await require_awaitable(self._function(delivery))
+        task = delivery.worker.held.get(delivery.number)
+        if isinstance(task, asyncio.Task) and not (task.cancelling() or delivery.abandoned or delivery.finish_task):
+            delivery.worker.succeeded[delivery.number] = lambda: self._complete(delivery)
 
-async def _result(function: Callable[[Delivery], Awaitable[object]], delivery: Delivery) -> object:
-    return await require_awaitable(function(delivery))
+    async def _complete(self, delivery: Delivery) -> None:
+        if (attempt := delivery.attempt) is not None and attempt.returned is not None:
+            await attempt.finish(attempt.returned)
+        await self._consumer.end(delivery)
 
 
 def require_awaitable(result: object) -> Awaitable[object]:
