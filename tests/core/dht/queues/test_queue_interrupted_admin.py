@@ -9,9 +9,10 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
+from queue_crashes import in_virtual_time
 
 from agi.core.dht.client.api.queue_store import ClientQueueStore
-from agi.core.dht.errors import NotFound
+from agi.core.dht.errors import NotFound, Unavailable
 
 CALLS = {
     "retry_dead": lambda queue, ids: queue.retry_dead(),
@@ -64,3 +65,14 @@ async def test_no_job_waits_forever_or_escapes_its_limits(name: str) -> None:
             if not was_interrupted:
                 break
         assert requests
+
+
+@in_virtual_time()
+async def test_a_job_that_is_retried_after_a_failed_drop_does_not_expire(cluster: Cluster) -> None:
+    await (queue := (await cluster.client()).queue("jobs", tries=1)).submit(b"job", result_ttl=30)
+    await (await queue.take()).fail()
+    with mock.patch.object(ClientQueueStore, "delete", side_effect=Unavailable("down")), pytest.raises(Unavailable):
+        await queue.drop_dead()
+    assert await queue.retry_dead() == 1
+    await asyncio.sleep(60)
+    assert await queue.take(timeout=1)
