@@ -146,3 +146,10 @@ async def test_a_job_is_retried_if_its_codec_lacks_a_resource(cluster: Cluster) 
     handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
     await queue.work(echo, idle=0)
     assert await handle.result() == b"result"
+
+
+@in_virtual_time()
+async def test_a_result_codec_that_returns_text_causes_a_warning(cluster: Cluster) -> None:
+    await (queue := (await cluster.client()).queue("jobs", result_codec=mock.Mock(encode=str))).submit(b"job")
+    with pytest.warns(UserWarning, match="must return bytes"):
+        await queue.work(echo, idle=0)
