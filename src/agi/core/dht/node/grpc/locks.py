@@ -178,14 +178,20 @@ class _NodeLockStore:
     async def _forward_write(self, name: str, request: Update, timeout: float) -> Any:
         """Like `_forward`, but gives up early on a silent peer. If only the disks are slow, a second coordinator would
         just preempt the first."""
-        write = asyncio.create_task(self._forward(name, request, min(timeout, 5 * FORWARD_TIMEOUT_S)))
-        try:
-            while not (await asyncio.wait([write], timeout=FORWARD_TIMEOUT_S / 2))[0]:
+
+        async def until_silent() -> None:
+            while True:
+                await asyncio.sleep(FORWARD_TIMEOUT_S / 2)
                 if await self._forward(name, Query(0, "topology", 0, b""), FORWARD_TIMEOUT_S / 2) is None:
-                    return None
-            return write.result()
+                    return
+
+        write = asyncio.create_task(self._forward(name, request, min(timeout, 5 * FORWARD_TIMEOUT_S)))
+        tasks = [write, asyncio.create_task(until_silent())]
+        try:
+            await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            return write.result() if write.done() else None
         finally:
-            await cancel_all([write])
+            await cancel_all(tasks)
 
     async def _forward(self, name: str, request: Update | LockWait | Query, timeout: float) -> Any:
         """Sends a request to a peer. Returns its reply, or None if the peer is not serving or does not answer."""
