@@ -217,6 +217,9 @@ class _RepeatableAcquisition(Acquisition):
             )
         return Grant(seen.token, -math.inf)  # The record may be older than this call, so it needs a renewal.
 
+    def _step_s(self, until: float | None) -> float:
+        return super()._step_s(None)  # The call's deadline limits the steps, however short its wait is.
+
     def _outlasts(self, error: DHTError) -> bool:
         """Whether to keep waiting after this error. If this node is stopping or has no quorum, the caller should wait
         at another node instead."""
