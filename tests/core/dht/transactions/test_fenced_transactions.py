@@ -188,3 +188,21 @@ async def test_a_rerun_does_not_lock_the_record_of_a_lock(nodes: int) -> None:
 
         await client.transact(report, fence=Fence("job", 7))
         assert runs[1] == {b"report"}
+
+
+async def test_a_function_that_raises_fences_what_it_has_read(nodes: int) -> None:
+    async def check(tx: Transaction) -> None:
+        raise LookupError(await tx.get_many(["present", "absent"]))
+
+    async with Cluster(nodes) as cluster:
+        client = await cluster.client()
+        await client.put("present", b"1")
+        async with client.lock("l") as former:
+            pass
+        async with client.lock("l") as lock:
+            for fence in (lock, former):
+                with pytest.raises(LookupError):
+                    await client.transact(check, fence=fence)
+            for key in ("present", "absent"):
+                with pytest.raises(FenceRejected):
+                    await client.put(key, b"late", fence=former)
