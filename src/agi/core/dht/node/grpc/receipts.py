@@ -42,6 +42,7 @@ from agi.core.dht.protocol.registers.consensus import (
 from agi.core.dht.protocol.space import DELETE_RECEIPT_MARK, RECEIPT_PREFIX
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 from agi.core.dht.runtime.decoders import msgpack_decoder
+from agi.core.dht.types import Consistency
 
 RECEIPT_TTL_MS = 600_000
 """How long after an attempt its retries are still recognized."""
@@ -183,11 +184,13 @@ class Claim:
         """
         proposer, removed = self._node.ready_coordinator().proposer, 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
+        needs_all = self._node.config.replication.write_consistency == Consistency.ALL
         while versions:
             if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
                 raise Unavailable("a later attempt has taken over")
             ops = [
-                Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at) for key, at in versions.items()
+                Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at, needs_all=needs_all)
+                for key, at in versions.items()
             ]
             results = await asyncio.gather(*(proposer.operate(op, self.left_ms / 1000) for op in ops))
             versions = {}
