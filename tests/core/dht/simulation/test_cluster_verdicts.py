@@ -1,0 +1,41 @@
+"""A simulated cluster reports what is wrong with its nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+
+import pytest
+from simulated import simulate
+
+from agi.core.dht.errors import StorageError, Unavailable
+from agi.core.dht.testing import Simulation, SimulationError
+from lab.healthy import healthy_cluster, in_new_process
+
+
+@pytest.mark.parametrize("kind", [KeyError, Unavailable, StorageError])
+def test_only_a_disk_fault_excuses_a_failed_background_task(kind: type[Exception]) -> None:
+    async def fail() -> None:
+        raise kind("injected")
+
+    async def body(sim: Simulation) -> None:
+        cluster = await healthy_cluster(sim, 3)
+        sim.hosts["n1"].run(cluster.running["n1"].own, fail(), "task")
+        await asyncio.sleep(0.1)
+        assert await cluster.wait_converged() is None and not cluster.findings
+
+    with nullcontext() if kind is StorageError else pytest.raises(SimulationError, match="injected"):
+        simulate(body)
+
+
+def test_a_batch_with_wrong_inserts_fails_the_simulation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def body(sim: Simulation) -> None:
+        cluster = await healthy_cluster(sim, 3)
+        store = cluster.running["n1"].store
+        write = store.write
+        monkeypatch.setattr(store, "write", lambda batch: write(type(batch)(batch.records)))
+        await in_new_process(cluster, "app", lambda client: client.put("k", b"v"))
+        await asyncio.sleep(0.1)
+
+    with pytest.raises(SimulationError, match="inserts must be"):
+        simulate(body)
