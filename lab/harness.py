@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import random
+import sys
 import traceback
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, NoReturn
+
+import structlog
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
 from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.cluster import CONVERGE_S, SimCluster
@@ -41,7 +46,14 @@ def guarded(
     def find(violation: InvariantViolation) -> None:
         report.findings.append(Finding("invariant", str(violation)))
 
+    def find_logged(logger: object, level: str, event: Mapping[str, Any]) -> NoReturn:
+        loop = asyncio._get_running_loop()  # It has stopped when the remaining tasks are discarded.
+        if event.get("exc_info") is True and loop and loop.is_running() and not isinstance(sys.exception(), DHTError):
+            report.findings.append(Finding("program", f"{event['event']}: {traceback.format_exc()}"))
+        raise structlog.DropEvent
+
     with quiet_logs(), observe_violations(find):
+        structlog.configure([find_logged], structlog.make_filtering_bound_logger(logging.ERROR))
         try:
             run = run_simulation(main, seed=report.seed, limit_s=limit_s, steps_max=STEPS_MAX, trace_path=trace_path)
         except SimulationError as error:

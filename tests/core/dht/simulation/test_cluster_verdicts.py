@@ -10,7 +10,9 @@ from simulated import simulate
 
 from agi.core.dht.errors import StorageError, Unavailable
 from agi.core.dht.testing import Simulation, SimulationError
+from lab.harness import guarded
 from lab.healthy import healthy_cluster, in_new_process
+from lab.report import Report
 
 
 @pytest.mark.parametrize("kind", [KeyError, Unavailable, StorageError])
@@ -39,3 +41,15 @@ def test_a_batch_with_wrong_inserts_fails_the_simulation(monkeypatch: pytest.Mon
 
     with pytest.raises(SimulationError, match="inserts must be"):
         simulate(body)
+
+
+@pytest.mark.parametrize(("divisor", "checks"), [(1, set()), (0, {"program"})])
+def test_a_bug_that_a_node_only_logs_is_a_finding(divisor: int, checks: set[str]) -> None:
+    async def body(sim: Simulation) -> None:
+        cluster = await healthy_cluster(sim, 3)
+        cluster.running["n1"].on_member_status(lambda member, status: 1 // divisor)
+        sim.hosts["n2"].kill(power_loss=False)
+        await asyncio.sleep(15)
+
+    report = guarded(Report(1, "", "", ""), body, 100, None)
+    assert {finding.check for finding in report.findings} == checks
