@@ -56,6 +56,7 @@ ALLOWED = {
     "keys have nothing to do with each other": Story().put("a", 0, 1).put("b", 2, 3, key="other").get("a", 4, 5),
     "a read at ONE may be behind": Story().put("a", 0, 1).put("b", 2, 3).get("a", 4, 5, **ONE),
     "a write at ONE promises nothing": Story().put("a", 0, 1).put("b", 2, 3, **ONE).get("a", 4, 5),
+    "and may appear late": Story().put("a", 0, 1).put("b", 2, 3, **ONE).get("a", 4, 5).get("b", 6, 7),
     "a failed read promises nothing": Story().put("a", 0, 1).get(None, 2, 3, outcome=Outcome.FAILED),
     "a put takes effect before a newer one, is read so by an older read, and then again": (
         Story().get("b", 0, 5).put("a", 1, 2, version=7).put("b", 3, 9, version=8).get("a", 6, 7).get("b", 10, 11)),
@@ -74,6 +75,14 @@ FORBIDDEN = {
     "an unknown write that was seen is lost": (
         Story().put("u", 0, 1, **UNKNOWN).get("u", 2, 3).get(None, 4, 5), "order"),
     "a deleted key is back": (Story().put("a", 0, 1).delete(2, 3).get("a", 4, 5), "order"),
+    "a key is back after a read saw its unknown delete": (
+        Story().put("a", 0, 1).delete(2, 3, **UNKNOWN).get(None, 4, 5).get("a", 6, 7), "order"),
+    "reads at rest disagree on concurrent puts": (
+        Story().put("a", 0, 5).put("b", 1, 4).get("a", 6, 7).get("b", 8, 9), "order"),
+    "a put returns after a concurrent delete won": (
+        Story().put("a", 0, 5).delete(1, 4).get(None, 6, 7).get("a", 8, 9), "order"),
+    "a put is lost after it won against a concurrent delete": (
+        Story().put("a", 0, 5).delete(1, 4).get("a", 6, 7).get(None, 8, 9), "order"),
     "an old delete hides a newer write": (Story().delete(0, 1).put("a", 2, 3).get(None, 4, 5), "order"),
     "a future delete is seen": (Story().put("a", 0, 1).get(None, 2, 3).delete(4, 5), "order"),
     "a failed delete is seen": (Story().put("a", 0, 1).delete(2, 3, outcome=Outcome.FAILED).get(None, 4, 5), "order"),

@@ -134,8 +134,8 @@ def check_origin(calls: Iterable[Call]) -> Iterable[Finding]:
 def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
     """Checks that no read returns a value older than one that was acknowledged or read before it began (P2).
 
-    A write is stale once another write, invoked after its acknowledgement, has taken effect. A missing key counts as a
-    value too: the one left by any delete, and the initial one.
+    A write is stale once a call invoked after its acknowledgement has written or read another value. A missing key
+    counts as a value too: the one left by any delete, and the initial one.
 
     A put that finds a newer record is retried with a new version, and so takes effect twice: before that record and
     after it (V2). A read that returns the put's value at a version other than the acknowledged one may have seen the
@@ -151,23 +151,23 @@ def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
         elif call.value is not None and (seen := writes.get(call.value)) is not None:
             final = call.version and call.version == seen.version
             known.append((call.returned, seen.invoked if final else min(seen.invoked, call.invoked), seen))
-    times, measures, newest = _running_maximum(known)
+    reads = [call for call in calls if call.action is Action.READ and _is_quorum_success(call)]
+    evidence = _running_maximum(known), _running_maximum([(read.returned, read.invoked, read) for read in reads])
     deletes = [call for call in calls if call.action is Action.DELETE and call.outcome is not Outcome.FAILED]
-    for read in calls:
-        if read.action is not Action.READ or not _is_quorum_success(read):
-            continue
-        at = bisect_left(times, read.invoked) - 1  # Simultaneous events are unordered.
-        if at < 0:
-            continue
-        later, outdated = newest[at], measures[at]
-        if read.value is not None:
-            write = writes.get(read.value)
-            if write is not None and _acknowledged_at(write) < outdated:
-                yield Finding("order", f"{read} returned {write}, although {later} had taken effect")
-        elif later.action is Action.PUT and not any(
-            _acknowledged_at(delete) >= outdated and delete.invoked < read.returned for delete in deletes
-        ):
-            yield Finding("order", f"{read} found nothing, although {later} had taken effect")
+    for read in reads:
+        for times, measures, newest in evidence:
+            at = bisect_left(times, read.invoked) - 1  # Simultaneous events are unordered.
+            if at < 0 or newest[at].value == read.value:
+                continue
+            later, outdated = newest[at], measures[at]
+            if read.value is not None:
+                write = writes.get(read.value)
+                if write is not None and _acknowledged_at(write) < outdated:
+                    yield Finding("order", f"{read} returned {write}, although {later} had taken effect")
+                    break
+            elif not any(_acknowledged_at(delete) >= outdated and delete.invoked < read.returned for delete in deletes):
+                yield Finding("order", f"{read} found nothing, although {later} had taken effect")
+                break
 
 
 def check_versions(calls: Iterable[Call]) -> Iterable[Finding]:
@@ -220,7 +220,7 @@ def _is_quorum_success(call: Call) -> bool:
 
 
 def _acknowledged_at(write: Call) -> float:
-    return write.returned if write.outcome is Outcome.OK else NEVER
+    return write.returned if _is_quorum_success(write) else NEVER
 
 
 def _format_value(value: bytes | None) -> str:
