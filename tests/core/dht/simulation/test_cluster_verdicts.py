@@ -6,9 +6,11 @@ import asyncio
 from contextlib import nullcontext
 
 import pytest
-from simulated import simulate
+from simulated import record_of, simulate
 
 from agi.core.dht.errors import StorageError, Unavailable
+from agi.core.dht.protocol.formats.record import TOMBSTONE
+from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import Simulation, SimulationError
 from lab.harness import guarded
 from lab.healthy import healthy_cluster, in_new_process
@@ -53,3 +55,14 @@ def test_a_bug_that_a_node_only_logs_is_a_finding(divisor: int, checks: set[str]
 
     report = guarded(Report(1, "", "", ""), body, 100, None)
     assert {finding.check for finding in report.findings} == checks
+
+
+@pytest.mark.parametrize("wait", ["wait_equal", "wait_reclaimed"])
+def test_a_wait_checks_the_keys_of_an_iterator_until_its_deadline(wait: str) -> None:
+    async def body(sim: Simulation) -> None:
+        cluster = await healthy_cluster(sim, 3)
+        await cluster.running["n1"].store.apply(RecordBatch({b"k": record_of(b"k", b"", flags=TOMBSTONE)}, [b"k"]))
+        assert await getattr(cluster, wait)(["k"], 0.1) is not None
+        assert await getattr(cluster, wait)(iter(["k"]), 0.1) is not None
+
+    simulate(body)
