@@ -35,6 +35,7 @@ async def main(sim: Simulation) -> None:
     sim.hosts["n2"].kill(power_loss=True)
     await host.wait_end()
     assert found == [b"0 1 2 3 4 5 6 7 8 9 "], found
+    assert not cluster.findings, cluster.findings
     print("no step was lost")
 
 
