@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
+from http import HTTPMethod, HTTPStatus
 from pathlib import Path
 from typing import Any
 
@@ -694,3 +695,12 @@ def test_the_command_runs_as_a_module(tmp_path: Path) -> None:
     ended = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert (ended.returncode, ended.stderr) == (1, "")
     assert "violation" in ended.stdout
+
+
+@pytest.mark.parametrize("member", [HTTPMethod.GET, HTTPStatus.OK])
+def test_an_enum_member_equals_its_json_value(member: HTTPMethod | HTTPStatus) -> None:
+    history = OperationHistory()
+    history.invoke("a", "write", "k", member).ok()
+    history.invoke("a", "cas", "k", [member.value, None]).ok(False)
+    assert check(OperationHistory.parse(history.lines()).operations).verdict is Verdict.VIOLATION
+    assert check(history.operations).verdict is Verdict.VIOLATION

@@ -72,7 +72,7 @@ class Model(Protocol):
 
 def _frozen(value: Value) -> Hashable:
     """Returns a hashable form that is equal only for equal JSON values, whereas in Python 1 == True == 1.0."""
-    if value is None or type(value) is int or type(value) is str:
+    if value is None or (isinstance(value, int | str) and not isinstance(value, bool)):
         return value
     return (json.dumps(value, sort_keys=True),)
 
