@@ -488,3 +488,21 @@ def test_clock_refuses_an_unbounded_rate() -> None:
             sim.host("a", rate=1.5)
 
     simulate(body)
+
+
+@pytest.mark.parametrize("life_s", [1, 99], ids=["exits", "is killed"])
+def test_a_failed_assertion_outlives_its_process(life_s: int) -> None:
+    keep: list[asyncio.Task[None]] = []
+
+    async def check() -> None:
+        raise AssertionError("wrong")
+
+    async def body(sim: Simulation) -> None:
+        host = sim.host("a")
+        host.boot(lambda: asyncio.sleep(life_s))
+        keep.append(host.spawn(check()))
+        await asyncio.sleep(5)
+        host.kill()
+
+    with pytest.raises(SimulationError, match="wrong"):
+        simulate(body)

@@ -272,9 +272,12 @@ class SimLoop(asyncio.BaseEventLoop):
 
     def failures(self) -> list[BaseException]:
         """Returns the unhandled failures: reports to the exception handler, and unretrieved task exceptions."""
-        live = [process.tasks for process in self.processes if process.state is not ProcessState.DEAD]
-        tasks = [task for owned in (self.tasks, *live) for task in owned.failed()]
-        return self._failures + [error for task in tasks if (error := task.exception()) is not None]
+        errors = [task.exception() for task in self.tasks.failed()]
+        for process in self.processes:
+            # A dead process may have been about to handle an error, but not a failed assertion.
+            kind = AssertionError if process.state is ProcessState.DEAD else BaseException
+            errors += [error for task in process.tasks.failed() if isinstance(error := task.exception(), kind)]
+        return self._failures + [error for error in errors if error is not None]
 
     def fail(self, error: BaseException) -> None:
         """Fails the simulation with this error after the current iteration."""
