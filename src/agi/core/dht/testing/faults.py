@@ -46,7 +46,7 @@ class FaultKind(enum.StrEnum):
     CLOCK_JUMP = "clock-jump"
     """The wall clock of the fault's host jumps by `Fault.amount` milliseconds, and jumps back when the fault ends."""
     DEAF = "deaf"
-    """The fault's hosts miss `Fault.amount` percent of the replica writes sent to them. All other messages arrive."""
+    """The fault's hosts miss `Fault.amount` percent of the writes from other nodes, but not clients' direct writes."""
     UNTOLD = "untold"
     """The fault's hosts learn of the next topology change late. From its first announcement, they receive no topology
     updates or requests to vote on one for the fault's duration. All other messages arrive."""
@@ -87,7 +87,8 @@ class FaultMix:
     probabilities are per message or disk operation.
 
     Attributes:
-        every_s: the mean time between faults of each kind. Kinds that are not listed do not occur.
+        every_s: the mean time between faults of each kind. Unlisted kinds do not occur. CUT, FAR and LOSSY work only in
+            a plan written by hand.
         for_s: minimum and maximum duration of a fault. Durations are log-uniform.
         down_max: how many hosts may be crashed or paused at the same time; 0 for no limit.
         power_loss_chance: the probability that a crash is a power loss. Otherwise only the process dies.

@@ -16,7 +16,6 @@ from agi.core.dht.testing.faults import Fault, FaultKind, FaultMix, FaultPlan
 from agi.core.dht.testing.network import LinkFaults
 from agi.core.dht.testing.workload import Locking, Operation, Workload
 
-NODES_MIN, NODES_MAX = 3, 7
 SKEW_MS_MAX = 2_000
 """Maximum initial skew of a node's wall clock."""
 DRIFT = 0.01
