@@ -12,6 +12,7 @@ from agi.core.dht.errors import StorageError, Unavailable
 from agi.core.dht.protocol.formats.record import TOMBSTONE
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.testing import Simulation, SimulationError
+from agi.core.dht.testing.simulation import free_clients
 from lab.harness import guarded
 from lab.healthy import healthy_cluster, in_new_process
 from lab.report import Report
@@ -43,6 +44,8 @@ def test_a_batch_with_wrong_inserts_fails_the_simulation(monkeypatch: pytest.Mon
 
     with pytest.raises(SimulationError, match="inserts must be"):
         simulate(body)
+    monkeypatch.undo()
+    free_clients()  # The exception and the patch kept them alive.
 
 
 @pytest.mark.parametrize(("divisor", "checks"), [(1, set()), (0, {"program"})])
