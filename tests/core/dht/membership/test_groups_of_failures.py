@@ -38,8 +38,8 @@ async def test_dead_nodes_are_removed_together(monkeypatch: pytest.MonkeyPatch) 
             with pytest.raises(error):
                 await client.remove(names)
         with monkeypatch.context() as older:
-            decode = queries._order
-            older.setattr(queries, "_order", lambda packed: replace(decode(packed), nodes=()))
+            decode = queries.decode_request
+            older.setattr(queries, "decode_request", lambda *given: replace(decode(*given), nodes=()))
             with pytest.raises(OlderNode):
                 await client.remove(["n5", "n6"])
         assert (await client.plan("remove", ["n5", "n6"]))["arcs"] and cluster.node(0).epoch == 1
