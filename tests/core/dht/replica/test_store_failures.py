@@ -4,6 +4,7 @@ the store fails permanently."""
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster, KeptStore
+from contract.storage_harness import copy_store
 from test_replica import OK, Bench, record
 from waiting import until
 
@@ -21,6 +23,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
 from agi.core.dht.storage.host_lease import HostLease
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.value_files import ValueFiles
 from agi.core.dht.types import Consistency
 
 
@@ -180,3 +183,37 @@ async def test_every_request_reports_the_damage_that_it_meets(call: str) -> None
             else:
                 await (client.put("k", b"w") if call == "put" else client.delete("k"))
             await until(lambda: b"k" in damaged)
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("large_key", ["a", "b"])
+@pytest.mark.parametrize("is_value_lost", [False, True])
+async def test_a_power_failure_leaves_all_or_none_of_a_transaction_with_a_large_value(
+    tmp_path: Path, large_key: str, is_value_lost: bool
+) -> None:
+    images: list[Path] = []
+    sync = ValueFiles.sync
+
+    def lose_power(files: ValueFiles) -> bytes:
+        images.append(copy_store(tmp_path / "store", tmp_path / str(len(images))))
+        if is_value_lost:  # The log reaches the disk before the value file.
+            os.truncate(images[-1] / files.path(files.newest).name, int.from_bytes(files.synced[4:]))
+        return sync(files)
+
+    async def write(tx: Any) -> None:
+        for key in "ab":
+            tx.put(key, os.urandom(20_000 if key == large_key else 1))
+
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path / "store", token_bytes("xxh3"))) as cluster:
+        with mock.patch.object(ValueFiles, "sync", lose_power):
+            client = await cluster.client()
+            await client.transact(write)
+            await client.close()  # Its cleanup must not reach an earlier state of the store.
+            await cluster.down(0)
+        assert images
+        for image in images:
+            cluster.stores[0] = RocksStore(image, token_bytes("xxh3"))
+            await cluster.up(0)
+            client = await cluster.client()
+            assert await client.exists("a") == await client.exists("b")
+            await cluster.down(0)

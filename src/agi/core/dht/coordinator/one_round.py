@@ -350,7 +350,8 @@ class OneRoundCommits:
             return OpResult(error=StorageFull(reason).to_wire())
         proposed = self._linked_states(commit, written) if is_linked else written
         records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}
-        if not records or (is_linked and sum(map(len, records.values())) > LINKED_BYTES_MAX):
+        fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX if is_linked else self._node.store.is_atomic(records)
+        if not records or not fits:
             return DECLINED
         commit.states, commit.records = proposed, records
         commit.pending.first_sent_version = written[commit.pending.op.key].version  # It may take effect now (D3).
