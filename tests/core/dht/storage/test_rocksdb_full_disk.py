@@ -16,10 +16,13 @@ from unittest import mock
 
 import pytest
 from contract.storage_harness import all_by_key, all_promises, inserts, many, promise, rec, token_of
+from test_replica import OK, Bench
+from test_replica import record as record_at
 from test_rocksdb_faults import as_root, exact_count, opened, run, until
 from waiting import HANG_S
 
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
+from agi.core.dht.protocol.formats.record import TOMBSTONE
 from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import RecordBatch, WalSync
 from agi.core.dht.storage.encryption import RecordCipher
@@ -819,3 +822,28 @@ async def test_a_store_is_fully_encrypted_only_after_a_successful_compaction(
     async with opened(small_disk / "a", cipher=RecordCipher(tmp_path / "key")) as store:
         await until(lambda: store.sealing()["whole"], "all data is sealed")
     assert not [table.name for table in small_disk.glob("a/*.sst") if secret in table.read_bytes()]
+
+
+@pytest.mark.root
+@as_root
+@pytest.mark.parametrize("wal_sync", [WalSync.GROUP, WalSync.INTERVAL])
+@pytest.mark.parametrize("is_noticed_by_metadata", [False, True])
+async def test_writes_that_are_queued_when_the_disk_fills_up_leave_the_reserve_to_deletions(
+    sudden_disk: Path, monkeypatch: pytest.MonkeyPatch, wal_sync: WalSync, is_noticed_by_metadata: bool
+) -> None:
+    monkeypatch.setattr(reserve, "LOW_SPACE_BYTES", 128 << 20)
+    store: Any
+    async with opened(sudden_disk / "a", wal_sync) as store:
+        bench = Bench(store)
+        await store.apply(inserts({b"k": rec(b"k", bytes(20_000))}))
+        await store._keeper.check()
+        leave(sudden_disk, 0)
+        with mock.patch.object(reserve_keeper.ReserveKeeper, "blocks_writes", True):  # As during a flush.
+            puts = [bench.write(record_at(b"%d" % number, bytes(1 << 20), 1000)) for number in range(10)]
+        if is_noticed_by_metadata:
+            with pytest.raises(StorageFull):
+                await store.put_meta("time", bytes(4096))
+        await until(lambda: all(puts), "the puts are answered")
+        deleted = bench.write(record_at(b"0", b"", 2000, flags=TOMBSTONE))
+        await until(lambda: deleted, "the delete is answered")
+        assert deleted == [OK]
