@@ -29,7 +29,7 @@ from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import compaction, encrypt_existing, reserve_keeper, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb import store as rocksdb
-from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, STOP_FILES
+from agi.core.dht.storage.rocksdb.engine import DAMAGED, DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 
@@ -790,10 +790,13 @@ async def test_an_idle_store_frees_what_was_deleted(tmp_path: Path, monkeypatch:
 
 
 @pytest.mark.parametrize("kind", [RocksStore, UnreplicatedStore])
+@pytest.mark.parametrize("was_damaged", [False, True])
 async def test_a_full_store_opens_without_automatic_compactions(
-    kind: type[RocksStore], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: type[RocksStore], was_damaged: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would take the space that was released for deletions."""
+    if was_damaged:
+        (tmp_path / DAMAGED).write_text("{}")
     (tmp_path / "reserve").touch()
     monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: 4 << 20)
     await (store := kind(tmp_path, token_of)).open()
