@@ -391,6 +391,8 @@ def test_reusing_a_cluster_warns_of_variables_that_it_lacks(helpers: Any, tmp_pa
         notes = first.communicate(timeout=WAIT_S)[1]
     assert first.returncode == 0 and "reusing" in notes
     assert re.findall(r"(\S+) has no effect", notes) == ["DHT_STORAGE_WAL_SYNC"]
+
+
 @pytest.mark.parametrize(("program", "code"), [((), 0), (("sleep", f"{NEVER_S:.0f}"), 128 + signal.SIGTERM)])
 def test_a_launch_ends_with_its_slurm_job(helpers: Any, tmp_path: Path, program: tuple[str, ...], code: int) -> None:
     """Under `salloc`, Slurm signals only the nodes, because the launcher is outside the job."""
@@ -408,3 +410,16 @@ def test_a_launch_ends_with_its_slurm_job(helpers: Any, tmp_path: Path, program:
             launched.terminate()
     with pytest.raises(ProcessLookupError):
         os.killpg(step, 0)
+
+
+@pytest.mark.heavy
+def test_a_launch_records_settings_but_no_passwords_from_its_environment(helpers: Any, tmp_path: Path) -> None:
+    passwords = {"DHT_STORAGE_REDIS_URL": "redis://:hunter2@127.0.0.1:1", "DHT_DB_ENV_PASSWORD": "hunter2"}
+    same = "DHT_NETWORK_TIMEOUT_MS=7000 DHT_STORAGE_WAL_SYNC= DHT_SERVICE_HOST=127.0.0.1"
+    again = shlex.join(helpers.command("launch", "--name", "lab", "--", "true"))
+    script = f"cat data/launch.json $(find . -name lab.json); {same} {again}"
+    options = ("--name", "lab", "--path", "data", "--set", "network.timeout_ms=7000")
+    with start(helpers, tmp_path, *options, "--", "sh", "-c", script, HOME=str(tmp_path), **passwords) as first:
+        notices, notes = first.communicate(timeout=WAIT_S)
+    assert first.returncode == 0 and "reusing" in notes and notices.count('"connect"') == 2
+    assert (notices.count("hunter2"), "hunter2" in notes, re.findall(r"(\S+) has no effect", notes)) == (0, False, [])
