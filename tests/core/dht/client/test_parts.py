@@ -246,3 +246,12 @@ async def test_a_chunked_manifest_is_read_with_its_parts(package) -> None:
         async with client.open_writer("album:1") as writer:
             await writer.write(b'["a"]' + b" " * (2 << 20))
         assert [part.key for part in (await wholes(client))["album:1"].parts] == ["photo:1:a"]
+
+
+async def test_a_chunked_manifest_that_lacks_a_part_keeps_its_content(client: DHTClient, package: Path) -> None:
+    album = b'["a", "b"]' + b" " * (1 << 20)
+    await client.put("photo:1:a", b"1")
+    await client.put_large("album:1", album)
+    whole = (await wholes(client))["album:1"]
+    assert len(whole.entry.value) == len(album)
+    assert [part.key for part in whole.parts] == ["photo:1:a"] and "photo:1:b" in whole.lacks

@@ -422,6 +422,8 @@ class PartsStore:
         concurrently."""
         for _ in read_attempts(repr(entry.key[:64])):
             now = await self._core.read_entry(entry.key, Consistency.LINEARIZABLE, timeout)
+            if now is not None and now.value.startswith(MARK):
+                now = await LargeValues(self._client).whole(now, timeout)
             if now is None:
                 return None
             # A single replica may be missing some.
