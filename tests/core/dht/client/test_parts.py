@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import doctest
+import io
 import sys
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ from cluster import Cluster
 
 from agi.core.dht import ConfigError, Consistency, DHTClient, InvalidKey, parts
 from agi.core.dht.client.api import large_values
-from agi.core.dht.client.api.parts import EntryWithParts
+from agi.core.dht.client.api.parts import EntryWithParts, PartsStore
 from agi.core.dht.client.api.rescue import RescuingPartsStore
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.cognitive import Sessions
@@ -255,3 +256,13 @@ async def test_a_chunked_manifest_that_lacks_a_part_keeps_its_content(client: DH
     whole = (await wholes(client))["album:1"]
     assert len(whole.entry.value) == len(album)
     assert [part.key for part in whole.parts] == ["photo:1:a"] and "photo:1:b" in whole.lacks
+
+
+@pytest.mark.parametrize("size", [0, 8 << 20])
+async def test_a_dump_has_the_parts_of_a_manifest_of_any_size(client: DHTClient, package: Path, size: int) -> None:
+    await client.put("photo:1:a", b"1")
+    await client.put("album:1", b'["a"]' + b" " * size)
+    store = PartsStore(client)
+    store.spool = io.BytesIO()
+    (album,) = await store.next_values(store.start_scan())
+    assert [part.key for part in album.parts] == ["photo:1:a"]

@@ -18,7 +18,7 @@ from agi.core.dht.client.api.scan import ScanCursor, next_entries, next_keys, st
 from agi.core.dht.client.arguments import queue_timeout_s
 from agi.core.dht.client.batching.state_machine import DELETE, GET, BatchKind
 from agi.core.dht.errors import AccessDenied, BatchError, InvalidValue, StorageCorrupt, VersionConflict
-from agi.core.dht.parts import SHARED_PREFIXES, claims_on, declared, is_inner, is_part, parts_below, parts_of
+from agi.core.dht.parts import OWN, SHARED_PREFIXES, claims_on, declared, is_inner, is_part, parts_below, parts_of
 from agi.core.dht.parts.large import MARK, size_of
 from agi.core.dht.parts.reassembly import read_attempts
 from agi.core.dht.protocol.access import prefix_end
@@ -355,11 +355,12 @@ class PartsStore:
 
     async def _read_current_entry(self, key: str, timeout: float | None) -> list[EntryWithParts]:
         entry = await self._core.read_entry(key, level := self._level(GET), timeout)
-        if entry is None or self.spool is None or size_of(entry.value) <= VALUE_BYTES_MAX:
+        # An application's manifest may itself be chunked, and can be parsed only in memory.
+        may_have_parts = any(key.startswith(each.heads) for each in declared()[len(OWN) :])
+        if entry is None or self.spool is None or may_have_parts or size_of(entry.value) <= VALUE_BYTES_MAX:
             whole = await LargeValues(self._client).whole(entry, timeout, level)
             if whole is None:
                 return []
-            # An application's manifest may itself be chunked.
             names = [] if whole.value.startswith(MARK) else _known_parts(whole)
             return await self._with_parts([(whole, names)], timeout)
         self.spool.seek(0)
