@@ -175,3 +175,15 @@ def test_a_value_is_loaded_only_if_its_streamed_part_is(dht: Any, tmp_path: Path
     assert dht("load", str(file)).code == (0 if is_complete else 26)
     after = dht("dump", name)
     assert after.code == 0 and ("intact" in after.text) != is_complete
+
+
+def test_a_load_continues_after_a_value_whose_streamed_part_failed(dht: Any) -> None:
+    manifest = MARK + LONG_LIST + msgspec.msgpack.encode(SequenceHead([Segment(1, PIECE, b"\3" * 9)]))
+    rows = [
+        {"key": "resp:piece:torn:" + "03" * 9, "piece": "1/2", "piece_base64": b"a"},
+        {"key": "torn", "value_base64": manifest},
+        {"key": "torn-next", "piece": "1/1", "piece_base64": b"a"},
+        {"key": "torn-last", "value": "stored"},
+    ]
+    assert dht("load", "-", stdin=msgspec.json.encode(rows)).code == 26
+    assert dht("get", "torn-last").out == b"stored"

@@ -583,7 +583,8 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
     else:
         for key, reason in failed.items():
             _record_failure(report, progress, names[key], str(reason))
-    if failed and not stored:
+    # A value that was withheld for a lost part says nothing about the cluster.
+    if not stored and any(report.lost.isdisjoint(referenced_parts(batch[key])) for key in failed):
         report.stopped = str(next(iter(failed.values())))
 
 
