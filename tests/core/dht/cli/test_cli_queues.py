@@ -320,3 +320,17 @@ def test_a_load_dead_letters_only_a_job_that_has_failed(dht: Any, cluster: Any, 
         assert dht("load", "-", stdin=dump).code == 0
         assert queue.status().dead == (handle.status().state == "failed") == (since in ("nothing", "deleted"))
         queue.delete()
+
+
+@pytest.mark.parametrize("lost", [0, 1])
+def test_a_load_reports_a_missing_chunk_and_keeps_the_other_jobs(dht: Any, cluster: Any, lost: int) -> None:
+    name, ran = f"gap{lost}", list[bytes]()
+    with SyncDHTClient.open(cluster.connect) as client:
+        for _ in range(3):
+            client.queue(name).add(bytes(chunked_list.INLINE_BYTES + 1))
+        rows = dht("dump", f"queue:{name}:").out.splitlines()
+        client.delete_prefix(f"queue:{name}:")
+        code = dht("load", "-", stdin=b"\n".join(rows[lost:])).code
+        client.queue(name).work(ran.append, idle=0)
+        client.delete_prefix(f"queue:{name}:")
+    assert (code, len(ran)) == (26 * lost, 3 - lost)

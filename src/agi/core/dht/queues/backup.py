@@ -212,6 +212,12 @@ class QueueDump:
         head.runs = [run for each in head.runs for run in await self._absent_segments(each)]
         return NewJobs(_encode(head), own.loaded)
 
+    async def missing_chunks(self, dumped: bytes) -> int:
+        """Returns how many of the chunks that a dumped head record references are not stored."""
+        async for _ in self._read(head_of(dumped).segments):
+            pass
+        return len(self._missing)
+
     async def _absent_segments(self, run: Segment) -> list[Segment]:
         """Returns the parts of a dumped segment whose jobs are not among those read from the live queue."""
         if run.level == MEMBERS:

@@ -21,7 +21,7 @@ from agi.core.dht.cli.connection import cluster_options, connected, connection_o
 from agi.core.dht.cli.progress import ProgressBar
 from agi.core.dht.cli.transfer import decoding, files, formats
 from agi.core.dht.cli.transfer.json_stream import Broken
-from agi.core.dht.cli.transfer.missing_parts import MissingParts, referenced_parts
+from agi.core.dht.cli.transfer.missing_parts import MissingParts, describe_missing, referenced_parts
 from agi.core.dht.cli.transfer.node_time import nodes_clock
 from agi.core.dht.cli.transfer.old_manifests import resembles_manifest, without_manifests
 from agi.core.dht.cli.transfer.prefixing import prefixed_key
@@ -475,7 +475,8 @@ def _restore_queue(
         return
     queue = client.queue(keys.name)
     try:
-        runner_of(queue)(restore_head(unwrap(queue), head.value, keys.priority))
+        if missing := runner_of(queue)(restore_head(unwrap(queue), head.value, keys.priority)):
+            raise InvalidValue(f"only some of the queue's jobs were added: {describe_missing(missing)}")
     except DHTError as error:
         _record_failure(report, progress, head.source, str(error))
         return
