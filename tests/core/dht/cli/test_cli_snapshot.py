@@ -917,3 +917,10 @@ async def test_a_prepared_copy_is_writable_by_the_users_of_its_directory(tmp_pat
     copy = shutil.copytree(taken["folders"]["n0"], tmp_path / "copy")
     with staying_writable(copy, mode):
         assert (await command("restore-folder", copy)).code == 0
+
+
+async def test_a_restore_that_fails_while_it_moves_its_files_can_be_repeated(tmp_path, backup, command):
+    (state := tmp_path / "state").mkdir()
+    with mock.patch("agi.core.dht.backup.restore.share", side_effect=[None, OSError(errno.ENOSPC, "full")]):
+        refused(await command("restore", backup, "--into", state), errors.StorageFull, "full")
+    assert (await command("restore", backup, "--into", state)).code == 0
