@@ -14,7 +14,7 @@ import pytest
 from cluster import WAIT_S, Cluster
 from waiting import until
 
-from agi.core.dht import DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
+from agi.core.dht import ClientClosed, DHTClient, InvalidKey, InvalidTTL, InvalidValue, StorageCorrupt, Unavailable
 from agi.core.dht.client.api import chunk_store, large_values, scan
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore
@@ -503,3 +503,14 @@ async def test_data_that_looks_like_any_manifest_is_escaped(mark: bytes) -> None
         await client.put("raw", value)
         with contextlib.suppress(StorageCorrupt):
             assert await client.get("raw") == value
+
+
+@pytest.mark.parametrize("size", [1, 17 << 20])
+async def test_a_writer_reports_that_its_client_is_closed(size: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        writer = client.open_writer("k")
+        await writer.write(bytes(size))
+        await client.close()
+        with pytest.raises(ClientClosed):
+            await writer.commit()

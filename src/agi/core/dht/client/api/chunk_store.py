@@ -26,6 +26,7 @@ from agi.core.dht.client.core.base import conflicting_record
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
+    ClientClosed,
     DHTError,
     OutcomeUnknown,
     Overloaded,
@@ -121,6 +122,8 @@ class ChunkStore:
                     ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
                 level = terms.level if terms.level is Consistency.ALL else Consistency.QUORUM
                 versions = await self._store(chunks, ttl_seconds, level)
+        except ClientClosed:
+            raise
         except DHTError as error:
             kind = type(error) if isinstance(error, StorageFull | AccessDenied | Overloaded) else Unavailable
             raise kind(f"a chunk could not be stored, so the old value is unchanged: {error.message}") from None
