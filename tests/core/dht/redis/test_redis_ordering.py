@@ -155,7 +155,7 @@ async def test_inspecting_commands_see_the_writes_of_their_transaction(command: 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_transactions_that_count_keys_are_serializable(monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 30)
+    monkeypatch.setattr(atomic, "STEP_S", 30)
     async with Cluster(nodes, factor=nodes) as cluster:
         callers = [Caller(await cluster.client(host=f"port{number}")) for number in range(2)]
         callers += [Caller.beside(callers[0]) for _ in range(10)]
@@ -170,7 +170,7 @@ async def test_transactions_that_count_keys_are_serializable(monkeypatch: pytest
 
 @pytest.mark.real_time
 async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 30)
+    monkeypatch.setattr(atomic, "STEP_S", 30)
     script = "if(#redis.call('KEYS','holder:*')<2)then\nredis.call('SET',KEYS[1],1)return(1)end\nreturn(0)"
     async with Cluster(3) as cluster:
         callers = [Caller(await cluster.client())]
@@ -185,7 +185,7 @@ async def test_a_script_that_creates_a_key_has_no_phantoms(monkeypatch: pytest.M
 
 @pytest.mark.real_time
 async def test_only_the_last_script_to_delete_its_key_finds_none(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 30)
+    monkeypatch.setattr(atomic, "STEP_S", 30)
     script = "redis.call('DEL',KEYS[1])return#redis.call('KEYS','worker:*')"
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client(read_consistency="ONE"))

@@ -164,7 +164,7 @@ async def test_reruns_of_a_script_draw_the_same_members(monkeypatch: pytest.Monk
 
 
 async def test_time_ascends_in_the_order_in_which_scripts_commit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 60.0)
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
     text = "local t = redis.call('time') for i = 1, 2 do redis.call('rpush', KEYS[i], t[1] * 1e6 + t[2]) end"
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
@@ -192,7 +192,7 @@ async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypa
         return await read_ahead(tx, keys)
 
     monkeypatch.setattr(atomic, "read_ahead", guarded)
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 60.0)
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
     for module in (atomic, scripting):
         monkeypatch.setattr(module, "KEYS_MAX", 4)
     text = "for i = 1, ARGV[1] do redis.call('set', 'sum', redis.call('get', 'sum') + redis.call('get', 'k' .. i)) end"
@@ -287,7 +287,7 @@ async def test_scripts_share_commits_although_the_worker_is_slow(monkeypatch: py
 
     run_script, text = runner.Scripts.run, "redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])"
     monkeypatch.setattr(runner.Scripts, "run", slow)
-    monkeypatch.setattr("agi.core.dht.redis.engine.executor.STEP_S", 60.0)
+    monkeypatch.setattr(atomic, "STEP_S", 60.0)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         replies = await asyncio.gather(*(scripted(ask, "EVAL", text, "2", "a", "b") for _ in range(8)))

@@ -13,7 +13,7 @@ import pytest
 from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs, words_of
 
-from agi.core.dht.redis.engine import executor, trees
+from agi.core.dht.redis.engine import atomic, executor, trees
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.model.item import Item
 from agi.core.dht.redis.model.keyset import LoadedKeys, perform
@@ -29,7 +29,7 @@ async def connect(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connect]:
     monkeypatch.setattr(tree, "NODE_BYTES", 200)
     for name, value in {"BUFFER_ENTRIES": 8, "BUFFER_BYTES": 200, "HEAVY_ENTRIES": 60, "GRACE_S": 0.02}.items():
         monkeypatch.setattr(trees, name, value)
-    for module, name in ((executor, "STEP_S"), (executor, "LOCK_WAIT_S")):
+    for module, name in ((executor, "STEP_S"), (executor, "LOCK_WAIT_S"), (atomic, "STEP_S")):
         monkeypatch.setattr(module, name, 60.0)
     async with Cluster(3) as cluster:
         ports = itertools.cycle([Caller(await cluster.client(host=host, timeout=60)) for host in "ab"])
