@@ -393,3 +393,21 @@ def test_a_study_continues_after_ctrl_c_during_a_write(is_buffered, studies, mon
         study.optimize(objective, n_trials=1)
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
     assert [trial.state.name for trial in study.trials] == ["COMPLETE"] * 2
+
+
+@pytest.mark.parametrize("call", ["ask", "tell"])
+def test_ctrl_c_cancels_a_call_that_waits_for_the_cluster(call, studies, monkeypatch):
+    study, _ = studies
+    client, trial = study._storage._backend._dht, study.ask()
+
+    async def interrupted(*arguments, **named):
+        monkeypatch.undo()
+        press_ctrl_c()
+        await asyncio.sleep(2)
+        return await client.update(*arguments, **named)
+
+    monkeypatch.setattr(client, "update", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        study.ask() if call == "ask" else study.tell(trial, 1)
+    study.tell(trial, 2)
+    assert [each.value for each in study.trials] == [2]

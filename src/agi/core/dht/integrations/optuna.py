@@ -248,7 +248,7 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     async def _store(self, lines: list[bytes]) -> int:
         """Writes the buffered lines followed by these. Returns the journal's new length."""
         # If Ctrl-C cancelled the write, stored lines would stay buffered and be written again.
-        return await asyncio.shield(self._append(lines))
+        return await (asyncio.shield(self._append(lines)) if self._waiting else self._append(lines))
 
     async def _append(self, lines: list[bytes]) -> int:
         async with self._storing:
