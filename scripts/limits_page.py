@@ -172,7 +172,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Commands of a transaction | {multi.QUEUED_MAX:,} | `ERR` |
 | Atomic transaction | {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes | it commits in parts; with `WATCH` it is refused |
 | Lua script | {runner.SCRIPT_S:g} s, 64 MiB and {attempt.BULK_KEYS_MAX:,} keys; one at a time per node | an error, and nothing is written |
-| Retries after write conflicts | {executor.STEP_S:g} s, or `AGI_DHT_TIMEOUT` for several keys if that is longer; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {attempt.KEYS_MAX} keys or {size(attempt.BYTES_MAX)} | `LOADING` |
+| Retries after write conflicts | {executor.STEP_S:g} s; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {attempt.KEYS_MAX} keys or {size(attempt.BYTES_MAX)} | `LOADING` |
 | Unread messages of a subscriber | {size(pubsub.BEHIND_BYTES)}, then {size(connection.UNREAD_BYTES_MAX)} | publishers wait for it (at most {pubsub.CATCH_UP_S:g} s, until 6 MiB are left); then it is disconnected |
 | Pipelined commands that a port reads ahead | {size(connection.SHARED_WAITING_BYTES_MAX)} | it reads only as fast as it executes |
 | Lifetime of a `SCAN` cursor | {keyspace.CURSOR_S // 60} minutes; a node also keeps its own latest {keyspace.RECENT_CURSORS_MAX:,} | the scan starts again |

@@ -25,7 +25,8 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tree, "NODE_BYTES", 200)
     monkeypatch.setattr(trees, "BUFFER_BYTES", 200)
     monkeypatch.setattr(trees, "HEAVY_ENTRIES", 50)
-    monkeypatch.setattr(executor, "STEP_S", 60.0)
+    for module in (executor, atomic):
+        monkeypatch.setattr(module, "STEP_S", 60.0)
 
 
 @pytest.mark.parametrize(

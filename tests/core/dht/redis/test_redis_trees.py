@@ -249,7 +249,7 @@ async def test_edge_cases_of_ranges_duplicates_and_recreated_keys() -> None:
 
 @pytest.mark.real_time
 async def test_a_script_moves_as_many_members_as_lua_can_unpack(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((executor, "STEP_S"), (runner, "SCRIPT_S")):
+    for module, name in ((executor, "STEP_S"), (atomic, "STEP_S"), (runner, "SCRIPT_S")):
         monkeypatch.setattr(module, name, 60.0)  # The Lua worker runs in real time.
     script = b"""
         local ids = redis.call('hkeys', ARGV[1])
