@@ -106,13 +106,12 @@ class Store:
                     if counts is None:
                         counts = contribution(key, self.records[key])
                     elif tree.building is not None:
-                        break  # A pending key is noted for the tree that is being built, so this one cannot be checked.
+                        counts = tree.building.in_old.get(key, 0)
                     at = (token(key) - tree.first) >> tree.sums.shift
                     leaves[at] = (leaves[at] + counts) & MASK
                     count += counts != 0
-            else:
-                assert tree.sums.leaves.tolist() == leaves
-                assert (tree.sums.total, tree.sums.count) == (sum(leaves) & MASK, count)
+            assert tree.sums.leaves.tolist() == leaves
+            assert (tree.sums.total, tree.sums.count) == (sum(leaves) & MASK, count)
 
 
 # --- record hashes
@@ -216,7 +215,7 @@ def test_outgrown_tree_answers_from_its_old_leaves_until_rebuilt() -> None:
         store.write(key_of(i), record(key_of(i), 1))
     store.fold()
     (tree,) = store.trees.trees
-    total, shift = tree.sums.total, tree.sums.shift
+    shift = tree.sums.shift
     assert tree.outgrown and store.trees.to_build(TOKENS) == [0]
     store.trees.begin([0], 0.0, ())
     items = store.scanned([0])
@@ -226,6 +225,7 @@ def test_outgrown_tree_answers_from_its_old_leaves_until_rebuilt() -> None:
     new = b"new"
     store.write(new, record(new, 1))
     store.fold()
+    total = sum(contribution(*item) for item in store.records.items()) & MASK
     assert tree.known and tree.sums.total == total and len(store.trees.pending) == 3
     store.trees.page([(key, store.records[key]) for key, _ in items[500:]])
     store.trees.finish([0])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping
 from typing import Any
 
@@ -93,3 +94,20 @@ async def test_manual_repair_waits_for_trees_to_be_built() -> None:
             node.antientropy.merkle.forget()
         states = await client.repair("n1")
         assert states["n1"]["keys_received"] == 800 and states["n1"]["failed"] == {}
+
+
+@pytest.mark.parametrize("count", [100, 4000])
+async def test_repair_does_not_wait_for_outgrown_trees(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name in ("LEAVES", "LEAVES_MIN"):
+        monkeypatch.setattr(f"agi.core.dht.protocol.replication.merkle.{name}", 1)
+    async with Cluster(2, factor=2, settings={**NEVER, "dht.repair.build_keys_per_s": 100}) as cluster:
+        client = await cluster.client()
+        await built(cluster)
+        keys = [f"k{i}" for i in range(count)]
+        with cluster.busy():
+            await client.put_many(dict.fromkeys(keys, b"v"))
+            await client.repair()
+            await client.delete_many(keys[:50])
+            async with asyncio.timeout(5):
+                assert not (await client.repair("n0"))["n0"]["failed"]
+                assert await cluster.node(0).reclaimer.leader.round(0)

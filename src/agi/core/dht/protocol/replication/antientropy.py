@@ -235,7 +235,7 @@ class Exchange:
 
     def begin(self) -> Effect:
         trees = self._trees
-        known = [position for position in self._positions if trees.trees[position].comparable]
+        known = [position for position in self._positions if trees.trees[position].known]
         root, records = trees.total(known)
         self._unknown = _unknown(trees, self._positions)
         return Ask(
@@ -491,7 +491,7 @@ def answer_root(trees: MerkleTrees, positions: Sequence[int], request: TreeRoot)
     theirs = _bits(request.unknown, len(positions))
     theirs_known = [position for i, position in enumerate(positions) if not theirs[i]]
     mine = _unknown(trees, positions)
-    if all(trees.trees[position].comparable for position in theirs_known) and trees.total(theirs_known) == (
+    if all(trees.trees[position].known for position in theirs_known) and trees.total(theirs_known) == (
         request.root,
         request.records,
     ):
@@ -594,7 +594,7 @@ def _unknown(trees: MerkleTrees, positions: Sequence[int]) -> bytes:
     """Returns a bitmap of the token ranges in `positions` that cannot be compared yet, or empty bytes if none."""
     bits = 0
     for i, position in enumerate(positions):
-        if not trees.trees[position].comparable:
+        if not trees.trees[position].known:
             bits |= 1 << i
     return bits.to_bytes(-(-len(positions) // 8), "little") if bits else b""
 

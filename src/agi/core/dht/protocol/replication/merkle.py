@@ -24,7 +24,7 @@ record, a record that compares above all of them must have been written since.
 Trees are kept in memory, and saved at a clean stop (`state`, `restore`). Otherwise a range is unknown until a scan has
 built its tree (`begin`, `page`, `finish`), concurrently with writes. Changed keys of a range that is being built stay
 pending, and count as the scan saw them. A range that has outgrown its leaves is rebuilt the same way, and is served
-from its old tree until one of its keys changes.
+from its old tree meanwhile, which `fold` keeps up to date.
 
 A rebuild during a bulk load would cost more than the load itself, so an empty tree starts with enough leaves for
 millions of keys. Replicas compare coarser nodes, which get finer as the number of keys grows (`grain`).
@@ -100,14 +100,15 @@ class TreeState(msgspec.Struct, frozen=True):
 class _Sums:
     """The leaf hashes of one Merkle tree, with their running `total` so that computing the root does not read them."""
 
-    __slots__ = ("count", "has_deferred", "leaves", "scanned", "shift", "total")
+    __slots__ = ("count", "in_old", "leaves", "scanned", "shift", "total")
 
     def __init__(self, width: int, shift: int) -> None:
         self.shift = shift
         self.leaves = array("Q", bytes(8 * (((width - 1) >> self.shift) + 1)))
         self.count = 0
         self.total = 0
-        self.has_deferred = False
+        self.in_old: dict[bytes, int] = {}
+        """During a build, the hash with which the old tree counts each pending key, if it is not 0 or was folded."""
         self.scanned = -1, b""
         """The token and key of the last record that the build has added."""
 
@@ -137,13 +138,8 @@ class Tree:
 
     @property
     def current(self) -> bool:
-        """Whether `fold` keeps the tree's hashes up to date, which it does not during a rebuild."""
+        """Whether the tree is built, and is not being rebuilt."""
         return self.known and self.building is None
-
-    @property
-    def comparable(self) -> bool:
-        """Whether the tree is built, and no rebuild has made `fold` leave a changed key out of it (H2)."""
-        return self.known and not (self.building and self.building.has_deferred)
 
     @property
     def bits(self) -> int:
@@ -292,22 +288,25 @@ class MerkleTrees:
         if len(inserts) == len(keys):
             pending.update(dict.fromkeys(filterfalse(pending.__contains__, keys), 0))
         else:
-            if self._building:
-                self._mark_unscanned_as_absent([key for key in keys if key not in pending])
+            in_build = [key for key in keys if key not in pending] if self._building else None
             for key, header in zip(keys, headers, strict=True):
                 if key not in pending:
                     pending[key] = contribution(key, header) if header is not None else 0
+            if in_build:
+                self._note_for_builds(in_build)
         if len(pending) >= FOLD_AT:
             if len(pending) > PENDING_MAX:
                 self.lose()
             self.wake()
 
-    def _mark_unscanned_as_absent(self, keys: list[bytes]) -> None:
+    def _note_for_builds(self, keys: list[bytes]) -> None:
         """Marks those of these changed keys that a running tree build has not reached yet as absent from the tree. If
         such a key is purged, the build never adds it, so its old record must not be subtracted."""
         for key, token in zip(keys, self._tokens(keys), strict=True):
-            if (at := self.at(token)) >= 0 and (sums := self.trees[at].building) and (token, key) > sums.scanned:
-                self.pending[key] = 0
+            if (at := self.at(token)) >= 0 and (sums := self.trees[at].building):
+                sums.in_old.setdefault(key, self.pending[key])
+                if (token, key) > sums.scanned:
+                    self.pending[key] = 0
 
     def fold(self, keys: Sequence[bytes], headers: Sequence[bytes | None], unsettled: Collection[bytes]) -> None:
         """Updates the trees' hashes for keys that have changed. `headers` are the keys' current records in the store.
@@ -326,10 +325,7 @@ class MerkleTrees:
                     continue
                 tree = trees[at]
                 first, last = tree.first, tree.last
-            if tree.building is not None:
-                tree.building.has_deferred = True
-                continue
-            if not tree.known:
+            if not tree.known and tree.building is None:
                 if key not in unsettled:
                     del pending[key]
                 continue
@@ -339,11 +335,13 @@ class MerkleTrees:
                 if flags:
                     new = contribution(key, header) if flags & EXPIRES else new
                     self.cleanup.note(token, header)
-            if key in unsettled:
+            if tree.building is not None:  # The key stays pending for the new tree.
+                old, tree.building.in_old[key] = tree.building.in_old.get(key, 0), new
+            elif key in unsettled:
                 pending[key] = new  # The tree counts the stored record, which will change.
             else:
                 del pending[key]
-            if new != old:
+            if new != old and tree.known:
                 sums = tree.sums
                 leaf = token - first >> sums.shift
                 sums.leaves[leaf] = sums.leaves[leaf] + new - old & MASK
@@ -387,14 +385,14 @@ class MerkleTrees:
         pending, chosen = self.pending, set(positions)
         for key in unsettled:
             pending.setdefault(key, 0)
-        # The new tree counts a key only as the scan sees it, and the scan may not see a pending key at all.
-        for key, token in zip(list(pending), self._tokens(pending), strict=True):
-            if self.at(token) in chosen:
-                pending[key] = 0
         for position in chosen:
             tree = self.trees[position]
             keys = tree.sums.count if tree.known else int(tree.width * keys_per_token)
             tree.build(keys)
+        # The new tree counts a key only as the scan sees it, and the scan may not see a pending key at all.
+        for key, token in zip(list(pending), self._tokens(pending), strict=True):
+            if (at := self.at(token)) in chosen and (sums := self.trees[at].building):
+                sums.in_old[key], pending[key] = pending[key], 0
         self._building = True
 
     def page(self, items: Collection[tuple[bytes, bytes]]) -> None:
@@ -428,15 +426,19 @@ class MerkleTrees:
             if self._met_all:
                 self._mark = max(self._mark, self._newest)
 
-    def finish(self, positions: Iterable[int]) -> None:
+    def finish(self, positions: Iterable[int]) -> list[bytes]:
         """Puts the newly built Merkle trees at these indexes into use, once the scan of the store has added all of
-        their records."""
+        their records. Returns the keys to fold at once, because an exchange may already rely on them (H2)."""
+        keys: list[bytes] = []
         for position in positions:
             tree = self.trees[position]
             if tree.building is not None:
                 tree.sums, tree.building, tree.known, tree.strikes = tree.building, None, True, 0
+                keys += tree.sums.in_old
+                tree.sums.in_old.clear()
         self._building = any(tree.building for tree in self.trees)
         self._check_mark()
+        return keys
 
     def _check_mark(self) -> None:
         if not self._met_all and not self.unknown:
