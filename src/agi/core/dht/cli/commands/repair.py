@@ -76,8 +76,8 @@ def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> Non
         columns = ("node", "peers", "ranges", "differing", "differences", "sent", "received", "bytes")
         output.table(columns, [_row(row) for row in rows])
         for row in rows:
-            for peer, why in {"": row["error"]}.items() if row["error"] else row["failed"].items():
-                output.line(f"{row['node_id']}{' with ' if peer else ''}{peer}: {why}")
+            for peer, why in {row["node_id"]: row["error"]}.items() if row["error"] else row["failed"].items():
+                output.line(f"{row['node_id']}{'' if peer == row['node_id'] else ' with ' + peer}: {why}")
         young = f", {output.keys_text(sums['young'])} skipped because of writes in flight" if sums["young"] else ""
         output.line(f"{sums['differences']} differences found in {seconds:.1f} s{young}")
     if not complete:
@@ -116,7 +116,7 @@ def _row(row: dict[str, Any]) -> tuple[str, ...]:
     if row["error"] is not None:
         return row["node_id"], "", "", "", "", "", "", ""
     counters = ("ranges", "differing_ranges", "differences", "keys_sent", "keys_received")
-    peers = f"{row['done'] - len(row['failed'])}/{row['peers']}"
+    peers = f"{row['done'] - len(row['failed'].keys() - {row['node_id']})}/{row['peers']}"
     size = output.size_text(row["bytes_sent"] + row["bytes_received"])
     return row["node_id"], peers, *(str(row[name]) for name in counters), size
 
