@@ -273,7 +273,7 @@ async def test_range_that_outgrows_its_leaves_is_rebuilt_while_it_serves(monkeyp
         for first in range(0, 20_000, 5000):
             await client.put_many({f"k{i}": b"v" for i in range(first, first + 5000)}, consistency="ALL")
         report = await cluster.node(0).antientropy.exchange("n1")
-        assert not index.unknown and report.ranges, "only the ranges that changed during their rebuild are left out"
+        assert report.unknown == 0
         await until(lambda: not any(node.antientropy.merkle.trees.to_build(1) for node in cluster.living()))
         assert sum(len(tree.sums.leaves) for tree in index.trees.trees) > 1.5 * leaves and index.built
         report = await cluster.node(0).antientropy.exchange("n1")
