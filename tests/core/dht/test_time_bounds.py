@@ -31,10 +31,10 @@ from lab.healthy import client_on, healthy_scenario
 
 DOCS = Path(__file__).parents[3] / "docs"
 STATED = {
-    "cli.commands.launch:TASK_TIMEOUT_S": "`launch` raises to {s} s",
+    "cli.commands.launch:TASK_TIMEOUT_S": "`launch` raises the default timeout to {s} s",
     "client.api.collection_lease:LEASE_S": "a definition for a lease of {s} s",
     "client.api.semaphores:TOGETHER_S": "that arrive within {ms} ms",
-    "client.api.semaphores:WAITER_LOCK_LEASE_MS": "semaphore's line by up to {s} s",
+    "client.api.semaphores:WAITER_LOCK_LEASE_MS": "semaphore's wait queue by up to {s} s",
     "client.cluster.liveness:SILENT_S": "on a version, fails over after {s} s",
     "client.core.base:HOLD_S": "writes waits up to {ms} ms",
     "client.core.topology:REFRESH_S": "Clients report their calls every {s} s",
