@@ -1,4 +1,4 @@
-"""Today's code reads the transactions, queues, collections, Redis streams and pickles that 0.7.1 wrote."""
+"""Today's code reads the transactions, queues, collections, Redis streams and pickles that releases wrote."""
 
 from __future__ import annotations
 
@@ -28,11 +28,19 @@ with agi.core.dht.SyncDHTClient.open(sys.argv[1]) as client:
     client.transact(lambda tx: [tx.put("job", job.body), tx.put("package", version)])
     job.done()
 """
+KILLED_NODE = """
+import pathlib, sys
+from agi.core.dht.local import LocalCluster
+with LocalCluster(1, pathlib.Path(sys.argv[1])) as cluster:
+    with cluster.client(timeout=30) as client:
+        client.collection("notes:", language="english").put("a", text="UnicodeDecodeError in C++")
+    cluster.kill(0)
+"""
 
 
-@pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return features("0.7.1", tmp_path_factory.mktemp("features"))
+@pytest.fixture(scope="module", params=["0.7.1", "0.12.1"])
+def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return features(request.param, tmp_path_factory.mktemp("features"))
 
 
 @pytest.fixture(scope="module")
@@ -124,3 +132,13 @@ def test_released_and_current_clients_share_a_local_mode_directory(tmp_path: Pat
         command = [sys.executable, "-c", RELEASED_WORKER, tmp_path / "state"]
         subprocess.run(command, env=environment, check=True, timeout=60)
         assert client.get_many(["job", "package"]) == {"job": b"from today", "package": b"0.7.1"}
+
+
+def test_a_killed_node_of_0_12_leaves_a_lease_and_keywords_that_still_work(tmp_path: Path) -> None:
+    environment = {**os.environ, "PYTHONPATH": str(package("0.12.1", tmp_path))}
+    subprocess.run([sys.executable, "-c", KILLED_NODE, tmp_path / "data"], env=environment, check=True, timeout=120)
+    assert any((tmp_path / "data").glob("*/dht.lease.*"))
+    with LocalCluster(1, tmp_path / "data") as cluster:
+        notes = cluster.client(timeout=30).collection("notes:")
+        for query in ("UnicodeDecodeError", "DecodeError", "unicode", "c++"):
+            assert [hit.key for hit in notes.search(text=query)] == ["a"]

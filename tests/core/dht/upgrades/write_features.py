@@ -36,7 +36,10 @@ from agi.core.dht import SyncDHTClient
 from agi.core.dht.transactions.attempt import Attempt
 place, prefix, step = sys.argv[1:]
 assert hasattr(Attempt, step)
-setattr(Attempt, step, lambda *_: os.kill(os.getpid(), 9))
+async def declined(*_):
+    return False
+Attempt._commit_all = declined  # A commit in one round leaves no intents.
+setattr(Attempt, step, lambda *_, **__: os.kill(os.getpid(), 9))
 SyncDHTClient.open(place).transact(lambda tx: [tx.put(prefix + name, b"new") for name in "abc"])
 """
 """Dies when a transaction reaches the given step, which leaves its write intents unresolved."""
