@@ -103,7 +103,7 @@ async def a_worker_crashes_after_completing_a_job_in_a_transaction(cluster: Clus
     queue = crashing.queue("jobs", lease=1)
     await queue.add(b"job")
     job = await queue.take()
-    with mock.patch.object(queue._consumer, "acknowledge_committed", mock.AsyncMock()):
+    with mock.patch.object(job._delivery, "acknowledge_committed", mock.AsyncMock()):
         await order(queue, crashing, job)
     cut_off(cluster, "crashing")
     queue = client.queue("jobs", lease=1)

@@ -356,7 +356,8 @@ async def test_closing_a_client_ends_the_jobs_that_it_requeues(cluster: Cluster)
 
 @pytest.mark.parametrize("call", ["add", "submit"])
 @pytest.mark.parametrize("ending", ["cancel", "stop", "close"])
-def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str) -> None:
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str, concurrency: int) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         other, ran = await cluster.client(), asyncio.Queue[bytes]()
@@ -369,7 +370,7 @@ def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str
         for step in range(6):
             queue = (client := await cluster.client()).queue(f"jobs {step}")
             handle = await getattr(other.queue(queue.name), call)(b"job")
-            working = asyncio.create_task(queue.work(function))
+            working = asyncio.create_task(queue.work(function, concurrency=concurrency))
             await ran.get()
             if step:
                 await asyncio.sleep(0.002 * (step - 1))

@@ -23,7 +23,7 @@ from queue_model import do_all_jobs
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queues import job as job_calls
 from agi.core.dht.client.queues import queue as calls
-from agi.core.dht.client.queues.consumer import Consumer
+from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.isolation import CrashSuspect
 from agi.core.dht.client.queues.lease_keeper import KeptLease
 from agi.core.dht.client.queues.work_loop import WorkLoop
@@ -335,7 +335,7 @@ def idle_is_drained() -> AbstractContextManager[Any]:
 
 def stop_keeps_jobs() -> AbstractContextManager[Any]:
     """Q15: a worker that stops hands its unfinished jobs back. Here they wait for its lease to expire."""
-    return mock.patch.object(Consumer, "drop", lambda *_: None)
+    return mock.patch.object(Delivery, "hand_back", lambda *_: None)
 
 
 def keeper_is_ignored() -> AbstractContextManager[Any]:

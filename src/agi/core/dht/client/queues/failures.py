@@ -15,7 +15,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import replace
 
-from agi.core.dht.client.queues.consumer import Consumer, Delivery
+from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.errors import DHTError, JobLost
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
@@ -48,14 +48,12 @@ class FailureRecorder:
 
     def __init__(
         self,
-        consumer: Consumer,
         concurrency: int,
         excused: Callable[[Delivery], None],
         broken: Callable[[BaseException], None],
     ) -> None:
         self.pending: set[asyncio.Task[None]] = set()
         self.is_stopped_by_thread = False
-        self._consumer = consumer
         self._concurrency = concurrency
         self._excused = excused
         self._broken = broken
@@ -121,11 +119,11 @@ class FailureRecorder:
     async def _fail(self, delivery: Delivery, error: str) -> None:
         backoff_s = Backoff(RETRY_S, RETRY_S_MAX).after(delivery.job.tries)
         try:
-            await self._consumer.fail(delivery, error, backoff_s)
+            await delivery.fail(error, backoff_s)
         except JobLost:
             return
         except Exception:
-            self._consumer.drop(delivery.worker, delivery.number)
+            delivery.hand_back()
             raise
 
 

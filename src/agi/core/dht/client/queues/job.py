@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import cached_property
 from typing import Any
@@ -19,11 +19,10 @@ from agi.core.dht.client.api.transactions import (
     read_committed,
 )
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
-from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
+from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.failures import note_traceback
-from agi.core.dht.client.queues.results import JobCodecs, encode_progress
+from agi.core.dht.client.queues.results import encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
-from agi.core.dht.client.queues.work_loop import require_awaitable
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
@@ -106,15 +105,10 @@ class Job(Unsendable):
         """Removes a submitted job from `take` that can no longer be completed (J2)."""
         delivery, worker = self._delivery, self._delivery.worker
         if delivery.attempt and delivery.number in worker.manual and not delivery.finish_task and worker.check_lease():
-            delivery.abandoned, delivery.finish_task = True, worker.finish(self._consumer.abandon(delivery))
+            delivery.abandoned, delivery.finish_task = True, worker.finish(delivery.discard())
 
     async def _end(self, result: Result) -> None:
-        async def end() -> None:
-            if (attempt := self._delivery.attempt) is not None:
-                await attempt.finish(result)
-            await self._consumer.end(self._delivery)
-
-        await self._finish(end)
+        await self._finish(lambda: self._delivery.complete(result))
 
     def _end_after_commit(self, tx: Transaction, result: Result) -> None:
         """Acknowledges the job once another client's transaction has committed. That client may use another cluster and
@@ -134,24 +128,24 @@ class Job(Unsendable):
 
     async def _end_on_commit(self, tx: Transaction, result: Result) -> None:
         """Writes the job's completion mark or its record, and acknowledges the job after the commit (Q19)."""
-        delivery, consumer = self._delivery, self._consumer
+        delivery = self._delivery
         worker, mark = delivery.worker, delivery.steps.keys.done(delivery.job.stored)
         if delivery.attempt is not None and delivery.attempt.cancelled:
             raise delivery.attempt.cancellation()
         self._check_unfinished()
         if not worker.check_lease():
-            raise JobLost(f"the worker's lease expired, so job {self.id} may have been redelivered")
+            raise delivery.lease_error()
         effects = post_commit_actions(tx)
         if delivery.attempt is not None:
             await delivery.attempt.finish_on_commit(tx, result, is_repeat=delivery in effects.completed)
         # The function never sees the mark, so the earlier reads need no recheck (X15).
         elif (await read_committed(tx, mark)).value is not None and mark not in effects.marks:
-            worker.finish(consumer.acknowledge_if_committed(delivery))  # What was read may not be committed yet.
+            worker.finish(delivery.acknowledge_if_committed())  # What was read may not be committed yet.
             raise JobLost(f"job {self.id} was already completed by a transaction")
         else:
             tx.put(mark, DONE, REDELIVERY_MARK_TTL_S)
             effects.marks.add(mark)
-        effects.completed[delivery] = consumer
+        effects.completed[delivery] = None
         before_commit(tx, self._check_running)
 
     async def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
@@ -163,7 +157,7 @@ class Job(Unsendable):
         failure = error if isinstance(error, DescribedFailure) else DescribedFailure(error, str)
         text, delay_s = str(failure), seconds_of("delay", delay)
         note_traceback(self._delivery, failure)
-        await self._finish(lambda: self._consumer.fail(self._delivery, text, delay_s))
+        await self._finish(lambda: self._delivery.fail(text, delay_s))
 
     def _check_running(self) -> None:
         if self._delivery.abandoned and not self._delivery.done:
@@ -172,7 +166,7 @@ class Job(Unsendable):
     def _check_unfinished(self) -> None:
         self._consumer.manager.core.live()  # Closing the client has released its jobs.
         self._check_running()
-        if self._delivery.number not in self._delivery.worker.held:
+        if not self._delivery.is_held:
             raise InvalidRequest(f"job {self.id} was already finished with done() or fail()")
 
     async def _finish(self, steps: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -200,28 +194,4 @@ async def report_encoded(job: Job, progress: bytes) -> None:
 
 async def hand_back(job: Job) -> None:
     """Returns a job that the application never received to its queue."""
-    job._consumer.drop(job._delivery.worker, job._delivery.number)
-
-
-async def run_submitted(delivery: Delivery, function: Callable[[Any], Awaitable[object]], codecs: JobCodecs) -> None:
-    """Runs a submitted job's function, and keeps its result for the work loop to store."""
-    assert delivery.attempt is not None
-    value = await require_awaitable(function(codecs.decode_body(delivery.job.stored.body)))
-    delivery.attempt.returned = result_to_store(delivery, value, codecs)
-
-
-def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Result | None:
-    """Encodes the return value of a job's function. Returns None if nothing stores it. Raises DescribedFailure."""
-    job = delivery.job
-    if delivery.attempt is None or delivery.abandoned:
-        return None
-    if delivery.finish_task is not None or delivery.number not in delivery.worker.held:
-        if value is not None:
-            _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
-        return None
-    try:
-        return codecs.encode_result(value)
-    except (OSError, MemoryError):  # These say nothing about the value.
-        raise
-    except Exception as error:  # noqa: BLE001  # A retry would repeat the job's effects, and fail in the same way.
-        raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None
+    job._delivery.hand_back()

@@ -14,7 +14,9 @@ from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
 from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
+from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.errors import InvalidRequest, JobLost
+from agi.core.dht.queues.records import Result
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
@@ -79,7 +81,7 @@ class WorkLoop:
         self._now = consumer.manager.core.clock.monotonic
         self._work_call = WorkCall(consumer, consumer.interrupt, consumer.share)
         self._polling = asyncio.Lock()
-        self._failures = FailureRecorder(consumer, concurrency, self._on_excused_failure, self._stop_with_error)
+        self._failures = FailureRecorder(concurrency, self._on_excused_failure, self._stop_with_error)
         self._unfinished: list[Delivery] = []
         """The jobs to hand back when the last task has ended, all at once so that they keep their order."""
         self._interrupted = asyncio.Event()
@@ -142,7 +144,7 @@ class WorkLoop:
     def _return_unfinished_jobs(self, count: int) -> None:
         self._unfinished.sort(key=lambda delivery: delivery.number)
         for delivery in self._unfinished[:count]:
-            self._consumer.drop(delivery.worker, delivery.number)
+            delivery.hand_back()
         del self._unfinished[:count]
 
     async def _serve_idle_workers(self) -> None:
@@ -211,7 +213,7 @@ class WorkLoop:
                 halted = self._halted() if suspect is None else not await self._await_start(delivery, suspect)
                 if halted or (crashes and suspect is None):
                     delivery.declined = True
-                    await outcome_of(delivery.worker.hand_back(delivery.number))
+                    await outcome_of(delivery.hand_back())
                     await asyncio.sleep(0 if halted else REFUSED_S)
                     return
                 ended = delivery if await self._attempt(delivery) else None
@@ -250,29 +252,28 @@ class WorkLoop:
 
     async def _acknowledge(self, delivery: Delivery) -> None:
         with contextlib.suppress(JobLost):
-            await outcome_of(delivery.worker.finish(self._consumer.end(delivery)))
+            await outcome_of(delivery.worker.finish(delivery.acknowledge()))
 
     async def _attempt(self, delivery: Delivery) -> bool:
         """Runs a job. Returns True if it succeeded and must be acknowledged. Any other outcome is handled here."""
-        worker = delivery.worker
         try:
             failure = await self._run_job(delivery)
         except (Exception, asyncio.CancelledError) as reason:
-            task = worker.held.get(delivery.number)
+            task = delivery.task
             error = task.exception() if task is not None and task.done() and not task.cancelled() else None
-            if delivery.finish_task is not None:  # The function has finished the job itself.
+            if isinstance(reason, asyncio.CancelledError) and delivery.result is not None:
+                delivery.stop()
+            if delivery.finish_task is not None:
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
                 note_traceback(delivery, described := DescribedFailure(error))
                 self._failures.count_failed_attempt(delivery, str(described))
-            elif isinstance(reason, asyncio.CancelledError) and delivery.number in worker.succeeded:
-                worker.finish(worker.succeeded.pop(delivery.number)())
             else:
                 self._unfinished.append(delivery)
             raise
         if delivery.finish_task is not None:
             await asyncio.wait((delivery.finish_task,))
-        if delivery.number not in worker.held:  # The function has finished the job itself.
+        if not delivery.is_held:  # The function, or the end of its worker, has finished the job.
             self._succeeded += delivery.done
             return False
         if failure is None:
@@ -280,7 +281,7 @@ class WorkLoop:
         elif isinstance(failure, DescribedFailure):
             note_traceback(delivery, failure)
             await self._failures.add(delivery, str(failure))
-        elif worker.check_lease() and not worker.ended:
+        elif delivery.worker.may_run_jobs():
             await outcome_of(self._failures.count_failed_attempt(delivery, failure))
         return failure is None
 
@@ -289,20 +290,21 @@ class WorkLoop:
         attempt, worker = delivery.attempt, delivery.worker
         if attempt is not None and not await attempt.start():
             return "it has an outcome already"
-        if not worker.check_lease() or worker.ended:
+        if not worker.may_run_jobs():
             return "its worker has ended"
         failure = await self._call(delivery)
         if attempt is not None and isinstance(failure, DescribedFailure) and failure.is_final:
             await attempt.give_up(str(failure), failure.traceback)
-        if attempt is None or attempt.returned is None or failure is not None:
+        if attempt is None or delivery.result is None or failure is not None:
             return failure
-        await outcome_of(worker.finish(attempt.finish(attempt.returned)))
+        await outcome_of(worker.finish(attempt.finish(delivery.result)))
         return "it was cancelled" if attempt.cancelled else None
 
     async def _call(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Calls the function. Returns what it raised, a description of another failure, or None on success."""
         worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
-        task = worker.held[delivery.number] = asyncio.ensure_future(self._result(delivery))
+        task = delivery.task = asyncio.ensure_future(self._result(delivery))
+        worker.held[delivery.number] = delivery.stop
         self._work_call.started[delivery] = self._now()
         if self._time_limit_s is not None:
             worker.set_time_limit(delivery.number, self._time_limit_s)
@@ -334,19 +336,23 @@ class WorkLoop:
 
     async def _result(self, delivery: Delivery) -> None:
         """Notes a success in the job's own task, because the function's last step may trigger a shutdown."""
-        await require_awaitable(self._function(delivery))
-        task = delivery.worker.held.get(delivery.number)
-        if isinstance(task, asyncio.Task) and not (task.cancelling() or delivery.abandoned or delivery.finish_task):
-            delivery.worker.succeeded[delivery.number] = lambda: self._complete(delivery)
-
-    async def _complete(self, delivery: Delivery) -> None:
-        if (attempt := delivery.attempt) is not None and attempt.returned is not None:
-            await attempt.finish(attempt.returned)
-        await self._consumer.end(delivery)
+        if not inspect.isawaitable(running := self._function(delivery)):
+            raise WrongFunctionKind
+        delivery.result = result_to_store(delivery, await running, self._consumer.codecs)
 
 
-def require_awaitable(result: object) -> Awaitable[object]:
-    """Returns `result`, the return value of a job's function. Raises WrongFunctionKind unless it is awaitable."""
-    if not inspect.isawaitable(result):
-        raise WrongFunctionKind
-    return result
+def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Result | None:
+    """Encodes a job's return value. Returns None if its attempt has ended. Raises DescribedFailure."""
+    job = delivery.job
+    if delivery.abandoned:
+        return None
+    if delivery.finish_task is not None or not delivery.is_held:
+        if value is not None and delivery.attempt is not None:
+            _log.warning("the job %s was finished by done() or fail(), so its return value is not stored", job.id)
+        return None
+    try:
+        return Result(False) if delivery.attempt is None else codecs.encode_result(value)
+    except (OSError, MemoryError):  # These say nothing about the value.
+        raise
+    except Exception as error:  # noqa: BLE001  # A retry would repeat the job's effects, and fail in the same way.
+        raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None

@@ -13,10 +13,10 @@ from typing import Any
 
 from agi.core.dht.client.queues.descriptions import DescribedFailure, describe, log_failure
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
-from agi.core.dht.client.queues.job import delivery_of, result_to_store
+from agi.core.dht.client.queues.job import delivery_of
 from agi.core.dht.client.queues.queue import Queue, attribute_calls_to
 from agi.core.dht.client.queues.results import JobCodecs
-from agi.core.dht.client.queues.work_loop import WrongFunctionKind
+from agi.core.dht.client.queues.work_loop import WrongFunctionKind, result_to_store
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, unwrap
 from agi.core.dht.client.sync.jobs import SyncJob
