@@ -13,7 +13,7 @@ from unittest import mock
 
 import pytest
 from cluster import WAIT_S, Cluster, ThreadedCluster
-from queue_crashes import in_virtual_time
+from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
 from test_queue_races import slowly
 
@@ -379,5 +379,58 @@ def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str
             await asyncio.gather(working, return_exceptions=True)
             assert (await other.queue(queue.name).join(timeout=0)).done == 1
             assert handle is None or await handle.result(0) is None
+
+    run()
+
+
+@pytest.mark.parametrize("call", ["add", "submit"])
+@pytest.mark.parametrize("ending", ["cancel", "close", "outage"])
+def test_a_job_that_swallows_its_cancellation_runs_again(call: str, ending: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, client = (await cluster.client()).queue("jobs"), await cluster.client(host="worker")
+        await getattr(queue, call)(b"job")
+
+        async def function(_: bytes) -> None:
+            with contextlib.suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+
+        working = asyncio.create_task(client.queue("jobs", lease=5).work(function))
+        await asyncio.sleep(1)
+        if ending == "close":
+            await client.close()
+        elif ending == "outage":
+            asyncio.get_running_loop().call_later(6, cut_off(cluster, "worker"))
+            await asyncio.sleep(30)
+        working.cancel()
+        await asyncio.gather(working, return_exceptions=True)
+        assert await queue.take(timeout=30)
+
+    run()
+
+
+@pytest.mark.parametrize("ending", ["close", "cancel and close", "cancel, then close"])
+def test_closing_a_client_lets_its_jobs_clean_up(ending: str) -> None:
+    @in_virtual_time()
+    async def run(cluster: Cluster) -> None:
+        queue, cleaned = (client := await cluster.client()).queue("jobs"), asyncio.Event()
+        await queue.add(b"job")
+
+        async def function(_: bytes) -> None:
+            try:
+                await asyncio.Event().wait()
+            finally:
+                await asyncio.sleep(0.1)
+                cleaned.set()
+
+        working = asyncio.create_task(queue.work(function, concurrency=2))
+        await asyncio.sleep(1)
+        if ending != "close":
+            working.cancel()
+        if ending == "cancel, then close":
+            await asyncio.sleep(0.05)
+        await client.close()
+        await asyncio.gather(working, return_exceptions=True)
+        assert cleaned.is_set()
 
     run()

@@ -315,10 +315,13 @@ class WorkLoop:
                 task.cancel()  # Only once for now, because another cancellation would cut its cleanup short.
                 await asyncio.wait((task,), timeout=max(self._grace_s, CANCEL_INTERVAL_S))
         finally:
+            if not delivery.abandoned:
+                task.cancel()
             delivery.abandoned = True
             del self._work_call.started[delivery]
-            if not task.done():
-                await cancel_all((task,))
+            while not task.done():
+                await asyncio.wait((task,), timeout=CANCEL_INTERVAL_S)
+                task.cancel()
         try:
             error = task.exception()
         except asyncio.CancelledError as cancellation:  # Its traceback shows where a coroutine was waiting.
@@ -339,6 +342,8 @@ class WorkLoop:
         if not inspect.isawaitable(running := self._function(delivery)):
             raise WrongFunctionKind
         delivery.result = result_to_store(delivery, await running, self._consumer.codecs)
+        if delivery.abandoned:  # The function has swallowed its cancellation.
+            raise asyncio.CancelledError
 
 
 def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Result | None:
