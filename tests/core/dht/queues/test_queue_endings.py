@@ -434,3 +434,19 @@ def test_closing_a_client_lets_its_jobs_clean_up(ending: str) -> None:
         assert cleaned.is_set()
 
     run()
+
+
+@in_virtual_time()
+async def test_a_worker_that_starts_while_its_client_closes_takes_no_job(cluster: Cluster) -> None:
+    queue = (await cluster.client()).queue("jobs", tries=1)
+    cluster.rule(lambda *_: (0.002,))
+    for step in range(8):
+        await queue.add(b"job")
+        await (client := await cluster.client()).queue("other").take(timeout=0)  # Its worker prolongs the closing.
+        taking = asyncio.create_task(client.queue("jobs").take())
+        await asyncio.sleep(0.002 * step)
+        await client.close()
+        await asyncio.gather(taking, return_exceptions=True)
+        job = await queue.take(timeout=0)
+        assert job, step
+        await job.done()
