@@ -38,7 +38,7 @@ def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> Non
     Nodes repair automatically every `repair.interval_ms`. This command starts a repair immediately, one node at a time,
     and shows the result. Replicas that are in sync cost almost nothing. Keys with writes in flight are counted as
     "young" and left for the next round. Exit code 0: every range was compared and repaired. Exit code 26: some were
-    not, because a node is down or did not respond.
+    not, because a node is down or did not respond, or because a membership change is moving them.
 
     With --lose-data, each node instead verifies its data, and gives up the damaged records that it cannot restore. Such
     a key gets the newest reachable copy, which may be out of date, or is dropped if there is none. The command lists
