@@ -53,7 +53,7 @@ While members are still freeing disk space for the change, "arcs" is 0 and "note
 
 async def request_change(session: ClientSession, names: list[str], order: dict[str, Any]) -> dict[str, Any]:
     """Asks each node in turn to start a membership change, until one accepts, and returns its reply. `order` describes
-    the change, with the fields of `changes.Order`.
+    the change, with the fields of `changes.MemberCommand`.
 
     Raises the error with which the change was refused, or Unavailable or StorageFull if no node could accept it.
     """
@@ -421,9 +421,7 @@ class MembershipCalls(CallGroup):
         """
         order = {"what": what, **await self._subject(what, node_id, host), "force": force, "lose_data": lose_data}
         order |= {"weight": float(weight), "rack": rack, "zone": zone, "lost": list(lost), "dry_run": True}
-        return cast(
-            "ChangePlan", await request_change(self._core.live(), self._others_than(order.get("node", "")), order)
-        )
+        return cast("ChangePlan", await self._request(order))
 
     async def _subject(self, what: str, given: str | Sequence[str], host: bool) -> dict[str, Any]:
         """Returns the field of a command that names nodes or their hosts. A host or a list goes without a node, so that
@@ -441,8 +439,10 @@ class MembershipCalls(CallGroup):
             raise InvalidRequest(f"only remove takes several nodes, and each needs a name; got {what} of {given!r:.80}")
         return {f"{unit}s": names}
 
-    def _others_than(self, node_id: str) -> list[str]:
-        return [remote.node_id for remote in self._core.live().cluster.up if remote.node_id != node_id] or [node_id]
+    async def _request(self, order: dict[str, Any]) -> dict[str, Any]:
+        session, subject = self._core.live(), order.get("node", "")
+        others = [remote.node_id for remote in session.cluster.up if remote.node_id != subject]
+        return await request_change(session, others or [subject], order)
 
     async def _request_when_ready(
         self, order: dict[str, Any], end: float, on_progress: Progress | None
@@ -452,7 +452,7 @@ class MembershipCalls(CallGroup):
         now = asyncio.get_running_loop().time
         while True:
             try:
-                return await request_change(self._core.live(), self._others_than(order.get("node", "")), order)
+                return await self._request(order)
             except MakingRoom as error:
                 if now() + POLL_S >= end:
                     raise

@@ -446,7 +446,7 @@ class MerkleTrees:
 
     def abort(self, positions: Iterable[int]) -> None:
         """Discards the partly built Merkle trees at these indexes, after a scan of the store failed. Their previous
-        trees become invalid too, because recent writes were tracked only against the new ones."""
+        trees become invalid too, because `pending` describes only the new ones."""
         for position in positions:
             tree = self.trees[position]
             if tree.building is not None:
