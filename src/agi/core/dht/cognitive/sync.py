@@ -24,11 +24,7 @@ from agi.core.dht.cognitive.services import ServiceDirectory, SyncServices
 from agi.core.dht.cognitive.sessions import Sessions
 from agi.core.dht.cognitive.skills import FRESH_S, SkillRegistry
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.proto.dht_cognitive_pb2 import (
-    AgentState,
-    PlanGraph,
-    ServiceInfo,
-)
+from agi.core.dht.proto.dht_cognitive_pb2 import AgentState, PlanGraph, ServiceInfo
 
 S_co = TypeVar("S_co", covariant=True)
 V = TypeVar("V")

@@ -4,17 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from agi.core.dht.config.field_types import (
-    ADDRESS,
-    ADDRESSES,
-    BOOLEAN,
-    LABEL,
-    NODE_ID,
-    integer,
-    knob,
-    number,
-    text,
-)
+from agi.core.dht.config.field_types import ADDRESS, ADDRESSES, BOOLEAN, LABEL, NODE_ID, integer, knob, number, text
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,14 +25,7 @@ from agi.core.dht.client.api.search import (
     warn_nothing_indexed,
     with_weights,
 )
-from agi.core.dht.errors import (
-    AccessDenied,
-    InvalidRequest,
-    NotFound,
-    ProtocolMismatch,
-    Reason,
-    reason_of,
-)
+from agi.core.dht.errors import AccessDenied, InvalidRequest, NotFound, ProtocolMismatch, Reason, reason_of
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.protocol.formats.vectors import COSINE, HITS_MAX, Definition, Vector, item_of
 from agi.core.dht.search.filters import AMONG, AND, NOT, Filter

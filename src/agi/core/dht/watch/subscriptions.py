@@ -15,15 +15,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.errors import (
-    DHTError,
-    NotReady,
-    Overloaded,
-    TransportError,
-    Truncated,
-    Unavailable,
-    from_wire,
-)
+from agi.core.dht.errors import DHTError, NotReady, Overloaded, TransportError, Truncated, Unavailable, from_wire
 from agi.core.dht.protocol.wire.messages import (
     BATCH_LEAST,
     Changes,

@@ -17,14 +17,7 @@ from agi.core.dht.client.api.repair import poll_states
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.session import ClientSession
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
-from agi.core.dht.errors import (
-    BatchError,
-    DHTError,
-    InvalidRequest,
-    Overloaded,
-    Reason,
-    reason_of,
-)
+from agi.core.dht.errors import BatchError, DHTError, InvalidRequest, Overloaded, Reason, reason_of
 
 STEPS = {
     "chores": "checking queues, expired values and orphaned parts",

@@ -9,12 +9,7 @@ import click
 
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.commands.membership import ChangeProgress, show_moves, show_topology, wait_option
-from agi.core.dht.cli.connection import (
-    FIND_TIMEOUT_S,
-    cluster_options,
-    connected,
-    request_timeout_s,
-)
+from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, request_timeout_s
 from agi.core.dht.cli.node_names import node_ids
 from agi.core.dht.types import MemberStatus
 

@@ -45,15 +45,7 @@ from agi.core.dht.protocol.registers.consensus import (
 from agi.core.dht.protocol.wire.messages import KeyError_, Op, OpResult, UpdateReply, WireError
 from agi.core.dht.runtime.transfer_window import TransferWindow
 from agi.core.dht.transport.grpc_status import error_detail
-from agi.core.dht.types import (
-    KEY_BYTES_MAX,
-    TTL_MS_MAX,
-    Consistency,
-    Fence,
-    check_value,
-    encode_key,
-    lock_key,
-)
+from agi.core.dht.types import KEY_BYTES_MAX, TTL_MS_MAX, Consistency, Fence, check_value, encode_key, lock_key
 
 BATCH_KEYS_MAX = 10_000
 """Limits the keys in a batch, so that the response fits in one message even if every key fails."""

@@ -7,16 +7,7 @@ from decimal import Decimal, InvalidOperation, localcontext
 from typing import Any
 
 from agi.core.dht.redis.datatypes.expiry import deadline
-from agi.core.dht.redis.model.item import (
-    INT_MAX,
-    INT_MIN,
-    Item,
-    command,
-    floating,
-    integer,
-    options,
-    part,
-)
+from agi.core.dht.redis.model.item import INT_MAX, INT_MIN, Item, command, floating, integer, options, part
 from agi.core.dht.redis.resp.replies import OK, OVERFLOW, SYNTAX, RedisError, error_of
 from agi.core.dht.types import VALUE_BYTES_MAX
 
