@@ -136,9 +136,9 @@ def test_released_and_current_clients_share_a_local_mode_directory(tmp_path: Pat
 
 def test_a_killed_node_of_0_12_leaves_a_lease_and_keywords_that_still_work(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(package("0.12.1", tmp_path))}
-    subprocess.run([sys.executable, "-c", KILLED_NODE, tmp_path / "data"], env=environment, check=True, timeout=120)
-    assert any((tmp_path / "data").glob("*/dht.lease.*"))
-    with LocalCluster(1, tmp_path / "data") as cluster:
+    subprocess.run([sys.executable, "-c", KILLED_NODE, tmp_path], env=environment, check=True, timeout=120)
+    assert any(tmp_path.glob("*/dht.lease.*"))
+    with LocalCluster(1, tmp_path) as cluster:
         notes = cluster.client(timeout=30).collection("notes:")
         for query in ("UnicodeDecodeError", "DecodeError", "unicode", "c++"):
             assert [hit.key for hit in notes.search(text=query)] == ["a"]
