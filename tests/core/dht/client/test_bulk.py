@@ -155,3 +155,16 @@ async def test_a_long_read_starves_no_other(call: str, count: int) -> None:
         await asyncio.sleep(0.2)
         await (client.get("other") if call == "get" else client.get_many(["other"]))
         assert len(await long) == count
+
+
+@pytest.mark.parametrize("count", [10, 300])
+async def test_a_multi_key_read_keeps_its_place_before_reads_with_more_time(count: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("last", bytes(3_000_000))
+        await client.get("last")
+        cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
+        first = asyncio.create_task(client.get_many(KEYS[:40]))
+        await asyncio.sleep(0.01)
+        await asyncio.gather(*(client.get(key, timeout=60) for key in KEYS[:count]))
+        assert len(await first) == 40

@@ -90,7 +90,10 @@ class Pacing:
 
     def withdraw_late(self, now: float) -> list[Batch]:
         """Removes and returns the queued batches whose deadline has passed."""
-        waiting = sorted(self._waiting, key=renew_deadline)  # Those that get more time go last, or others would starve.
+        renewed = set(filter(renew_deadline, self._waiting))
+        soonest = min((batch.deadline for batch in self._waiting), default=now)
+        # Those that get more time go last if another is due sooner, which would otherwise starve.
+        waiting = sorted(self._waiting, key=lambda batch: batch in renewed and batch.deadline > soonest)
         self._waiting = deque(batch for batch in waiting if batch.deadline > now)
         return [batch for batch in waiting if batch.deadline <= now]
 
