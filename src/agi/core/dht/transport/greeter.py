@@ -66,7 +66,8 @@ class Greeter:
             return await self._greet_in_full(address, handler, may_join)
         if (fetch := self._fetches.get(unknown)) is not None:  # All peers tend to announce a new value together.
             await fetch.wait()
-            if unknown not in self._restore(theirs, needed):
+            # The fetch may have returned a later topology, which this peer is about to have too.
+            if own.topology or unknown not in self._restore(theirs, needed):
                 return await self.greet(address, handler, may_join=may_join)
             return await self._greet_in_full(address, handler, may_join)
         self._fetches[unknown] = asyncio.Event()
