@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 import subprocess
 import uuid
 
@@ -48,3 +49,8 @@ def client(nodes):
 def prefix() -> str:
     """A key prefix that no other test uses."""
     return f"{uuid.uuid4().hex}:"
+
+
+def pytest_runtest_setup() -> None:
+    """Makes Ctrl-C work in each test, because a shell starts background jobs with SIGINT ignored."""
+    signal.signal(signal.SIGINT, signal.default_int_handler)

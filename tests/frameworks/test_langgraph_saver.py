@@ -420,6 +420,8 @@ async def test_pruning_keeps_the_values_of_a_fork_that_a_replica_missed(stale: i
             await save(first, 1, {})
         await pruner.aprune(["1"])
         assert (await saver.aget_tuple(thread)).checkpoint["channel_values"] == {"a": 1}
+
+
 @pytest.mark.parametrize("update", [{"total": 1, "messages": ["a"]}, {"total": 1}])
 def test_pruning_keeps_only_what_written_delta_channels_need(client, prefix, update) -> None:
     saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1"}}

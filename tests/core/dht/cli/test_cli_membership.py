@@ -190,6 +190,8 @@ def test_an_address_in_another_cluster_does_not_name_a_member(dht: Any, helpers:
         for arguments in (["weight", other.connect, "1"], ["leave", other.connect, "--force", "--dry-run"]):
             told = dht(*arguments)
             assert told.code == 10 and "there is no node" in told.err
+
+
 def test_topology_ignores_the_history_of_another_cluster_at_a_members_address(
     run_cli: Any, helpers: Any, cluster: Any, tmp_path: Path
 ) -> None:

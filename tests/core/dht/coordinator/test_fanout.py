@@ -253,6 +253,8 @@ async def test_a_read_truncated_by_replicas_and_coordinator_answers_each_key_onc
         assert [key for key in items if found[key] != items[key]] == []
         reply = await (await cluster.wire(0)).ask(Get(0, level, 2000, [key.encode() for key in items]))
         assert len(reply.errors) == reply.records.count(None)
+
+
 @pytest.mark.parametrize("nodes", [4, 8])
 @pytest.mark.parametrize("under_consensus", [False, True])
 async def test_every_group_of_a_batch_may_be_rewritten(nodes: int, under_consensus: bool) -> None:
