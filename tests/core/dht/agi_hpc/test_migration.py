@@ -310,3 +310,17 @@ async def test_nothing_moves_between_two_handles_of_one_store() -> None:
     await source.put(entry := DHTEntry("k", b"only copy"))
     assert await DataMigrator(HashRing(), source, stores={"a": target}).on_node_join(NODES["a"]) == 0
     assert source.entries == {"k": entry}
+
+
+async def test_a_key_created_again_after_its_move_is_not_lost(stores, caplog) -> None:
+    source, target = stores["a"], stores["b"]
+    migrator = DataMigrator(HashRing([NODES["b"]]), source, stores=stores)
+    await source.put(DHTEntry("k", b"old", 5, 0, 1e9, 1e9))
+    assert await migrator.on_node_leave(NODES["a"]) == 1
+    await source.put(DHTEntry("k", b"new"))
+    assert await migrator.on_node_leave(NODES["a"]) == 0
+    assert (await source.get("k")).value == b"new" and (await target.get("k")).value == b"old"
+    assert "'k' stays in the source" in caplog.text
+    await target.delete("k")
+    assert await migrator.on_node_leave(NODES["a"]) == 1
+    assert await source.scan("", 9) == [] and (await target.get("k")).value == b"new"

@@ -139,6 +139,8 @@ class DataMigrator:
     - If the application has written a key to both stores, the higher version wins, and then the later `updated_at`. A
       cluster gives entries new versions, so if one store is a cluster, only `updated_at` counts and the clocks must
       agree. Do not write a key to the target while that key is being copied.
+    - A key that is created again in the source after its move may have a lower version than the older copy. Both
+      entries then stay, and a warning names the key. Delete the one that you do not want, and repeat the call.
     - This package's backends check atomically that an entry is unchanged when they delete it. Your own gets a `get` and
       then a `delete`, and loses a write that comes between them.
     - A delete leaves no tombstone. While a migration is interrupted, delete a key from both stores.
@@ -236,8 +238,7 @@ class DataMigrator:
                     if node.node_id not in is_source:
                         is_source[node.node_id] = target is source or await _are_same_store(source, target)
                     if not is_source[node.node_id]:
-                        await _move_one(entry, source, target)
-                        moved += 1
+                        moved += await _move_one(entry, source, target)
         return moved
 
 
@@ -253,9 +254,9 @@ async def _are_same_store(source: StorageBackend, target: StorageBackend) -> boo
     return found is not None
 
 
-async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBackend) -> None:
+async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBackend) -> bool:
     """Moves one entry: copies it to the target and deletes it from the source, and repeats that if it has changed
-    meanwhile. It is safe to interrupt at any step."""
+    meanwhile. It is safe to interrupt at any step. Returns False if the entry has to stay."""
     key = entry.key
     intent_key = INTENT_PREFIX + _digest(key.encode()).hex()
     clustered = isinstance(source, ClusterBackend) or isinstance(target, ClusterBackend)
@@ -270,6 +271,9 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
                 intent = _CopyIntent(key, _digest(entry.value), b"" if there is None else _digest(there.value))
                 await _put(source, NewEntry(intent_key, msgspec.msgpack.encode(intent)))
                 await _put(target, copy.copy(entry))
+            elif _may_be_newer(entry, there, intent):
+                _log.warning("%.80r stays in the source: the target has an earlier write with a higher version", key)
+                return False
             if await source._delete_unchanged(entry):
                 break
             now = await source.get(key)
@@ -279,6 +283,7 @@ async def _move_one(entry: DHTEntry, source: StorageBackend, target: StorageBack
                 await target.delete(key)
         if intent is not None:
             await source.delete(intent_key)
+    return True
 
 
 def _supersedes_target_entry(entry: DHTEntry, there: DHTEntry, intent: _CopyIntent | None, *, by_time: bool) -> bool:
@@ -291,6 +296,12 @@ def _supersedes_target_entry(entry: DHTEntry, there: DHTEntry, intent: _CopyInte
     if by_time:
         return there.updated_at < entry.updated_at
     return (there.version, there.updated_at) < (entry.version, entry.updated_at)
+
+
+def _may_be_newer(entry: DHTEntry, there: DHTEntry, intent: _CopyIntent | None) -> bool:
+    """Whether the source's entry was created after the target's last write, so its versions may have started over."""
+    was_copied = entry.value == there.value or (intent is not None and _digest(entry.value) == intent.sent)
+    return not was_copied and min(entry.created_at, entry.updated_at) > there.updated_at > 0
 
 
 async def _put(store: StorageBackend, entry: DHTEntry) -> None:
