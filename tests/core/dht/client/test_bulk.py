@@ -168,3 +168,17 @@ async def test_a_multi_key_read_keeps_its_place_before_reads_with_more_time(coun
         await asyncio.sleep(0.01)
         await asyncio.gather(*(client.get(key, timeout=60) for key in KEYS[:count]))
         assert len(await first) == 40
+
+
+@pytest.mark.parametrize(("sizes", "gets"), [([20, 20], 300), ([20, 1], 300), ([400], 1), ([400], 100)])
+async def test_long_reads_and_other_reads_share_the_window(sizes: list[int], gets: int) -> None:
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        await client.put("last", bytes(3_000_000))
+        await client.get("last")
+        cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
+        long = asyncio.gather(*(client.get_many(KEYS[:size]) for size in sizes))
+        await asyncio.sleep(0.01)
+        async with asyncio.timeout(0.5 + gets * 0.02):  # Half of the window is 50 reads a second.
+            await asyncio.gather(*(client.get(key, timeout=60) for key in KEYS[:gets]))
+        assert [len(found) for found in await long] == sizes

@@ -68,7 +68,10 @@ class Pacing:
     def __init__(self, send: Callable[[Batch], None]) -> None:
         self._send = send
         self._waiting: deque[Batch] = deque()
-        self._sending = False
+        self._renewed: deque[Batch] = deque()
+        """The batches of calls that get more time while they progress, soonest deadline first. They take turns with
+        the others, because in one queue either kind could starve the other."""
+        self._is_turn_of_renewed = self._sending = False
         self._parts = 0
         self.sizes = RecordSizes()
         self.in_flight = 0.0
@@ -90,30 +93,31 @@ class Pacing:
 
     def withdraw_late(self, now: float) -> list[Batch]:
         """Removes and returns the queued batches whose deadline has passed."""
-        renewed = set(filter(renew_deadline, self._waiting))
-        soonest = min((batch.deadline for batch in self._waiting), default=now)
-        # Those that get more time go last if another is due sooner, which would otherwise starve.
-        waiting = sorted(self._waiting, key=lambda batch: batch in renewed and batch.deadline > soonest)
-        self._waiting = deque(batch for batch in waiting if batch.deadline > now)
-        return [batch for batch in waiting if batch.deadline <= now]
+        batches = self.batches()
+        renewed = {*filter(renew_deadline, batches), *self._renewed}
+        in_time = [batch for batch in batches if batch.deadline > now]
+        self._waiting = deque(batch for batch in in_time if batch not in renewed)
+        self._renewed = deque(sorted((each for each in in_time if each in renewed), key=lambda each: each.deadline))
+        return [batch for batch in batches if batch.deadline <= now]
 
     def batches(self) -> list[Batch]:
         """Returns the read batches that flow control has queued and not yet sent."""
-        return list(self._waiting)
+        return [*self._renewed, *self._waiting]
 
     def forget_all(self) -> None:
         self._waiting.clear()
+        self._renewed.clear()
 
     def _go_on(self) -> None:
         if self._sending:  # If a part completes synchronously, the loop below sends the next one.
             return
         self._sending = True
         try:
-            while self._waiting:
-                expected = len(self._waiting[0].keys) * self.sizes.mean_bytes
+            while queue := (self._is_turn_of_renewed and self._renewed) or self._waiting or self._renewed:
+                expected = len(queue[0].keys) * self.sizes.mean_bytes
                 if self._parts and self.in_flight + expected > WINDOW_BYTES:
                     break
-                batch = self._waiting.popleft()
+                batch, self._is_turn_of_renewed = queue.popleft(), queue is self._waiting
                 renew_deadline(batch)
                 self._parts += 1
                 self.in_flight += expected
