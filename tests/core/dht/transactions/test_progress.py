@@ -25,7 +25,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
-from agi.core.dht.protocol.registers.consensus import COMMIT_ALL
+from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, PUT
 from agi.core.dht.protocol.wire.messages import Get, Op, OpResult, ReplicaRead, TransactionStep
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
@@ -430,3 +430,31 @@ async def test_keys_that_all_replicas_report_alike_are_read_once(nodes: int, rea
         cluster.rule(count)
         assert await client.transact(lambda tx: tx.get_many(["a", "b"])) == {"a": b"1", "b": b"2"}
         assert len(requests) == reads
+
+
+@pytest.mark.parametrize(("function_s", "delay_s"), [(0, 0.001), (0.02, 0.001), (0.2, 0.001), (0, 0.01)])
+async def test_queued_transactions_starve_no_other_coordinator(function_s: float, delay_s: float) -> None:
+    async with Cluster(3) as cluster:
+        clients, counts = [await cluster.client(host=f"c{i}") for i in range(5)], []
+        cluster.rule(lambda *_: (delay_s,))
+
+        async def change(tx: Transaction) -> int:
+            count = await add(tx, ("a", "b", "count"))
+            await asyncio.sleep(function_s)
+            return count
+
+        async def keep_busy(client) -> None:
+            while not stop.is_set():
+                counts.append(await client.transact(change, timeout=30))
+
+        stop = asyncio.Event()
+        busy = asyncio.gather(*map(keep_busy, clients))
+        errors = []
+        for node in cluster.living():
+            await asyncio.sleep(0.5)
+            put = Op(cluster.rng.randbytes(16), b"a", PUT, value=b"0")
+            errors.append((await node.ready_coordinator().proposer.operate(put, 5)).error)
+        stop.set()
+        await busy
+        assert errors == [None] * 3
+        assert int(await clients[0].get("count")) == len(counts) > 5
