@@ -137,3 +137,9 @@ def test_a_session_survives_faults(seed: int) -> None:
 def test_plans_are_made_once_under_faults(seed: int) -> None:
     with quiet_logs():
         assert run_simulation(plan, seed=seed).value > 1
+
+
+def test_a_plan_is_made_once_if_storing_it_outlasts_the_faults() -> None:
+    """Several requests to live nodes are lost, and the client waits seconds for each before it fails over."""
+    with quiet_logs():
+        assert run_simulation(plan, seed=4).value >= 1
