@@ -181,4 +181,6 @@ async def test_long_reads_and_other_reads_share_the_window(sizes: list[int], get
         await asyncio.sleep(0.01)
         async with asyncio.timeout(0.5 + gets * 0.02):  # Half of the window is 50 reads a second.
             await asyncio.gather(*(client.get(key, timeout=60) for key in KEYS[:gets]))
+        async with asyncio.timeout(1.5):
+            await client.get_many(KEYS[:30], timeout=60)
         assert [len(found) for found in await long] == sizes

@@ -69,7 +69,7 @@ class Pacing:
         self._send = send
         self._waiting: deque[Batch] = deque()
         self._renewed: deque[Batch] = deque()
-        """The batches of calls that get more time while they progress, soonest deadline first. They take turns with
+        """The batches of calls that get more time while they progress, latest progress last. They take turns with
         the others, because in one queue either kind could starve the other."""
         self._is_turn_of_renewed = self._sending = False
         self._parts = 0
@@ -94,10 +94,11 @@ class Pacing:
     def withdraw_late(self, now: float) -> list[Batch]:
         """Removes and returns the queued batches whose deadline has passed."""
         batches = self.batches()
-        renewed = {*filter(renew_deadline, batches), *self._renewed}
+        progressed = set(filter(renew_deadline, batches))
+        renewed = progressed.union(self._renewed)
         in_time = [batch for batch in batches if batch.deadline > now]
         self._waiting = deque(batch for batch in in_time if batch not in renewed)
-        self._renewed = deque(sorted((each for each in in_time if each in renewed), key=lambda each: each.deadline))
+        self._renewed = deque(sorted((each for each in in_time if each in renewed), key=progressed.__contains__))
         return [batch for batch in batches if batch.deadline <= now]
 
     def batches(self) -> list[Batch]:
