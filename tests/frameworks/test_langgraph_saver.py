@@ -8,6 +8,7 @@ import operator
 import random
 import threading
 import tracemalloc
+from types import SimpleNamespace
 from typing import Annotated, TypedDict
 
 import pytest
@@ -72,6 +73,7 @@ class Counted:
 
     def __init__(self, client) -> None:
         self._client = client
+        self._core = SimpleNamespace(strong_level=client._core.strong_level)  # It sends no request.
         self.calls: list[str] = []
 
     def __getattr__(self, name):
