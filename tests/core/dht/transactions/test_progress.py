@@ -453,7 +453,7 @@ async def test_queued_transactions_starve_no_other_coordinator(function_s: float
         for node in cluster.living():
             await asyncio.sleep(0.5)
             put = Op(cluster.rng.randbytes(16), b"a", PUT, value=b"0")
-            errors.append((await node.ready_coordinator().proposer.operate(put, 5)).error)
+            errors.append((await node.ready_coordinator().proposer.operate(put, 2)).error)
         stop.set()
         await busy
         assert errors == [None] * 3
