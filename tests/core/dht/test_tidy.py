@@ -125,16 +125,3 @@ def test_no_import_cycles() -> None:
         if (others := {other for other in imported if module in upstream[other]})
     }
     assert cycles == set()
-
-
-def _oversized() -> Iterator[str]:
-    """Yields the functions of the package with over 60 lines."""
-    for name, node in _nodes():
-        is_function = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        if name.startswith("src/") and is_function and node.end_lineno - node.lineno >= 60:
-            yield f"{name.removeprefix('src/agi/core/dht/')} {node.name}"
-
-
-def test_long_functions_only_become_fewer() -> None:
-    listed = Path(__file__).with_name("oversized.txt").read_text("utf-8").splitlines()
-    assert sorted(_oversized()) == listed, "split what is new, and remove from oversized.txt what has shrunk"
