@@ -23,6 +23,7 @@ from agi.core.dht.errors import ConnectFailed, DHTError, LinkClosed, Overloaded,
 from agi.core.dht.protocol.access import Principal
 from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.security.identity import Identity
+from agi.core.dht.testing.bandwidth import Bandwidth, LinkSpeeds
 from agi.core.dht.testing.cpu import Cpu
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.loop import SimLoop
@@ -75,6 +76,7 @@ class SimNetwork(MemoryNetwork):
         far: extra latency from one host to another, in seconds.
         names: simulated DNS: maps a name to a function that returns its addresses.
         principals: the user or node that each host authenticates as, in place of a TLS handshake.
+        bandwidth: what carries the messages after `limit_bandwidth`. Without it, their size costs no time.
     """
 
     def __init__(self, loop: SimLoop, rng: random.Random) -> None:
@@ -88,6 +90,7 @@ class SimNetwork(MemoryNetwork):
         self.far: dict[tuple[str, str], float] = {}
         self.names: dict[str, Callable[[], list[str]]] = {}
         self.principals: dict[str, Principal] = {}
+        self.bandwidth: Bandwidth | None = None
         self._loop = loop
         self._rng = rng
         self._hosts: dict[str, Host] = {}
@@ -103,6 +106,17 @@ class SimNetwork(MemoryNetwork):
         responding."""
         self._hosts[host.name] = host
         host.on_end.append(lambda power_loss: self.crash(host.name, None if power_loss else NOTICE_S))
+
+    def limit_bandwidth(self, speeds: LinkSpeeds) -> Bandwidth:
+        """Makes messages take the time that their size needs. This is no fault, so `heal` does not undo it."""
+        self.bandwidth = Bandwidth(self._loop, speeds, self._is_flowing)
+        self.reports_progress = True
+        return self.bandwidth
+
+    def _is_flowing(self, src: str, dst: str) -> bool:
+        if (src, dst) in self._blocked or self._clogged_until.get((src, dst), 0.0) > self._loop.now:
+            return False
+        return not any(self._hosts[name].paused for name in (src, dst) if name in self._hosts)
 
     # --- faults
 
@@ -150,7 +164,12 @@ class SimNetwork(MemoryNetwork):
         if (sender := self.cpu_of(link._transport.host)) is not None:
             sender.send(size)
         receiver = self.cpu_of(link.other._transport.host)
-        self._loop.at(arrival, deliver if receiver is None else partial(receiver.receive, size, deliver))
+        if receiver is not None:
+            deliver = partial(receiver.receive, size, deliver)
+        if self.bandwidth is None:
+            self._loop.at(arrival, deliver)
+        else:
+            self.bandwidth.carry(link, size, max(0.0, arrival - self._loop.now), deliver)
 
     def unheard(self, link: Link) -> None:
         """Handles a message for a connection that the receiving machine does not know: if the machine is up, it resets
@@ -209,6 +228,12 @@ class SimTransport(MemoryTransport):
         loop = asyncio.get_running_loop()
         if isinstance(loop, SimLoop) and loop.slow_chance:
             await asyncio.sleep(0)
+
+    def call_for(self, handler: LinkHandler, callback: Callable[[], None]) -> None:
+        if isinstance(handler, _OwnedHandler):
+            handler.call(callback)
+        else:
+            callback()
 
     async def listen(self, address: str, handler: LinkHandler) -> Listener:
         await self._yield()
@@ -283,6 +308,9 @@ class _OwnedHandler:
 
     def link_closed(self, link: Link, error: DHTError | None) -> None:
         self._loop.call_into(self._process, self._context, self._handler.link_closed, link, error)
+
+    def call(self, callback: Callable[[], None]) -> None:
+        self._loop.call_into(self._process, self._context, callback)
 
     def _message(self, link: Link, message: msgspec.Struct) -> None:
         try:

@@ -31,7 +31,9 @@ from agi.core.dht.transport.base import (
     CONNECT_TIMEOUT_S,
     IDLE_TIMEOUT_S,
     PING_INTERVAL_S,
+    POOL_AFTER_S,
     SEND_BUFFER_BYTES_MAX,
+    TRANSFER_BREAK_S,
     Link,
     LinkHandler,
     Listener,
@@ -75,6 +77,7 @@ class MemoryNetwork:
 
     Attributes:
         delivered, dropped, duplicated: message counts so far. A message that arrives at a closed link is dropped.
+        reports_progress: whether `carry` reports the progress of slow messages to their links.
     """
 
     def __init__(self) -> None:
@@ -82,6 +85,7 @@ class MemoryNetwork:
         self.can_connect: Callable[[str, str], bool] = _yes
         self.refuses: Callable[[str, str], bool] = _no
         self.trace: Callable[[str], None] | None = None
+        self.reports_progress = False
         self.delivered = 0
         self.dropped = 0
         self.duplicated = 0
@@ -202,6 +206,10 @@ class MemoryTransport(Transport):
         self.links: dict[_MemoryLink, None] = {}
         network._transports.setdefault(host, []).append(self)
 
+    def call_for(self, handler: LinkHandler, callback: Callable[[], None]) -> None:
+        """Runs a callback of a link's owner. A simulation overrides it to run that in the owner's process."""
+        callback()
+
     async def listen(self, address: str, handler: LinkHandler) -> Listener:
         network = self.network
         if address.startswith("unix:"):
@@ -278,6 +286,10 @@ class _MemoryLink(Link):
     def name(self) -> str:
         return f"{self.other.peer}>{self.peer}"
 
+    @property
+    def host(self) -> str:
+        return self._transport.host
+
     def opened(self) -> None:
         self._transport.links[self] = None
         self._network.at(self._network.now() + self._transport.ping_interval_s, self._tick)
@@ -286,6 +298,8 @@ class _MemoryLink(Link):
 
     def last_heard(self) -> float:
         """A real link would be reporting the progress of a large message that is in flight."""
+        if self._network.reports_progress:
+            return self.heard_at
         is_transferring = max(self._in_flight_bytes, self.other._in_flight_bytes) >= BULK_VALUE_BYTES
         return self._network.now() if is_transferring else self.heard_at
 
@@ -317,6 +331,25 @@ class _MemoryLink(Link):
         if not self.closed:
             self.vanish()
             self._report_closed(error)
+
+    def note_progress(self, seconds: float) -> None:
+        """Called by the network while a slow message is arriving, with the seconds since the last call."""
+        if self.closed:
+            return
+        self._note_heard()
+        self.note_slow_arrival(seconds)
+        self.has_carried_bulk |= self.slow_transfer_s > POOL_AFTER_S
+        self._report_progress(seconds)
+
+    def _note_heard(self) -> None:
+        self.heard_at = self._network.now()
+        self.unanswered = False
+        if self.heard_at > self.receiving_at + TRANSFER_BREAK_S:
+            self.slow_transfer_s = 0.0
+
+    def _report_progress(self, seconds: float) -> None:
+        if self.on_progress is not None:
+            self._transport.call_for(self._handler, partial(self.on_progress, seconds))
 
     def vanish(self) -> None:
         """Closes the link without notifying its handler or the other end."""
@@ -366,11 +399,14 @@ class _MemoryLink(Link):
             self._network.trace(f"drop {self.name} {_describe(frame, message)} {why}")
 
     def _receive(self, message: Message) -> None:
-        self.heard_at, self.unanswered = self._network.now(), False
+        self._note_heard()
         if message.__class__ is Ping:
             with contextlib.suppress(Overloaded):
                 self.send_frame(_PONG)
-        elif message.__class__ is not Pong:
+        elif isinstance(message, Pong):
+            if message.receiving_s > 0:
+                self._report_progress(message.receiving_s)
+        else:
             try:
                 self._handler.message(self, message)
             except Exception as error:  # noqa: BLE001  # A handler's exception ends only its link.
