@@ -135,8 +135,9 @@ class _Run:
 
     def _print(self, policy: Policy, src: str, dst: str, message: Message) -> Sequence[float]:
         if not isinstance(message, Ping | Pong):
+            error = getattr(message, "error", None) or getattr(message, "errors", None) or ""
             about = f"{type(message).__name__} {getattr(message, 'id', '')} {len(encode(message))} bytes"
-            print(f"{self._sim.now - self._began:8.3f} {src}>{dst} {about} {getattr(message, 'error', None) or ''}")
+            print(f"{self._sim.now - self._began:8.3f} {src}>{dst} {about} {error}")
         return policy(src, dst, message)
 
     def _keys_of(self, caller: int) -> list[str]:

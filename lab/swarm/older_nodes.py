@@ -1,13 +1,14 @@
 """Makes some nodes behave as version 0.7.1 does, since the simulator cannot run released code.
 
 Such a node refuses a batch with a one-phase commit, aborts a transaction without checking its anchor for heartbeats,
-and does not stream. tests/core/dht/upgrades runs the real version.
+does not stream, and always sends whole values.
+tests/core/dht/upgrades runs the real version.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 from unittest.mock import patch
@@ -18,8 +19,9 @@ from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.pending_ops import Answer
 from agi.core.dht.coordinator.updates import Updates
 from agi.core.dht.membership import migration
+from agi.core.dht.node.handlers.replica_requests import ReplicaRequests
 from agi.core.dht.protocol.registers.consensus import COMMIT_ALL, TRY_ABORT
-from agi.core.dht.protocol.wire.messages import Op, Update
+from agi.core.dht.protocol.wire.messages import Message, Op, Update
 from agi.core.dht.repair import antientropy, streaming
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.transport.peers import Peer
@@ -37,11 +39,11 @@ def draw(seed: int, nodes: Sequence[str]) -> list[str]:
 def applied(older: Collection[str]) -> Iterator[None]:
     start, run = Updates.start, RegisterProposer.run
 
-    def refusing(self: Updates, request: Update, *rest: Any) -> None:
+    def refusing(self: Updates, request: Update, *rest: Any) -> object:
         if self.requests.me in older:
             ops = [replace(op, kind=UNKNOWN_KIND) if op.kind == COMMIT_ALL else op for op in request.ops]
             request = replace(request, ops=ops)
-        start(self, request, *rest)
+        return start(self, request, *rest)
 
     def impatient(self: RegisterProposer, op: Op, deadline: float, answer: Answer, *rest: Any) -> None:
         if self.requests.me in older and op.kind == TRY_ABORT and op.tx is not None:
@@ -51,7 +53,16 @@ def applied(older: Collection[str]) -> Iterator[None]:
     def can_stream(node: NodeBase, name: str) -> bool:
         return node.node_id not in older and name not in older and streaming.can_stream(node, name)
 
+    def ignoring(handler: Callable[..., None], **defaults: Any) -> Callable[..., None]:
+        def handle(self: ReplicaRequests, session: Any, link: Any, request: Message) -> None:
+            handler(self, session, link, replace(request, **defaults) if self._node.node_id in older else request)
+
+        return handle
+
     with (
+        patch.object(ReplicaRequests, "read", ignoring(ReplicaRequests.read, values_wanted=None)),
+        patch.object(ReplicaRequests, "prepare", ignoring(ReplicaRequests.prepare, omits_large_values=False)),
+        patch.object(ReplicaRequests, "scan", ignoring(ReplicaRequests.scan, omits_large_values=False)),
         patch.object(Updates, "start", refusing),
         patch.object(RegisterProposer, "run", impatient),
         patch.object(Peer, "reads_linked_records", property(lambda peer: not older)),

@@ -12,8 +12,8 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.errors import BatchError, ClockSkew, DHTError, InvalidRequest, Unavailable
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES
 from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.testing.checks import Action, Call, History, Outcome
 from agi.core.dht.testing.history import OperationHistory as Decisions
@@ -298,7 +298,7 @@ def fresh_values(large: bool = False) -> Callable[[], bytes]:
     def make() -> bytes:
         nonlocal count
         count += 1
-        padding = LARGE_BYTES if large and count % 8 == 0 else count % 5 * 7
+        padding = LARGE_RECORD_BYTES if large and count % 8 == 0 else count % 5 * 7
         return f"v{count}".encode() + b"." * padding
 
     return make

@@ -15,6 +15,7 @@ SAMPLES: list[Message] = [
     messages.Ping(),
     messages.Goodbye(),
     messages.Aside(number=3),
+    messages.EarlyResults(id=1, results={2: messages.OpResult(version=5)}),
     messages.Pong(),
     messages.Get(id=1, consistency=2, timeout_ms=500, keys=[b"a", b"b"]),
     messages.GetReply(id=1, records=[RECORD, None], errors=[(1, (30, "few", 2, 1))]),

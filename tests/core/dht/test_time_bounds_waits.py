@@ -132,7 +132,7 @@ def test_a_grpc_client_may_ping_every_five_seconds() -> None:
 def test_a_slow_message_is_reported_after_twenty_five_milliseconds(arriving_s: float) -> None:
     link = mock.Mock(_unreported_since=1, heard_at=1 + arriving_s, hello_by=math.inf, slow_transfer_s=0)
     NativeLink._report_progress(link)
-    assert link.send_frame.called == (arriving_s > 0.025)
+    assert link.note_slow_arrival.called == (arriving_s > 0.025)
 
 
 def test_new_links_use_tcp_for_a_minute_after_ucx_fails() -> None:

@@ -11,13 +11,14 @@ from cluster import LOST, Cluster
 from waiting import until
 
 from agi.core.dht.client.batching.batch import Batch, Futures
-from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, DirectRead, DirectReads
+from agi.core.dht.client.batching.direct_reads import DirectRead, DirectReads
 from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchKind
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import readers
 from agi.core.dht.errors import ClientClosed
 from agi.core.dht.observability.client_stats import ClientCalls
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES
 from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.ring import Ring
@@ -155,7 +156,7 @@ async def test_only_expired_keys_go_to_a_coordinator() -> None:
 
 
 @pytest.mark.parametrize("conditional", [False, True])
-@pytest.mark.parametrize("value", [b"v", b"v" * 2 * LARGE_BYTES], ids=["small", "large"])
+@pytest.mark.parametrize("value", [b"v", b"v" * 2 * LARGE_RECORD_BYTES], ids=["small", "large"])
 @pytest.mark.parametrize("fast", range(3))
 @pytest.mark.parametrize("older", [False, True])
 async def test_direct_read_requires_the_value_to_be_unexpired_on_every_queried_replica(
@@ -338,7 +339,7 @@ async def test_reads_do_not_wait_for_an_unresponsive_node(monkeypatch: pytest.Mo
 async def test_one_replica_sends_a_large_value_and_the_other_its_header() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        large = {name: name.encode() * LARGE_BYTES for name in NAMES[:6]}
+        large = {name: name.encode() * LARGE_RECORD_BYTES for name in NAMES[:6]}
         await client.put_many(large, consistency="ALL")
         await client.get(NAMES[0])  # From now on the client expects large values.
         seen = asked(cluster)
@@ -355,12 +356,12 @@ async def test_one_replica_sends_a_large_value_and_the_other_its_header() -> Non
         assert [message.headers for _, message in seen if isinstance(message, ReplicaRead)] == 3 * [False, True]
         assert len(seen) == len(replies) == 6 and len({dst for dst, _ in seen}) == 3
         sizes = Counter(len(record) for reply in replies for record in reply.records if record is not None)
-        assert sizes == {HEADER: 3 * 6, HEADER + 2 * LARGE_BYTES: 3 * 6}
+        assert sizes == {HEADER: 3 * 6, HEADER + 2 * LARGE_RECORD_BYTES: 3 * 6}
 
 
-@pytest.mark.parametrize("newer", [b"newer", b"newer" * LARGE_BYTES])
+@pytest.mark.parametrize("newer", [b"newer", b"newer" * LARGE_RECORD_BYTES])
 async def test_replicas_that_differ_in_a_large_value_are_found_by_its_header(newer: bytes) -> None:
-    older = b"older" * LARGE_BYTES
+    older = b"older" * LARGE_RECORD_BYTES
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("large", older)
@@ -382,7 +383,7 @@ async def test_replicas_that_differ_in_a_large_value_are_found_by_its_header(new
 
 def test_headers_confirm_only_their_own_records() -> None:
     names = [b"a", b"b", b"c", b"d"]
-    records: list[bytes | None] = [pack(name, name * LARGE_BYTES, hlc=1, writer=1) for name in names]
+    records: list[bytes | None] = [pack(name, name * LARGE_RECORD_BYTES, hlc=1, writer=1) for name in names]
     headers = [record and record[:HEADER] for record in records]
     whole, other = Remote("n0", ""), Remote("n1", "")
 
@@ -397,10 +398,9 @@ def test_headers_confirm_only_their_own_records() -> None:
                 Futures(BatchKind.GET, 0.0, lambda count, done: 0.0, ClientCalls()),
             )
             batch.keys = names
-            read = DirectRead(batch, {whole: None, other: None}, whole)
+            read = DirectRead(batch, {whole: None, other: None})
             for node in order:
                 assert read.add(node, records if node is whole else headers)
-            read.compare()
             found.append((read.differ, read.cut))
         assert found[0] == found[1]  # The order of the answers makes no difference.
         return found[0]

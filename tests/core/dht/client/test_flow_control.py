@@ -16,6 +16,7 @@ from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.state_machine import BatchEvent, BatchKind
 from agi.core.dht.errors import DHTError, Overloaded, Unavailable, from_wire
 from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.record_sizes import RecordSizes
 from agi.core.dht.protocol.wire.messages import Get, GetReply, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch as Stored
@@ -55,7 +56,7 @@ def paced(record_bytes: int) -> tuple[Pacing, list[Batch]]:
         part.take(BatchEvent.REPLICAS_ASKED)
         sent.append(part)
 
-    pacing = Pacing(send)
+    pacing = Pacing(send, RecordSizes())
     pacing.sizes.learn([b"x" * record_bytes])
     return pacing, sent
 
@@ -66,7 +67,7 @@ def paced(record_bytes: int) -> tuple[Pacing, list[Batch]]:
 def test_small_reads_are_sent_unchanged() -> None:
     pacing, sent = paced(100)
     assert not pacing.takes(batch(1000, Heard())) and not sent
-    assert not Pacing(lambda part: None).takes(batch(10_000, Heard()))
+    assert not Pacing(lambda part: None, RecordSizes()).takes(batch(10_000, Heard()))
 
 
 def test_large_reads_go_in_parts_within_the_window() -> None:
@@ -109,14 +110,14 @@ def test_one_part_is_always_allowed_and_queued_parts_keep_their_deadline() -> No
     assert pacing.withdraw_late(0.5) == []
     assert pacing.takes(batch(1, early, deadline=1.0))
     assert [part.deadline for part in pacing.withdraw_late(2.0)] == [1.0]
-    assert [part.deadline for part in pacing.batches()] == [9.0, 9.0]
+    assert [(part.deadline, len(part.keys)) for part in pacing.batches()] == [(9.0, 2)]
     pacing.forget_all()
     assert not pacing.batches()
 
 
 def test_parts_that_finish_synchronously_do_not_recurse() -> None:
     sink = Heard()
-    pacing = Pacing(lambda part: part.fail(Unavailable("no node is reachable")))
+    pacing = Pacing(lambda part: part.fail(Unavailable("no node is reachable")), RecordSizes())
     pacing.sizes.learn([b"x" * 4 * MIB])
     assert pacing.takes(batch(5000, sink))
     assert len(sink.failed) == 5000 and pacing.in_flight == 0
@@ -156,12 +157,12 @@ async def test_client_rerequests_the_keys_that_did_not_fit_a_reply(count: int) -
     async with Cluster(count) as cluster:
         client = await cluster.client()
         await client.put_many(LARGE, consistency="ALL")
-        replies: list[tuple[int, int]] = []
+        replies: list[int] = []
         coordinated: list[Message] = []
 
         def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
             if dst == "client" and isinstance(message, ReplicaReadReply):
-                replies.append((len(message.records), sum(len(record or b"") for record in message.records)))
+                replies.append(sum(len(record or b"") for record in message.records))
             if isinstance(message, Get):
                 coordinated.append(message)
             return None
@@ -172,8 +173,9 @@ async def test_client_rerequests_the_keys_that_did_not_fit_a_reply(count: int) -
         )
         assert await client.get_many(LARGE) == LARGE
         assert not coordinated  # No records differed.
-        assert all(size <= BATCH_BYTES_MAX for _, size in replies)
-        assert sum(records for records, _ in replies) <= 2 * len(LARGE) + 8  # Two replicas read each record about once.
+        assert all(size <= BATCH_BYTES_MAX for size in replies)
+        # A value is sent again only if its header did not fit the other replica's reply.
+        assert sum(replies) // MIB <= len(LARGE) + 4
 
 
 async def test_coordinator_returns_what_fits_and_marks_the_rest_truncated() -> None:

@@ -16,10 +16,10 @@ from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
 from agi.core.dht.client.batching.direct_puts import DirectPuts
-from agi.core.dht.client.batching.direct_reads import LARGE_BYTES
 from agi.core.dht.client.sync import fast_path
 from agi.core.dht.client.sync.bridge import runner_of
 from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.wire.messages import ReplicaPut, ReplicaReadReply
 
@@ -130,7 +130,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
     def is_direct() -> bool:
         calls.clear()
         assert client.get("wide") == new
-        return not calls and path._calls._sizes.mean_bytes >= LARGE_BYTES
+        return not calls and path._calls._sizes.mean_bytes >= LARGE_RECORD_BYTES
 
     blocking_until(is_direct)
     receive, replaced = path._wires.receive, []

@@ -24,11 +24,11 @@ STREAM = b"".join(encode(message) for message in SAMPLES)
 GOLDEN = {
     "ping": (messages.Ping(), "03000000d70390"),
     "refused": (messages.Refused(error=(51, "no", 0, 0)), "0a000000d702919433a26e6f0000"),
-    "get": (messages.Get(id=1, consistency=2, timeout_ms=500, keys=[b"k"]), "0e000000d70a960102cd01f491c4016ba0c2"),
+    "get": (messages.Get(id=1, consistency=2, timeout_ms=500, keys=[b"k"]), "0f000000d70a970102cd01f491c4016ba0c2c2"),
     "get reply": (messages.GetReply(id=1, records=[b"r", None]), "0b000000d70b940192c40172c0c0c0"),
     "put": (
         messages.Put(id=300, consistency=1, timeout_ms=9, keys=[b"k"], values=[b"v"], ttl_ms=70000),
-        "1e000000d70c9fcd012c010991c4016b91c40176ce00011170c2900000a00000c2c2",
+        "21000000d70cdc0010cd012c010991c4016b91c40176ce00011170c2900000a00000c2c2c2",
     ),
     "replica write": (
         messages.ReplicaWrite(id=7, epoch=3, trace="c:1", mode=0, keys=[b"k"], records=[bytes(40)]),
@@ -51,6 +51,8 @@ def test_messages_of_earlier_versions_are_read() -> None:
     assert FrameReader().feed(put) == [GOLDEN["put"][0]]
     (message,) = FrameReader().feed(bytes.fromhex("0c000000d70a940102cd01f491c4016b"))  # It has no `trace`.
     assert message == GOLDEN["get"][0]
+    put = bytes.fromhex("1e000000d70c9fcd012c010991c4016b91c40176ce00011170c2900000a00000c2c2")  # As of 0.13.
+    assert FrameReader().feed(put) == [GOLDEN["put"][0]]
 
 
 def test_wire_constants() -> None:
@@ -63,6 +65,7 @@ def test_wire_constants() -> None:
         "Pong": 4,
         "Goodbye": 5,
         "Aside": 6,
+        "EarlyResults": 7,
         "Get": 10,
         "GetReply": 11,
         "Put": 12,

@@ -8,8 +8,8 @@
 | MOVE_AFTER_S (protocol/registers/consensus.py) | moves the other consensus operations |
 | PUT_LATE_S | has handed over its direct puts, even if the node answers pings |
 
-Those must rise in this order, and leave REPLY_S of the default timeout of 2 s. A healthy coordinator must not look
-silent, so its own waits are shorter than SILENT_S: HEDGE_S for a replica, TIE_S for a tie, and HELD_S for a turn.
+Those must rise in this order, and leave REPLY_S of the default timeout of 2 s. A working coordinator must not look
+silent, so it reports progress more often than SILENT_S (node/handlers/progress.py).
 runtime/retry_policy.py has the pauses between retries.
 """
 
@@ -29,6 +29,8 @@ READ_LATE_MIN_S, READ_LATE_MAX_S = 0.01, 0.25
 """A direct read goes to a coordinator after the 99th percentile within these bounds, or after half of its timeout."""
 SILENT_S, SILENT_WRITES = 0.25, 4
 """A node is gone after SILENT_S at the earliest, or SILENT_WRITES times the latency of a write or of the witness."""
+NOTICE_LASTS_S = 0.15
+"""For how long a coordinator's notice shows that a request is waiting there, and not for a transfer."""
 OVERTAKEN_S = 2 * SILENT_S
 """How long a large reply may take from a node that is sending others and is not busy."""
 LOCK_PING_S = 2 * SILENT_S

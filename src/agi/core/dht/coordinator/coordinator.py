@@ -70,6 +70,7 @@ class Coordinator:
         self.scan, self.search = self._scanner.scan, self._searcher.search
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
+        self.wake = self._requests.wake
         # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
         self.admit, self.release = self._requests.admit, self._requests.release
 
@@ -113,6 +114,11 @@ class Coordinator:
         """The memory charged to in-flight requests by admission control."""
         return self._requests.pending_bytes
 
+    def oldest_requests(self) -> dict[str, int]:
+        """Returns the id of the oldest read, write or round that each replica has yet to answer."""
+        newest_first = reversed(self._requests.pending.items())
+        return {name: number for number, group in newest_first for name in group.waiting}
+
     def knows(self, client: str, number: int) -> bool:
         """Whether the deduplication tables contain this client's write or update request."""
         return self._writes.knows(client, number) or self.updates.knows(client, number)
@@ -139,7 +145,7 @@ class Coordinator:
             self.commits.reply(peer, reply)
 
 
-async def replied(start: Callable[[Any, ReplyTo, str], None], request: Request, name: str) -> Any:
+async def replied(start: Callable[[Any, ReplyTo, str], object], request: Request, name: str) -> Any:
     """Sends a request to the node's own coordinator through `start`, and returns the reply. Raises the reply's error,
     or the first per-key error. Read several keys with `read_records`."""
     reply: Any = await answered(lambda answer: start(request, answer, name))

@@ -23,9 +23,11 @@ import asyncio
 from functools import partial
 from typing import NamedTuple
 
-from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, RegisterProposer, phase_deadline
+from agi.core.dht.coordinator.accepts import AcceptRequest
+from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, RegisterProposer, extends_phase, phase_deadline
 from agi.core.dht.coordinator.pending_ops import Answer, KeyRounds, PendingOp
 from agi.core.dht.errors import DHTError, Overloaded, StorageFull, TransportError
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES, ReusedPart
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers.commit_all import (
     COMMITTED,
@@ -45,6 +47,7 @@ from agi.core.dht.protocol.registers.consensus import (
     next_ballot,
     register_of,
     round_of,
+    unchanged_parts,
 )
 from agi.core.dht.protocol.registers.linked import with_link
 from agi.core.dht.protocol.space import KEY_OVERHEAD, demand_of_transaction
@@ -52,7 +55,6 @@ from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterAccept, Re
 from agi.core.dht.replica.acceptor import Refusals
 from agi.core.dht.replica.node_state import NodeBase
 from agi.core.dht.ring.transition import JointSet
-from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peer
 from agi.core.dht.types import LOCK_PREFIX
 
@@ -61,10 +63,11 @@ COMMIT_RECORDS_MAX = 16
 
 
 class _BaseState(NamedTuple):
-    """The starting point of a key's new record: the ballot to use, the key's current state, and the id of the
-    transaction whose link was dropped from that state, or empty."""
+    """The starting point of a key's new record: the ballot to use, the key's current record and state, and the id of
+    the transaction whose link was dropped from that state, or empty."""
 
     ballot: bytes
+    record: bytes | None
     state: State
     unlinked_transaction: bytes
 
@@ -103,6 +106,12 @@ class _Commit:
     def is_ready(self) -> bool:
         return not self.has_ended and len(self.bases) == len(self.transaction.versions)
 
+    def reused_parts(self, key: bytes) -> list[ReusedPart]:
+        base = self.bases[key]
+        if base.record is None or len(base.record) < LARGE_RECORD_BYTES:
+            return []
+        return unchanged_parts(self.records[key], self.states[key], base.record, base.state)
+
     def promised(self, key: bytes, round_: Round) -> None:
         self.owner.promised(self, key, round_)
 
@@ -116,13 +125,14 @@ class _Commit:
 class _CommitFrame:
     """One Accept with the records of several transactions. `Requests` tracks it as a pending group."""
 
-    __slots__ = ("commits", "id", "proposer", "waiting")
+    __slots__ = ("accept", "commits", "id", "proposer", "waiting")
 
     def __init__(self, proposer: RegisterProposer, commits: list[_Commit]) -> None:
         self.proposer = proposer
         self.commits = commits
         self.waiting = dict.fromkeys(commits[0].replicas)
         self.id = 0
+        self.accept: AcceptRequest | None = None
 
     def accepted(self, replica: str, refusals: Refusals, error: WireError | None) -> None:
         if replica not in self.waiting or (error is not None and self.proposer.requests.stale(replica, error)):
@@ -149,7 +159,13 @@ class _CommitFrame:
             self.proposer.missed.add(replica)
             self._failed(replica, None)
 
+    @property
+    def deadline(self) -> float:
+        return max(commit.pending.deadline for commit in self.commits)
+
     def expired(self) -> None:
+        if extends_phase(self.proposer.requests, self.id, self.waiting, self.deadline):
+            return
         for replica in [*self.waiting]:
             self.proposer.missed.add(replica, overdue=self.id)
             self._failed(replica, None)
@@ -329,7 +345,9 @@ class OneRoundCommits:
     ) -> _BaseState:
         state = self._proposer.chosen.decode(key, record)
         return _BaseState(
-            ballot, *self._proposer.links.drop_unneeded_links(key, state, is_confirmed_by_quorum=is_confirmed_by_quorum)
+            ballot,
+            record,
+            *self._proposer.links.drop_unneeded_links(key, state, is_confirmed_by_quorum=is_confirmed_by_quorum),
         )
 
     # --- acceptance
@@ -391,8 +409,7 @@ class OneRoundCommits:
     def _ask(self, commits: list[_Commit]) -> None:
         """Sends one Accept with the records of these commits to their replicas."""
         requests, frame = self._requests, _CommitFrame(self._proposer, commits)
-        deadline = max(commit.pending.deadline for commit in frame.commits)
-        frame.id = requests.enter(frame, phase_deadline(self._node.clock.monotonic(), deadline))
+        frame.id = requests.enter(frame, phase_deadline(self._node.clock.monotonic(), frame.deadline))
         keys = [key for commit in commits for key in commit.records]
         records = [record for commit in commits for record in commit.records.values()]
         groups = [len(commit.records) for commit in commits]
@@ -400,17 +417,28 @@ class OneRoundCommits:
         if peers := [name for name in frame.waiting if name != requests.me]:
             admitted, first = range(0), commits[0].pending.op
             trace = first.trace or first.name.hex()
-            packed = encode(RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups))
+            message = RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups)
+            frame.accept = AcceptRequest(
+                message, [commit.reused_parts(key) for commit in commits for key in commit.records]
+            )
             for name in peers:
                 try:
-                    requests.peers.usable[name].send(packed)
+                    frame.accept.send(requests.peers.usable[name])
                 except (KeyError, TransportError, Overloaded):
                     frame.lost(name, None)
         self._node.acceptor.accept(keys, records, partial(frame.accepted, requests.me), admitted, groups)
 
     def reply(self, peer: Peer, reply: RegisterAccepted) -> None:
-        if isinstance(frame := self._requests.pending.get(reply.id), _CommitFrame):
+        frame = self._requests.pending.get(reply.id)
+        if not isinstance(frame, _CommitFrame):
+            return
+        if not reply.needs_values:
             frame.accepted(peer.node_id, reply.refusals, reply.error)
+        elif frame.accept is not None and peer.node_id in frame.waiting:
+            try:
+                frame.accept.send_whole(peer)
+            except (TransportError, Overloaded) as error:
+                frame.lost(peer.node_id, error)
 
     # --- results
 

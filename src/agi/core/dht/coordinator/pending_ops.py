@@ -120,6 +120,7 @@ class KeyRounds:
         unlinked_transaction: the transaction whose link the proposal drops, or empty.
         borrower: the one-round commit or early prepare that has the key. No other round begins while it is set.
         attempts: how often the round has been restarted.
+        has_silent_source: whether a round has waited in vain for the one replica that sends a large value.
         abandoned_s: how long the last abandoned round had run.
         began, last_arrival: when the current round began, and when an operation last arrived.
         backoff_timer: starts the next round. No other round begins while it is set.
@@ -133,6 +134,7 @@ class KeyRounds:
         "backoff_timer",
         "began",
         "borrower",
+        "has_silent_source",
         "key",
         "last_arrival",
         "queue",
@@ -157,6 +159,7 @@ class KeyRounds:
         self.borrower: KeyBorrower | None = None
         self.round: Round | None = None
         self.attempts = 0
+        self.has_silent_source = False
         self.abandoned_s = self.began = self.last_arrival = 0.0
         self.backoff_timer: asyncio.TimerHandle | None = None
         self.wait_queue: WaitQueue[PendingOp] | None = None

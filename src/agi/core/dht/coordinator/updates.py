@@ -43,6 +43,12 @@ class _InFlightBatch:
         self.unfinished = len(request.ops)
         self.reply_bytes = 0
 
+    def finished_results(self) -> dict[int, OpResult]:
+        """Returns the results of the operations that have finished while others still wait."""
+        if not self.unfinished:
+            return {}
+        return {index: result for index, result in enumerate(self.results) if result is not _UNANSWERED}
+
 
 class Updates:
     """Runs the Update requests that one node coordinates.
@@ -60,17 +66,19 @@ class Updates:
         self._dedup: RequestTable[_InFlightBatch | UpdateReply] = RequestTable(node.config.requests.dedup_entries)
         self.delay_s: Callable[[list[Op], float], float] = lambda ops, longest_s: 0.0
 
-    def start(self, request: Update, reply: ReplyTo, client: str) -> None:
-        """Runs a batch of operations. `reply` gets one UpdateReply by the deadline. A duplicate request gets the
-        original reply, because a condition that failed the first time may be true by now."""
+    def start(self, request: Update, reply: ReplyTo, client: str) -> _InFlightBatch | None:
+        """Runs a batch of operations, and returns it unless it was answered at once. `reply` gets one UpdateReply by
+        the deadline. A duplicate request gets the original reply, because a condition that failed the first time may be
+        true by now."""
         known = self._dedup.get(client, request.id)
         if known is not None:
             self.requests.metrics.retries_deduplicated += 1
             if isinstance(known, UpdateReply):
                 reply(known)
-            elif request.retry:  # The original frame may arrive after its retry, over a link that has closed.
+                return None
+            if request.retry:  # The original frame may arrive after its retry, over a link that has closed.
                 known.reply = reply
-            return
+            return known
         started = self._clock.monotonic()
         try:
             cost = self._admit(request, client, started)
@@ -78,7 +86,7 @@ class Updates:
             answer = self._stamped(UpdateReply(request.id, [], refusal(error).to_wire()))
             self._dedup.add(client, request.id, answer, 1)  # Also refuses a first attempt that is still in flight.
             reply(answer)
-            return
+            return None
         batch = _InFlightBatch(request, reply, client, started, cost)
         self._dedup.add(client, request.id, batch, len(request.ops))
         stale_after = math.inf
@@ -86,6 +94,7 @@ class Updates:
             stale_after = min(request.asked_us / 1e6, self._clock.boottime()) + LOOK_WITHIN_S
         for index, op in enumerate(request.ops):
             self._proposer.run(op, batch.deadline, partial(self._take_result, batch, index), stale_after)
+        return batch
 
     def _admit(self, request: Update, client: str, now: float) -> int:
         """Returns the memory that admission control charges for a request. Raises a DHTError if it must not run."""

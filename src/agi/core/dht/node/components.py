@@ -199,7 +199,7 @@ class NodeComponents(NodeBase):
         clocks = self.coordinator.updates.now() if self.coordinator is not None else (0, 0)
         hello = own_hello(self, core, clocks)
         hello.restoring, hello.knows_busy_nodes = self.restoring, True
-        hello.remembers_writes = True
+        hello.remembers_writes = hello.reuses_values = hello.reports_disk_waits = True
         if self.guard is not None:
             hello.principal = self.guard.identity.principal.uri_with_expiry
         return hello

@@ -6,11 +6,26 @@ converges to the value that a fraction q of the samples are below (stochastic ap
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from typing import TypeVar
+
+T = TypeVar("T")
 
 STEP = 0.05
 """The fraction by which one sample can move a running quantile estimate. A larger value adapts faster but is
 noisier."""
+FAR_S = 0.01
+"""A node whose shortest round trip is this much longer than another's is at another site."""
+
+
+def nearest(candidates: Sequence[T], round_trip_s: Callable[[T], float]) -> list[T]:
+    """Returns the candidates at the nearest site, in their order.
+
+    >>> nearest([0.040, 0.002, 0.001], float)
+    [0.002, 0.001]
+    """
+    limit_s = min(map(round_trip_s, candidates), default=0.0) + FAR_S
+    return [each for each in candidates if round_trip_s(each) <= limit_s]
 
 
 def quantile(ordered: Sequence[float], share: float) -> float:

@@ -4,7 +4,7 @@ The estimate rises immediately and decays slowly, because underestimating costs 
 time.
 
 >>> sizes = RecordSizes()
->>> sizes.learn([b"x" * 100, None]); sizes.mean_bytes
+>>> sizes.learn([b"x" * 200, None]); sizes.mean_bytes
 100.0
 >>> sizes.learn([b"x" * 900]); sizes.learn([b"x" * 100]); sizes.mean_bytes
 850.0
@@ -14,10 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES
+
 SAMPLES = 8
 """How many records of each batch are sampled at most to estimate the average record size."""
 FORGET = 1 / 16
-"""How quickly the record size estimate falls: by this fraction of the difference for each batch of smaller records."""
+"""How quickly the record size estimate falls: by this fraction of the difference for each smaller record."""
 
 
 class RecordSizes:
@@ -30,13 +32,20 @@ class RecordSizes:
     def __init__(self) -> None:
         self.mean_bytes = 0.0
 
+    @property
+    def may_be_large(self) -> bool:
+        return not 0 < self.mean_bytes < LARGE_RECORD_BYTES
+
     def learn(self, records: Sequence[bytes | None]) -> None:
-        """Updates the estimate from a sample of the records that were read. Absent keys are ignored."""
+        """Updates the estimate from a sample of the records that were read. An absent key has the size 0."""
         if len(records) == 1:
             mean: float = len(records[0] or b"")
+            kept = 1 - FORGET
+        elif records:
+            sample = records[:: 1 + len(records) // SAMPLES]
+            mean = sum(map(len, filter(None, sample))) / len(sample)
+            kept = (1 - FORGET) ** len(records)
         else:
-            found = list(filter(None, records[:: 1 + len(records) // SAMPLES]))
-            mean = sum(map(len, found)) / len(found) if found else 0
-        if mean:
-            known = self.mean_bytes
-            self.mean_bytes = mean if mean > known else known + (mean - known) * FORGET
+            return
+        known = self.mean_bytes
+        self.mean_bytes = mean if mean > known else mean + (known - mean) * kept

@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection
 from typing import TypeAlias
 
 from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown, StorageFull
+from agi.core.dht.runtime.call_clock import CallClock
 from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, Conflict, NewValue, StepRunner
 
 Writes: TypeAlias = dict[bytes, NewValue]
@@ -45,6 +46,7 @@ class GroupMember:
     the group communicate through it.
 
     Attributes:
+        until: its deadline by `clock`.
         losses: how many conflicts the transaction has lost. If any member has lost one, the group locks its keys.
         min_since: the lowest starting version (`Attempt`'s `since`) that the group's attempt may use (X3).
         called: set when its function may run, or when the group has failed before that.
@@ -58,12 +60,13 @@ class GroupMember:
     """
 
     __slots__ = (
-        "attempt", "called", "detached", "earlier", "ended", "failure", "has_left", "keys", "losses", "min_since",
-        "present", "read_s", "reads", "script_s", "until", "writes",
+        "attempt", "called", "clock", "detached", "earlier", "ended", "failure", "has_left", "keys", "losses",
+        "min_since", "present", "read_s", "reads", "script_s", "until", "writes",
     )  # fmt: skip
 
-    def __init__(self, keys: Collection[bytes], until: float, min_since: int, losses: int) -> None:
+    def __init__(self, keys: Collection[bytes], clock: CallClock, until: float, min_since: int, losses: int) -> None:
         self.keys = [*keys]
+        self.clock = clock
         self.until = until
         self.min_since = min_since
         self.losses = losses
@@ -177,7 +180,11 @@ class GroupQueue:
         attempt = None
         first = members[0]
         try:
-            attempt = self._new_attempt(max(each.min_since for each in members), max(each.until for each in members))
+            for member in members:
+                member.clock.keys.update(keys)
+            last = max(members, key=lambda each: each.until + each.clock.paused_s)
+            attempt = self._new_attempt(max(each.min_since for each in members), last.until)
+            attempt.paused_s = lambda: last.clock.paused_s
             if locks := any(each.losses for each in members):
                 first_retry = max(each.losses for each in members) == 1 and (self.locks_at_once or len(members) == 1)
                 await attempt.lock_keys(keys, first_retry=first_retry)
@@ -188,11 +195,14 @@ class GroupQueue:
             if first.detached:
                 # The slow function owns the attempt now, so it must not be released below.
                 attempt.until = first.until
+                attempt.paused_s = lambda: first.clock.paused_s
                 attempt = None
                 return
             undeclared = [*written.keys() - keys]
             self.use(undeclared)
             keys += undeclared
+            for member in members:
+                member.clock.keys.update(undeclared)
             present = {each for each in members if each.attempt is attempt and not each.has_left}
             for member in present:
                 member.present = present

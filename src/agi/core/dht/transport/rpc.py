@@ -10,7 +10,8 @@ import asyncio
 import secrets
 
 from agi.core.dht.errors import DHTError, Unavailable, from_wire
-from agi.core.dht.protocol.wire.messages import Reply, Request, WireError
+from agi.core.dht.protocol.wire.messages import ReplicaRead, ReplicaScan, Reply, Request, WireError
+from agi.core.dht.protocol.wire.search_messages import ReplicaNearest
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peer, Peers
 
@@ -21,6 +22,7 @@ class Calls:
     def __init__(self, peers: Peers) -> None:
         self._peers = peers
         self._waiting: dict[int, tuple[str, asyncio.Future[Reply]]] = {}
+        self._replica_requests: dict[int, str] = {}
         self._ids = ID_BASE
 
     async def call(self, name: str, request: Request, *, in_order: bool = False, deduplicated: bool = False) -> Reply:
@@ -36,15 +38,22 @@ class Calls:
         request.id = number = -1 - secrets.randbits(62) if deduplicated else self._ids
         future: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
         self._waiting[number] = (name, future)
+        if isinstance(request, ReplicaRead | ReplicaScan | ReplicaNearest):
+            self._replica_requests[number] = name
         try:
             (peer.send_in_order if in_order else peer.send)(encode(request))
             reply = await future
         finally:
             del self._waiting[number]
+            self._replica_requests.pop(number, None)
         error: WireError | None = reply.error  # type: ignore[attr-defined]  # each reply class declares this field
         if error is not None:
             raise from_wire(*error)
         return reply
+
+    def oldest_requests(self) -> dict[str, int]:
+        """Returns the id of the oldest scan, search or read that each peer has yet to answer."""
+        return {name: number for number, name in reversed(self._replica_requests.items())}
 
     def reply(self, peer: Peer, message: Reply) -> None:
         name, future = self._waiting.get(message.id, ("", None))

@@ -28,29 +28,29 @@ WINDOW_BYTES = 4 * BATCH_BYTES_MAX
 """The maximum total size of the replies expected for in-flight reads. One batch is always allowed, however large."""
 
 
-class _CountingSink:
-    """Forwards the results of one piece of a split read, and reports when that piece is complete."""
+class CountingSink:
+    """Forwards the results of a batch. Once it has all of them, calls `ended` with whether the last ones succeeded."""
 
     __slots__ = ("_ended", "_left", "_sink")
 
-    def __init__(self, sink: Sink, keys: int, ended: Callable[[], None]) -> None:
+    def __init__(self, sink: Sink, keys: int, ended: Callable[[bool], None]) -> None:
         self._sink = sink
         self._left = keys
         self._ended = ended
 
     def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
         self._sink.ok(places, results)
-        self._count(len(results))
+        self._count(len(results), True)
 
     def fail(self, places: Iterable[int], error: DHTError) -> None:
         failed = list(places)
         self._sink.fail(failed, error)
-        self._count(len(failed))
+        self._count(len(failed), False)
 
-    def _count(self, keys: int) -> None:
+    def _count(self, keys: int, has_succeeded: bool) -> None:
         left, self._left = self._left, self._left - keys
         if self._left <= 0 < left:
-            self._ended()
+            self._ended(has_succeeded)
 
 
 class Pacing:
@@ -65,7 +65,7 @@ class Pacing:
         in_flight: the expected reply bytes of the batches in flight.
     """
 
-    def __init__(self, send: Callable[[Batch], None]) -> None:
+    def __init__(self, send: Callable[[Batch], None], sizes: RecordSizes) -> None:
         self._send = send
         self._waiting: deque[Batch] = deque()
         self._renewed: deque[Batch] = deque()
@@ -73,21 +73,16 @@ class Pacing:
         the others, because in one queue either kind could starve the other."""
         self._is_turn_of_renewed = self._sending = False
         self._parts = 0
-        self.sizes = RecordSizes()
+        self.sizes = sizes
         self.in_flight = 0.0
 
     def takes(self, batch: Batch) -> bool:
-        """Splits a read whose expected reply is large into smaller batches and queues them. Returns whether it did. A
-        retry of such a batch reuses the batch's share of the in-flight byte limit."""
+        """Queues a read whose expected reply is large, to be sent in parts. Returns whether it did. A retry of such a
+        part reuses its share of the in-flight byte limit."""
         keys, record_bytes = len(batch.keys), self.sizes.mean_bytes
-        if keys * record_bytes < PACED_BYTES or batch.wants_summaries or isinstance(batch.sink, _CountingSink):
+        if keys * record_bytes < PACED_BYTES or batch.wants_summaries or isinstance(batch.sink, CountingSink):
             return False
-        most = max(1, int(PART_BYTES / record_bytes))
-        if keys <= most:
-            self._waiting.append(batch)
-        else:
-            parts = (range(first, min(first + most, keys)) for first in range(0, keys, most))
-            self._waiting.extend(batch.part(places) for places in parts)
+        self._waiting.append(batch)
         self._go_on()
         return True
 
@@ -115,19 +110,24 @@ class Pacing:
         self._sending = True
         try:
             while queue := (self._is_turn_of_renewed and self._renewed) or self._waiting or self._renewed:
-                expected = len(queue[0].keys) * self.sizes.mean_bytes
+                # Each part is split off only now, because the replies so far have corrected the estimate.
+                count = min(len(queue[0].keys), max(1, int(PART_BYTES / max(1.0, self.sizes.mean_bytes))))
+                expected = count * self.sizes.mean_bytes
                 if self._parts and self.in_flight + expected > WINDOW_BYTES:
                     break
                 batch, self._is_turn_of_renewed = queue.popleft(), queue is self._waiting
+                if count < len(batch.keys):
+                    queue.appendleft(batch.part(range(count, len(batch.keys))))
+                    batch = batch.part(range(count))
                 renew_deadline(batch)
                 self._parts += 1
                 self.in_flight += expected
-                batch.sink = _CountingSink(batch.sink, len(batch.keys), partial(self._ended, expected))
+                batch.sink = CountingSink(batch.sink, len(batch.keys), partial(self._ended, expected))
                 self._send(batch)
         finally:
             self._sending = False
 
-    def _ended(self, expected: float) -> None:
+    def _ended(self, expected: float, has_succeeded: bool) -> None:
         self._parts -= 1
         self.in_flight = self.in_flight - expected if self._parts else 0.0
         self._go_on()

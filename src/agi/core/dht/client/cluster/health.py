@@ -1,6 +1,5 @@
-"""What a client thinks of one node, as a state machine. Calls go to a node that is not SERVING only if no other is.
-
-client/cluster/liveness.py decides when a node has fallen silent, and is not merely busy.
+"""What a client thinks of one node, as a state machine. client/cluster/liveness.py decides when a node has fallen
+silent, and is not merely busy.
 """
 
 from __future__ import annotations
@@ -17,6 +16,10 @@ class Health(enum.Enum):
 
 
 SERVING, SILENT, ISOLATED, UNREADY, DEAD = Health
+
+PREFERENCE = {SERVING: 0, ISOLATED: 1, UNREADY: 1, DEAD: 1, SILENT: 2}
+"""Calls go to the linked nodes with the lowest number. An isolated node can still serve what needs only one replica,
+so it is better than a silent one."""
 
 
 class HealthEvent(enum.Enum):

@@ -1,8 +1,14 @@
-"""Decides whether a node that does not respond is busy or gone, for connecting and for failing over.
+"""Decides whether a node that owes a response is working. Every failover of a client asks here.
 
-Silence alone cannot tell. Leaving a busy node repeats its work elsewhere, and two coordinators of one key hide each
-other's outcomes (R4). So halfway through its patience the client asks another node, the witness, which nodes have
-announced that they are busy (transport/busy.py), much like an indirect probe in SWIM:
+Leaving a working node repeats its work elsewhere, and two coordinators of one key hide each other's outcomes (R4).
+Waiting for a link, a sync or a lock is therefore no sign of failure. A node is working if
+
+1. anything has lately arrived from it: a reply, the progress of a slow transfer, or the notice that a coordinator sends
+   while it works on a slow request (node/handlers/progress.py);
+2. it answers pings, for as long as the request can afford to wait. A ping does not show that the node's disk works or
+   that it reaches its peers, but it is all that a replica or an older coordinator offers; or
+3. it is busy, so that it cannot even answer pings. Halfway through its patience the client asks another node, the
+   witness, which nodes have announced that (transport/busy.py), much like an indirect probe in SWIM:
 
 | the witness | the silent node |
 |---|---|
@@ -18,13 +24,22 @@ import math
 from collections.abc import Callable
 from operator import attrgetter
 
-from agi.core.dht.client.cluster.health import SILENT, HealthEvent
+from agi.core.dht.client.cluster.health import ISOLATED, PREFERENCE, SILENT, HealthEvent
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.cluster.view import KEPT, ClusterView
 from agi.core.dht.client.ticker import Ticker
-from agi.core.dht.client.timing import ANSWER_S_MAX, BUSY_S_MAX, OVERTAKEN_S, SILENT_S, SILENT_WRITES, STALLS_S_MAX
+from agi.core.dht.client.timing import (
+    ANSWER_S_MAX,
+    BUSY_S_MAX,
+    INTENT_WAIT_S,
+    OVERTAKEN_S,
+    SILENT_S,
+    SILENT_WRITES,
+    STALLS_S_MAX,
+)
 from agi.core.dht.errors import Overloaded, TransportError
 from agi.core.dht.protocol.access import BUSY
+from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.protocol.wire.messages import Delays, Query, QueryReply
 from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
@@ -34,13 +49,25 @@ DELAY_FACTOR = 3
 _heard = attrgetter("heard")
 
 
+def consensus_patience_s(timeout_s: float, *, may_meet_intent: bool) -> float:
+    """Returns for how long a consensus operation stays with a coordinator that only answers pings. That leaves time for
+    another coordinator, unless the operation may have to wait for a write intent anywhere."""
+    spare_s = timeout_s - INTENT_WAIT_S
+    return max(spare_s / 2, min(spare_s, 2 * INTENT_WAIT_S), INTENT_WAIT_S * may_meet_intent)
+
+
 class Liveness:
-    """One client's verdicts on silent nodes. `number` generates message ids."""
+    """One client's verdicts on silent nodes. `number` generates message ids.
+
+    Attributes:
+        on_silent: called with a node that has fallen silent while others respond.
+    """
 
     def __init__(self, cluster: ClusterView, ticks: Ticker, number: Callable[[], int]) -> None:
         self._cluster = cluster
         self._ticks = ticks
         self._number = number
+        self.on_silent: Callable[[Remote], None] = lambda node: None
         self._questions: dict[int, float] = {}
         """When each unanswered question was sent, by id."""
         self._witnesses: dict[Remote, float] = {}
@@ -55,9 +82,32 @@ class Liveness:
         """How long a node that owes a response may send nothing."""
         return max(SILENT_S, SILENT_WRITES * self._cluster.write_s.value)
 
+    def should_leave(self, node: Remote, since: float, *, patience_s: float = 0.0) -> bool:
+        """Returns whether a request should go to another node, because this one has owed its reply since `since` and is
+        not working. For `patience_s`, it is enough that the node answers pings. Call this on every tick."""
+        self._ticks.wake()  # It notices if this process stalls.
+        if node.links and node.health is not SILENT and not self._is_working(node, since, patience_s):
+            self._cluster.note(node, HealthEvent.FELL_SILENT)
+            if self._cluster.answering > 0:
+                self.on_silent(node)
+        if node.health not in (SILENT, ISOLATED):
+            return False
+        return any(PREFERENCE[other.health] < PREFERENCE[node.health] for other in self._cluster.up)
+
+    def _is_working(self, node: Remote, since: float, patience_s: float) -> bool:
+        now = self._ticks.now
+        recently = now - self.silent_s / 2
+        if node.heard > recently or node.busy_until > now:
+            return True
+        if now < since + patience_s:
+            has_just_pinged = max(node.heard, since) > recently - TICK_S  # A ping gets one tick before a witness.
+            if node.answers_ping(now) or has_just_pinged:
+                return True
+        return not self.is_gone(node, since, now)
+
     def is_gone(self, node: Remote, since: float, now: float) -> bool:
-        """Returns whether to give up on a node that has owed a reply or a handshake since `since`. Call it on every
-        tick, because it also sends the questions."""
+        """Returns whether a node that has owed a reply or a handshake since `since` is silent without being busy. Call
+        it on every tick, because it also sends the questions."""
         half_s = self.silent_s / 2
         quiet_since = max(since, node.heard)
         doubt_since = max(quiet_since + half_s, node.busy_until)

@@ -30,6 +30,7 @@ from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.registers.consensus import IF_EQUALS
 from agi.core.dht.protocol.registers.fair_queue import BACK_MAX_S
 from agi.core.dht.protocol.wire.messages import Op, OpResult
+from agi.core.dht.runtime.call_clock import CallClock
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.types import VALUE_BYTES_MAX, check_value
 
@@ -148,6 +149,9 @@ class Updates:
             result. It takes the value, its TTL, the expected version (0 for absent) and a timeout.
         on_idle: called when no update is pending any more.
         traced: whether reads and writes get spans (client/tracing.py).
+
+    Attributes:
+        call_clock: the clock of the updates' timeouts.
     """
 
     def __init__(
@@ -166,11 +170,16 @@ class Updates:
         self._read = read
         self._write = write
         self._clock = clock
+        self.call_clock = CallClock(clock.monotonic)
+        self.call_clock.keys.add(key)
         self._rng = rng
         self._on_idle = on_idle
         self._traced = traced
         self._next_until = -math.inf
         """Until this time, this client is first in the key's wait queue."""
+        self._current: _KnownValue | None = None
+        """The value of the last write or conflict, if it is too large for the cache. Reading it again would give up the
+        client's turn."""
         self._waiting: deque[_Update] = deque()
         self._in_flight: Op | None = None
         self._task = asyncio.get_running_loop().create_task(self._work())
@@ -179,7 +188,7 @@ class Updates:
         """Queues an update, and returns the result of `change` once it is written."""
         if len(self._waiting) >= WAITING_MAX:
             raise Overloaded(f"{WAITING_MAX} updates of this key are already waiting in this client: retry later")
-        update = _Update(change, ttl_seconds, self._clock.monotonic(), seconds)
+        update = _Update(change, ttl_seconds, self.call_clock.now(), seconds)
         self._waiting.append(update)
         try:
             await self._ended(update, seconds)
@@ -194,13 +203,13 @@ class Updates:
 
     async def _ended(self, update: _Update, seconds: float) -> None:
         """Waits for the update to finish. Raises TimeoutError."""
-        ended, until = update.ended, self._clock.monotonic() + seconds
+        ended, until = update.ended, self.call_clock.now() + seconds
         try:
             try:
-                async with asyncio.timeout(seconds):
+                async with self.call_clock.timeout(seconds):
                     await asyncio.shield(ended)
             except TimeoutError:
-                if self._clock.monotonic() - until < STALL_S:
+                if self.call_clock.now() - until < STALL_S:
                     raise
                 async with asyncio.timeout(2 * WAKE_S):  # This process stalled, so allow a grace period.
                     await asyncio.shield(ended)
@@ -222,7 +231,8 @@ class Updates:
     async def _step(self) -> None:
         """Runs one read-modify-write cycle: applies the queued update functions to the key's value, and writes the
         result."""
-        known = self._memory.take(self._key)
+        known = self._memory.take(self._key) or self._current
+        self._current = None
         sure = len(self._waiting) if known is None else 0
         base = await self._read_for_all() if known is None else (known.version, known.value)
         if base is None:
@@ -231,7 +241,7 @@ class Updates:
         taken, after = self._apply(value, sure)
         began = self._clock.monotonic()
         writers = [update for update in taken if update.writes]
-        timeout = max((update.left_s(began) for update in writers), default=0.0)
+        timeout = max((update.left_s(self.call_clock.now()) for update in writers), default=0.0)
         if not timeout:  # Nothing to write, or no time left.
             self._requeue(taken)
             return
@@ -248,12 +258,12 @@ class Updates:
                 update.end()
             # Older nodes have no wait queue, so a client that skips the read would starve the others.
             if after is not None and result.number:
-                self._memory.add(self._key, _KnownValue(result.version, after))
+                self._remember(_KnownValue(result.version, after))
         elif isinstance(error, VersionConflict):
             error.version = result.version
             self._requeue(taken, error)
             if result.record is not None:
-                self._memory.add(self._key, _KnownValue(hlc_of(result.record), result.record[HEADER:]))
+                self._remember(_KnownValue(hlc_of(result.record), result.record[HEADER:]))
                 self._next_until = self._clock.monotonic() + BACK_MAX_S
             else:  # Without a wait queue, random backoff keeps this client from losing every time.
                 await asyncio.sleep(self._rng.random() * 2 * (self._clock.monotonic() - began))
@@ -263,12 +273,16 @@ class Updates:
             # The other updates saw a value that may never have been written, so run them again.
             self._requeue([update for update in taken if not update.writes])
 
+    def _remember(self, known: _KnownValue) -> None:
+        self._memory.add(self._key, known)
+        self._current = known if len(known.value) > REMEMBERED_VALUE_BYTES else None
+
     async def _read_for_all(self) -> tuple[int, bytes | None] | None:
         """Reads the key and returns (version, value), or (0, None) if it is absent. If the read fails, fails the
         updates that were waiting for it and returns None."""
         present = list(self._waiting)
         now = self._clock.monotonic()
-        timeout = max(update.left_s(now) for update in present)
+        timeout = max(update.left_s(self.call_clock.now()) for update in present)
         try:
             if not timeout:
                 raise TimedOut("timed out before the write was sent; nothing was written")

@@ -7,6 +7,7 @@ import contextlib
 import math
 import secrets
 from collections.abc import Iterable
+from functools import partial
 from typing import TypeVar
 
 import msgspec
@@ -26,8 +27,10 @@ from agi.core.dht.client.ranks.tree import (
     parent_of,
 )
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, TimedOut
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES
+from agi.core.dht.protocol.formats.record import hlc_of
 from agi.core.dht.runtime.decoders import msgpack_decoder
-from agi.core.dht.types import Consistency, encode_key
+from agi.core.dht.types import Consistency, Entry, encode_key
 
 R = TypeVar("R", Arrival, Release)
 
@@ -56,6 +59,8 @@ class Barrier:
         self._parents_challenge = b""
         self._release, self._version = Release(), 0
         """What this rank has last written for its children. The version is 0 if they need a new challenge."""
+        self._large_arrivals: dict[int, int] = {}
+        """The version of each child's last arrival, if that was large."""
         self._token = b""
         self._arrivals: dict[int, Arrival] | None = None
         self._outcome: Outcome | None = None
@@ -109,7 +114,7 @@ class Barrier:
         began, arrivals, takeovers = self._now(), dict[int, Arrival](), 0
         report_at, give_up_at = began + report_s, math.inf
         while True:
-            found = await self._read(Arrival, [each for each in self._children if each not in arrivals])
+            found = await self._read_new_arrivals([each for each in self._children if each not in arrivals])
             fresh = {child: each for child, each in found.items() if _answers(each, self._release)}
             arrivals |= fresh
             if len(arrivals) == len(self._children) or (now := self._now()) > give_up_at:
@@ -125,6 +130,30 @@ class Barrier:
                     )
                 await self._write(Arrival(self._call, self._release.challenge), 5 * HEARTBEAT_S)
             await asyncio.sleep(min(POLL_MAX_S, max(POLL_MIN_S, POLL_SHARE * (now - began))))
+
+    async def _read_new_arrivals(self, children: list[int]) -> dict[int, Arrival]:
+        """Reads the children's arrivals. A large one stays until its child's next step, and is not fetched again."""
+        core = core_of(self._client)
+        keys = {child: self._key(child, "up") for child in children}
+        if known := [child for child in children if child in self._large_arrivals]:
+            known_keys = [encode_key(keys[child]) for child in known]
+            summaries = await patiently(self._client, partial(core.read_quorum_summaries, known_keys))
+            for child, summary in zip(known, summaries, strict=True):
+                if summary is None or hlc_of(summary) == self._large_arrivals[child]:
+                    del keys[child]
+
+        async def read_entries(timeout: float) -> list[Entry | None]:
+            records = await core.read_quorum_many([*map(encode_key, keys.values())], timeout)
+            return [await core.reassembled_entry(*each, timeout) for each in zip(keys.values(), records, strict=True)]
+
+        arrivals = {}
+        for child, entry in zip(keys, await patiently(self._client, read_entries), strict=True):
+            self._large_arrivals.pop(child, None)
+            if entry is not None:
+                arrivals[child] = self._decode(Arrival, entry.value)
+                if len(entry.value) >= LARGE_RECORD_BYTES:
+                    self._large_arrivals[child] = entry.version
+        return arrivals
 
     async def _challenge_anew(self) -> None:
         """Keeps the last release, which a slow child may not have seen yet (A2)."""

@@ -16,7 +16,7 @@ import msgspec
 import xxhash
 
 from agi.core.dht.client.batching.batch import Batch
-from agi.core.dht.client.batching.direct_reads import LARGE_BYTES, settled
+from agi.core.dht.client.batching.direct_reads import settled
 from agi.core.dht.client.batching.options import CallOptions
 from agi.core.dht.client.batching.sinks import NO_CALLERS, Callers, Futures
 from agi.core.dht.client.batching.state_machine import GET, PUT, Stamp
@@ -25,7 +25,8 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.timing import DETOUR_S, FALLBACK_AFTER_S, PUT_LATE_S
 from agi.core.dht.errors import LinkClosed
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, is_sound
+from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES, is_header_of
+from agi.core.dht.protocol.formats.record import FLAGS
 from agi.core.dht.protocol.wire.messages import Message, ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.types import QUORUM
@@ -115,18 +116,18 @@ class DirectCalls:
         nodes = cluster.readers([key], level) if level <= QUORUM and self._sizes.mean_bytes <= READ_BYTES_MAX else {}
         if not nodes or not nodes.keys() <= linked.keys():
             return AT_ONCE
-        is_large = self._sizes.mean_bytes >= LARGE_BYTES  # One replica sends the record, the others only its header.
+        is_large = self._sizes.mean_bytes >= LARGE_RECORD_BYTES
         self.number = number = self.number + 1
         trace, began = f"{self._sockets.name}:{number}", self._now()
-        frame = encode(ReplicaRead(number, cluster.epoch, trace, [key]))
+        request = ReplicaRead(number, cluster.epoch, trace, [key])
         for node in nodes:
             try:
-                linked[node].send(frame)
+                linked[node].send(encode(request))
             except LinkClosed:
                 self._sockets.drop(node)
                 return AT_ONCE
-            if is_large:
-                frame = encode(ReplicaRead(number, cluster.epoch, trace, [key], headers=True))
+            request.values_wanted = 0  # Only the first replica sends a large value.
+            request.headers = is_large
         answers: dict[Remote, bytes | None] = {}
         now_ms = 0
         while len(answers) < len(nodes):
@@ -148,11 +149,9 @@ class DirectCalls:
                     return UseEventLoop(self._core.timeout_s - FALLBACK_AFTER_S)
         record = answers.pop(next(iter(nodes)))
         for other in answers.values():
-            if other != record and not (is_large and record and other and other[:HEADER] == record[:HEADER]):
+            if other != record and not is_header_of(key, other, record):
                 return AT_ONCE
-        if record and is_large and not is_sound(key, record):  # No other node sent it, so only this shows damage.
-            return AT_ONCE
-        if is_large or (record and len(record) >= LARGE_BYTES):
+        if is_large or (record and len(record) >= LARGE_RECORD_BYTES):
             self._sizes.learn([record])
         if record and record[FLAGS]:
             is_clear, record = settled(key, record, now_ms)

@@ -187,7 +187,7 @@ class Gateway:
 
     async def request(
         self,
-        start: Callable[[Any, ReplyTo, str], None],
+        start: Callable[[Any, ReplyTo, str], object],
         message: messages.Get | messages.Scan | search_messages.Nearest,
         call: ServiceCall,
     ) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection
 from functools import partial
 from typing import Any
 
@@ -12,6 +13,7 @@ from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.coordinator.requests import ReplyTo
 from agi.core.dht.errors import DHTError, FrameTooLarge, from_wire
 from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.node.handlers.progress import ClientRequest, Operation, ProgressNotices, RequestInProgress
 from agi.core.dht.node.shm_table import HostTable
 from agi.core.dht.observability.metrics import ANSWERS
 from agi.core.dht.observability.tracing import Parent
@@ -40,8 +42,6 @@ _log = structlog.get_logger("agi.core.dht.node.handlers.client_requests")
 REPLY_BYTES_MAX = FRAME_BYTES_MAX * 3 // 4
 """Limits the record bytes in a reply, so that the reply fits in one frame."""
 
-Traced = Get | Put | Delete | Scan | Nearest | Update
-
 
 def failure_in(answer: Any) -> str:
     """Returns the class name of the first error in a reply, or an empty string. Failed conditions do not count."""
@@ -52,11 +52,18 @@ def failure_in(answer: Any) -> str:
     return next((type(failure).__name__ for failure in failures if not isinstance(failure, ANSWERS)), "")
 
 
-def keys_in(request: Traced) -> int:
+def keys_in(request: ClientRequest) -> int:
     """Returns the number of keys or operations in a request. A scan or search counts as one."""
     if isinstance(request, Scan | Nearest):
         return 1
     return len(request.ops if isinstance(request, Update) else request.keys)
+
+
+def _without_values(reply: GetReply, indexes: Collection[int]) -> GetReply:
+    records = [None if index in indexes else record for index, record in enumerate(reply.records)]
+    # A key with two errors would be answered twice.
+    errors = dict.fromkeys(indexes, TRUNCATED.to_wire()) | dict(reply.errors or ())
+    return GetReply(reply.id, records, [*errors.items()], reply.error)
 
 
 class ClientRequests:
@@ -69,9 +76,10 @@ class ClientRequests:
     def __init__(self, node: NodeComponents, table: HostTable | None) -> None:
         self._node = node
         self._table = table
+        self._progress = ProgressNotices(node)
         self._debug = node.config.observability.log_level == "debug"
 
-    def _begin_trace(self, session: PeerSession, request: Traced, reply: ReplyTo) -> tuple[str, ReplyTo]:
+    def _begin_trace(self, session: PeerSession, request: ClientRequest, reply: ReplyTo) -> tuple[str, ReplyTo]:
         """Logs a request, and returns its correlation id and reply function.
 
         For a traced request, that function also records the coordinator's span, which is the parent of the replicas'
@@ -97,23 +105,29 @@ class ClientRequests:
 
     def get(self, session: PeerSession, link: Link, request: Get) -> None:
         coordinator = self._node.ready_coordinator()
-        trace, reply = self._begin_trace(session, request, partial(self._answer_get, session, link, request))
-        coordinator.get(request, reply, trace)
+        tracked = self._progress.begin(session, link, request)
+        trace, reply = self._begin_trace(session, request, partial(self._answer_get, session, request, tracked))
+        operation = coordinator.get(request, reply, trace)
+        if request.takes_early_results:
+            tracked.operation = operation
 
-    def _answer_get(self, session: PeerSession, link: Link, request: Get, reply: Message) -> None:
-        """Sends the reply to a client's read. If it exceeds the maximum message size, the last values are left out and
-        the client requests them again."""
-        if self._table is not None and isinstance(reply, GetReply) and not request.dead:
+    def _answer_get(self, session: PeerSession, request: Get, tracked: RequestInProgress, reply: Message) -> None:
+        """Sends the reply to a client's read. It leaves out the values that were sent early, and those that exceed the
+        maximum message size. A client that lacks one of them requests it again."""
+        assert isinstance(reply, GetReply)
+        if self._table is not None and not request.dead:
             self._table.publish(request, reply)
+        if tracked.reported:
+            reply = _without_values(reply, tracked.reported)
         try:
-            session.send(link, reply)
+            self._answer(session, tracked, reply)
         except FrameTooLarge:
-            assert isinstance(reply, GetReply)
-            kept = cut(reply.records, REPLY_BYTES_MAX)
-            rest = dict.fromkeys(range(len(kept), len(reply.records)), TRUNCATED.to_wire())
-            kept += [None] * len(rest)
-            errors = rest | dict(reply.errors or ())  # A key with two errors would be answered twice.
-            session.send(link, GetReply(reply.id, kept, [*errors.items()], reply.error))
+            fitting = len(cut(reply.records, REPLY_BYTES_MAX))
+            self._answer(session, tracked, _without_values(reply, range(fitting, len(reply.records))))
+
+    def _answer(self, session: PeerSession, tracked: RequestInProgress, reply: Message) -> None:
+        self._progress.end(session, tracked.request)
+        session.send(tracked.link, reply)
 
     def write(self, session: PeerSession, link: Link, request: Put | Delete | Update) -> None:
         """Starts a client's write. A retry of a write that may already have started is never refused: the coordinator
@@ -127,14 +141,17 @@ class ClientRequests:
         if request.deadline_us:  # The request may have been waiting while this process was paused.
             left_s = request.deadline_us / 1e6 + link.slow_transfer_s - self._node.clock.boottime()
             request.timeout_ms = min(request.timeout_ms, math.floor(left_s * 1000))
+        tracked = self._progress.begin(session, link, request)
+        trace, reply = self._begin_trace(session, request, partial(self._answer, session, tracked))
+        operation: Operation | None
         if isinstance(request, Update):
-            trace, reply = self._begin_trace(session, request, partial(session.send, link))
             for op in request.ops if request.trace else ():
                 op.trace = trace
-            coordinator.update(request, reply, session.author)
+            operation = coordinator.update(request, reply, session.author)
         else:
-            trace, reply = self._begin_trace(session, request, link.send)
-            coordinator.write(request, reply, session.author, trace)
+            operation = coordinator.write(request, reply, session.author, trace, link.slow_transfer_s)
+        if request.takes_early_results:
+            tracked.operation = operation
 
     def wait_for_lock(self, session: PeerSession, link: Link, request: LockWait) -> None:
         self._node.ready_coordinator().proposer.lock_queues.start(request, link.send)
@@ -160,7 +177,8 @@ class ClientRequests:
         """Starts a scan or search, which spans the whole ring."""
         coordinator = self._node.ready_coordinator()
         request.end = before_reserved(request.end)
-        trace, reply = self._begin_trace(session, request, partial(session.send, link))
+        tracked = self._progress.begin(session, link, request)
+        trace, reply = self._begin_trace(session, request, partial(self._answer, session, tracked))
         if isinstance(request, Scan):
             coordinator.scan(request, reply, trace)
         else:

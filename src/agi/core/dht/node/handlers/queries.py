@@ -31,13 +31,14 @@ from agi.core.dht.node.auth.role_table import NUMBER, ORDER
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.handlers.prefix_stats import prefixes
 from agi.core.dht.node.handlers.pubsub import PubSubRelay
+from agi.core.dht.node.handlers.replica_requests import ReplicaRequests
 from agi.core.dht.node.handlers.watch_relay import RelayedWatches
 from agi.core.dht.node.queue_stats import QueueStatsCollector
 from agi.core.dht.node.restore_target import RestoreTarget
 from agi.core.dht.node.snapshots import NodeSnapshots
 from agi.core.dht.node.stats import NodeStats, rss_bytes
 from agi.core.dht.observability.client_stats import CallReport
-from agi.core.dht.protocol.access import BUSY, CHANGES, PUBLISH, PUBLISH_BARRIER_QUERY
+from agi.core.dht.protocol.access import BUSY, CHANGES, DISK_WAIT, PUBLISH, PUBLISH_BARRIER_QUERY
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE
 from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, is_register, state_of
@@ -88,7 +89,9 @@ class Queries:
         watches: RelayedWatches,
         snapshots: NodeSnapshots,
         restore: RestoreTarget,
+        replica_requests: ReplicaRequests,
     ) -> None:
+        self._replica_requests = replica_requests
         self._snapshots = snapshots
         self._restore = restore
         self._node = node
@@ -109,6 +112,10 @@ class Queries:
             return
         if request.what == BUSY and session.kind == "node":
             self._node.busy.take_notice(session.name, request.key)
+            return
+        if request.what == DISK_WAIT and session.kind == "node":
+            is_waiting = self._node.replica.unsynced or self._replica_requests.scans > 0
+            session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(is_waiting)))
             return
         # Every client sends these two, so they take no task and do not count towards the limit.
         if request.what == BUSY or (request.what == "topology" and self._node.topology is not None):

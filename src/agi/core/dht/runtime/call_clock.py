@@ -1,0 +1,73 @@
+"""The time of a call that takes several requests, such as an update or a transaction.
+
+A timeout is meant to detect a stall, so it pauses while a slow transfer delays a request for one of the call's keys.
+Transfers of other keys do not count, or the calls of a busy client would never time out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from types import TracebackType
+
+_RESOLUTION_S = 0.001
+
+
+class CallClock:
+    """A monotonic clock that stands still during pauses.
+
+    Attributes:
+        keys: the keys that the call has used so far.
+        paused_s: the total length of the pauses.
+    """
+
+    __slots__ = ("_monotonic", "_paused_until", "keys", "paused_s")
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._paused_until = monotonic()
+        self.keys: set[bytes] = set()
+        self.paused_s = 0.0
+
+    def now(self) -> float:
+        return self._monotonic() - self.paused_s
+
+    def pause(self, since: float, until: float) -> None:
+        """Leaves out an interval of monotonic time. Intervals that overlap count once."""
+        self.paused_s += until - max(since, self._paused_until)
+        self._paused_until = until
+
+    def timeout(self, seconds: float) -> PausingTimeout:
+        """Like `asyncio.timeout`, by this clock."""
+        return PausingTimeout(self, seconds)
+
+
+class PausingTimeout:
+    __slots__ = ("_clock", "_limit", "_timer", "_until")
+
+    def __init__(self, clock: CallClock, seconds: float) -> None:
+        self._clock = clock
+        self._until = clock.now() + seconds
+        self._limit = asyncio.timeout(None)
+        self._timer: asyncio.TimerHandle | None = None
+
+    def expired(self) -> bool:
+        return self._limit.expired()
+
+    async def __aenter__(self) -> None:
+        await self._limit.__aenter__()
+        self._check()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        await self._limit.__aexit__(kind, error, traceback)
+
+    def _check(self) -> None:
+        left_s = self._until - self._clock.now()
+        if left_s > _RESOLUTION_S:
+            self._timer = asyncio.get_running_loop().call_later(left_s, self._check)
+        else:
+            self._limit.reschedule(asyncio.get_running_loop().time() + left_s)
