@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-watch profile proto lock missing-packages system-packages help
 
 help:  ## show this list
@@ -160,6 +160,10 @@ sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=fi
 sim-failover: $(STAMP)  ## failed calls and pauses of every kind of call when one simulated node fails: SEED, ROWS="put incr"
 	@$(BIN)/python -m lab.failover $(addprefix --seed ,$(SEED)) $(if $(ROWS),--rows $(ROWS))
 
+# With glibc's defaults, page faults on the large values would take most of the time.
+sim-links: $(STAMP)  ## failed calls, bytes and time of a healthy simulated cluster on real links and slow disks: CELLS="put get", OTHERS=n
+	@MALLOC_MMAP_THRESHOLD_=33554432 MALLOC_TRIM_THRESHOLD_=2000000000 $(BIN)/python -m lab.links $(CELLS) $(if $(OTHERS),--others $(OTHERS))
+
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER
 	@$(BIN)/python -m lab.soak $(if $(NODES),--nodes $(NODES)) $(if $(SECONDS),--seconds $(SECONDS)) $(if $(KEYS),--keys $(KEYS)) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(FOLDER),--folder $(FOLDER))
@@ -222,6 +226,10 @@ bench-peers: $(STAMP)  ## compare with Redis, Tarantool, etcd, NATS, ...: QUICK=
 	@scripts/bench_peers "$(VENV)" dist/peers
 	@dist/peers/bin/python -m bench.peers $(if $(QUICK),--quick) $(if $(PEERS),--peers $(call list,$(PEERS))) $(if $(ROUNDS),--rounds $(ROUNDS)) \
 	  $(if $(SECONDS),--seconds $(SECONDS)) $(if $(BARE),--bare $(BARE)) $(if $(JSON),--json $(JSON)) $(if $(FROM),--from $(FROM))
+
+bench-links: $(STAMP)  ## real nodes beside etcd on links of 100 Mbit/s and 1 Gbit/s, in network namespaces; needs root
+	@scripts/bench_peers "$(VENV)" dist/peers
+	@dist/peers/bin/python -m bench.links
 
 bench-consensus: $(STAMP) missing-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.consensus --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))

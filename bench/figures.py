@@ -57,6 +57,7 @@ BENCHMARKS = {
         400,
     ),
     "failover": Benchmark("bench.failover", "", "--rounds 1 --seconds 0.2", ("failover-headline", "failover"), 400),
+    "links": Benchmark("bench.links", "", "", ("links",), 200),
     "ranks": Benchmark("bench.ranks", "", "--rounds 1 --ranks 2", ("ranks",), 300),
     "delays": Benchmark("bench.delays", "", "--nodes 3,5 --transactions 10", ("delays",), 150),
     "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 500),

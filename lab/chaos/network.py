@@ -89,9 +89,8 @@ def namespace() -> str:
     return str(Path("/proc/self/ns/net").readlink())
 
 
-def enter(arguments: Sequence[str]) -> NoReturn:
+def enter(arguments: Sequence[str], module: str = "lab.chaos") -> NoReturn:
     """Re-executes this program in new namespaces, and passes it the id of the original network namespace."""
-    module = "lab.chaos"
     command = [*unshare(), sys.executable, "-m", module, *arguments, "--came-from", namespace()]
     os.execvp(command[0], command)
 
