@@ -1,4 +1,4 @@
-"""What happens to nodes besides the planned faults: clean restarts, damage, low disk space, a lost rack, restores."""
+"""What happens to nodes besides the planned faults: restarts, damage, low disk space, a lost rack, cutoffs."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from lab.swarm.damage import Damage, Flaw
 
 STOP_S, HEAL_S = 60.0, 120.0
 """A node must have stopped, and damage must have healed, within these times."""
+AHEAD_MS = 1500
 MISTAKES: tuple[dict[str, Any], ...] = (
     {"node.id": "other"},
     {"cluster.name": "other"},
@@ -42,16 +43,19 @@ class IncidentPlan:
     restore: bool = False
     low_space: bool = False
     rack_loss: bool = False
+    cutoffs: bool = False
+    """Whether the preferred coordinator has a clock that is ahead, and is cut off from its peers again and again. Its
+    clients then retry at a node that counts versions up from the same history."""
 
     @classmethod
     def draw(cls, seed: int) -> IncidentPlan:
         rng = random.Random(f"{seed}/incidents")
-        return cls(*(rng.random() < share for share in (0.12, 0.15, 0.1, 0.06, 0.08)))
+        return cls(*(rng.random() < share for share in (0.12, 0.15, 0.1, 0.06, 0.08, 0.1)))
 
     @property
     def disturbs(self) -> bool:
         """Whether calls may fail."""
-        return self.restarts or self.damage or self.low_space or self.rack_loss
+        return self.restarts or self.damage or self.low_space or self.rack_loss or self.cutoffs
 
     @property
     def constants(self) -> Mapping[str, float]:
@@ -80,6 +84,7 @@ class Incidents:
         if self._operator is not None:
             self._operator.boot(partial(self._lose_rack, self._operator))
         kinds = ["restart"] * self.plan.restarts + ["damage"] * self.plan.damage + ["space"] * self.plan.low_space
+        kinds += ["cutoff"] * self.plan.cutoffs
         while kinds:
             await asyncio.sleep(self.rng.expovariate(1.5))
             if self.cluster.settling:
@@ -87,6 +92,8 @@ class Incidents:
             kind, name = self.rng.choice(kinds), self.rng.choice(self.cluster.scenario.nodes)
             if kind == "restart":
                 await self._restart(name)
+            elif kind == "cutoff":
+                await self._cut_off(self.cluster.scenario.nodes[0])
             elif kind == "space":
                 await self._run_low_on_space(name)
             else:
@@ -124,6 +131,16 @@ class Incidents:
                 error = refusal
             await asyncio.sleep(0.3)
         self.counts["racks removed"] += 1
+
+    async def _cut_off(self, name: str) -> None:
+        """Delays a node's messages to and from its peers for just long enough that its clients fail over."""
+        seconds = self.rng.uniform(0.8, 1.5)
+        self.counts["cutoffs"] += 1
+        for peer in self.cluster.scenario.nodes:
+            if peer != name:
+                self.cluster.network.clog(name, peer, seconds)
+                self.cluster.network.clog(peer, name, seconds)
+        await asyncio.sleep(seconds)
 
     async def _run_low_on_space(self, name: str) -> None:
         """Lets a store accept only deletions for a while."""

@@ -21,7 +21,8 @@ from agi.core.dht.client.api.chunk_store import ChunkStore
 from agi.core.dht.errors import BatchError, OutcomeUnknown, StorageFull
 from agi.core.dht.parts.large import WORK_PREFIX
 from agi.core.dht.parts.reassembly import MANIFESTS
-from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State, outcome
+from agi.core.dht.protocol.registers.consensus import IF_VERSION, PUT, State
+from agi.core.dht.protocol.registers.exactly_once import outcome
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut, ReplicaReadReply
 from agi.core.dht.runtime import transfer_window

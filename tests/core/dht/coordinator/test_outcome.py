@@ -29,10 +29,9 @@ from agi.core.dht.protocol.registers.consensus import (
     State,
     ballot,
     is_reclaimable,
-    newest_of,
-    outcome,
     register_of,
 )
+from agi.core.dht.protocol.registers.exactly_once import newest_of, outcome
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op, OpResult, WireError
 

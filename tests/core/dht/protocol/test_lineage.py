@@ -5,7 +5,8 @@ import random
 import pytest
 
 from agi.core.dht.protocol.registers import lineage
-from agi.core.dht.protocol.registers.consensus import ADD, RETRY_NOT_EXECUTED, State, ballot, outcome
+from agi.core.dht.protocol.registers.consensus import ADD, RETRY_NOT_EXECUTED, State, ballot
+from agi.core.dht.protocol.registers.exactly_once import outcome
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op
 
@@ -15,7 +16,7 @@ from agi.core.dht.protocol.wire.messages import Op
 def test_an_outcome_is_that_of_the_records_own_ancestors(seed, loss):
     """Competing proposals give the same operation the same version here, so only ballots tell them apart."""
     rng, known, ops = random.Random(seed), lineage.Lineage(), [Op(b"%16d" % n, b"k", ADD, delta=1) for n in range(200)]
-    proposals = [(None, State(), {})]
+    proposals = [(b"", State(), {})]
     for number in range(1, 30):
         base, base_state, results = rng.choice(proposals[-3:])
         state, results, displaced = base_state, dict(results), []

@@ -9,7 +9,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Protocol, TypeAlias
 
-from agi.core.dht.protocol.registers.consensus import Done, Round, State
+from agi.core.dht.protocol.registers.consensus import Round, State
+from agi.core.dht.protocol.registers.exactly_once import Attempt
 from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
@@ -22,43 +23,24 @@ _ABSENT = State()
 LAST_START_S = 0.5
 
 
-class PendingOp:
+class PendingOp(Attempt):
     """An operation on a consensus key that is waiting for its Paxos round to finish.
 
     Attributes:
         planned_version: the version that the current round would give the key by applying it, or 0 if it changes
             nothing.
-        first_sent_version: its `planned_version` when it was first sent in an Accept request, or 0 if it never was.
-            From then on it may take effect even if its round fails.
-        newest_seen: the newest entry in the key's history when this operation was last found not to be in it, or None
-            before the first check (`outcome` in protocol/registers/consensus.py).
-        stale_after: the time, in `Clock.boottime`, after which another node may have executed it.
         queued_at: when it entered its key's queue.
         answered: whether `PendingOps.answer` has been called. The operation stays in its queues, which skip it.
     """
 
-    __slots__ = (
-        "_answer",
-        "answered",
-        "deadline",
-        "first_sent_version",
-        "newest_seen",
-        "number",
-        "op",
-        "planned_version",
-        "queued_at",
-        "stale_after",
-    )
+    __slots__ = ("_answer", "answered", "deadline", "number", "planned_version", "queued_at")
 
     def __init__(self, number: int, op: Op, answer: Answer, stale_after: float, deadline: float = math.inf) -> None:
+        super().__init__(op, stale_after)
         self.deadline = deadline
         self.queued_at = math.inf
         self.number = number
-        self.op = op
         self._answer = answer
-        self.stale_after = stale_after
-        self.newest_seen: Done | None = None
-        self.first_sent_version = 0
         self.planned_version = 0
         self.answered = False
 

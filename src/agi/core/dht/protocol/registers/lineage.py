@@ -36,12 +36,12 @@ def displaced_by(before: State, after: State) -> list[Done]:
     return list(takewhile(lambda entry: abs(entry.version) < oldest, before.done))
 
 
-def origin_of(base: bytes | None, base_state: State, proposal: State, displaced: list[Done], now_ms: int) -> bytes:
+def origin_of(base_ballot: bytes, base_state: State, proposal: State, displaced: list[Done], now_ms: int) -> bytes:
     """Encodes a proposal's step of the lineage. Returns empty bytes if no retry is likely to need it."""
     if len(proposal.done) < WINDOW or physical_ms(abs(proposal.done[0].version)) < now_ms - HOT_MS:
         return b""
     # A history that is not full has lost nothing, so the lineage ends there.
-    return _encode((base[:BALLOT_BYTES] if base and len(base_state.done) >= WINDOW else b"", displaced))
+    return _encode((base_ballot if len(base_state.done) >= WINDOW else b"", displaced))
 
 
 class Lineage:
