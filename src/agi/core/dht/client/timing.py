@@ -45,6 +45,8 @@ DETOUR_S = 1.0
 """For how long after a failure puts avoid the direct route, and blocking threads their own sockets."""
 REPAIR_TIMEOUT_S = 5.0
 """The timeout for a coordinator to update a replica that missed a put."""
+LARGE_WRITE_PATIENCE = 0.6
+"""The share of its timeout for which a large write stays with a coordinator that only answers pings."""
 INTENT_WAIT_S = 2.0
 """For how long a request that may be waiting for a write intent stays with a coordinator that only answers pings."""
 REPLY_S = 0.5

@@ -14,6 +14,7 @@ from agi.core.dht.protocol.formats.omitted_values import ReusedPart, without_par
 from agi.core.dht.protocol.wire.messages import RegisterAccept
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peer
+from agi.core.dht.types import BULK_VALUE_BYTES
 
 
 class AcceptRequest:
@@ -32,10 +33,17 @@ class AcceptRequest:
     def send(self, peer: Peer) -> None:
         """Raises LinkClosed, Overloaded."""
         if self._shortened and peer.hello is not None and peer.hello.reuses_values:
-            peer.send_in_order(self._shortened)  # It must not overtake the values that it reuses.
+            self._send(peer, self._shortened)
         else:
-            peer.send(self._whole)
+            self._send(peer, self._whole)
 
     def send_whole(self, peer: Peer) -> None:
         """Raises LinkClosed, Overloaded."""
-        peer.send_in_order(self._whole)
+        self._send(peer, self._whole)
+
+    def _send(self, peer: Peer, frame: bytes) -> None:
+        """Picks the link by the size of the whole Accept, so that a short one cannot overtake the values it reuses."""
+        if len(self._whole) >= BULK_VALUE_BYTES:
+            peer.send_in_order(frame)
+        else:
+            peer.send(frame)

@@ -39,7 +39,7 @@ class OmittedValues:
         self._stored = stored
         self._read = read
         self._failures: dict[str, DHTError] = {}
-        self._slow: set[str] = set()
+        self._times_silent = Counter[str]()
         self._misses: set[tuple[str, bytes]] = set()
 
     async def fetch(self, count: int, *, reverse: bool) -> bytes | None:
@@ -108,15 +108,16 @@ class OmittedValues:
         if not candidates:
             failures = (self._failures[name] for name in holders if name in self._failures)
             raise next(failures, Unavailable("no replica that has the newest value of a key is connected"))
-        return min(candidates, key=self._slow.__contains__)
+        return min(candidates, key=self._times_silent.__getitem__)
 
     async def _fetch_from(self, name: str, keys: list[bytes]) -> None:
         """Reads a node's records, unless it fails or is silent. Other replicas are then preferred."""
         reading = asyncio.ensure_future(self._read(name, keys))
+        patience_s = SLOW_NODE_S * 4 ** self._times_silent[name]
         try:
-            while not (await asyncio.wait([reading], timeout=SLOW_NODE_S))[0]:
-                if name not in self._slow and not self._node.peers.are_transferring([name]):
-                    self._slow.add(name)
+            while not (await asyncio.wait([reading], timeout=patience_s))[0]:
+                if not self._node.peers.are_transferring([name]):
+                    self._times_silent[name] += 1
                     return
             found = reading.result()
         except StaleEpoch:

@@ -34,10 +34,13 @@ class SilentReplicas:
         """Returns how many replicas are silent, given the id of the oldest request that each has yet to answer. Call it
         once per tick."""
         peers = self._node.peers
+        busy = self._node.busy.delays()
         quiet_ticks = {}
         for name, number in oldest.items():
             peer = peers.usable.get(name)
-            if peer is None or number != self._oldest.get(name) or peers.are_transferring([name]):
+            if peer is None or number != self._oldest.get(name):
+                continue
+            if name in busy or peers.are_transferring([name]):
                 continue
             quiet_ticks[name] = self._quiet_ticks.get(name, 0) + 1
             if peer.hello is not None and peer.hello.reports_disk_waits:

@@ -1,7 +1,8 @@
 """The time of a call that takes several requests, such as an update or a transaction.
 
-A timeout is meant to detect a stall, so it pauses while a slow transfer delays a request for one of the call's keys.
-Transfers of other keys do not count, or the calls of a busy client would never time out.
+A timeout is meant to detect a stall, so it pauses while a slow transfer delays a request for one of the call's keys,
+be it the request's own bytes or those ahead of it on the link. It does not pause while the call waits for a lock or for
+its caller's function, or the calls of a busy client would never time out.
 """
 
 from __future__ import annotations
@@ -18,16 +19,24 @@ class CallClock:
 
     Attributes:
         keys: the keys that the call has used so far.
+        is_in_function: whether the caller's function is running.
+        reads: the number of that function's reads in flight.
         paused_s: the total length of the pauses.
     """
 
-    __slots__ = ("_monotonic", "_paused_until", "keys", "paused_s")
+    __slots__ = ("_monotonic", "_paused_until", "is_in_function", "keys", "paused_s", "reads")
 
     def __init__(self, monotonic: Callable[[], float]) -> None:
         self._monotonic = monotonic
         self._paused_until = monotonic()
         self.keys: set[bytes] = set()
+        self.is_in_function = False
+        self.reads = 0
         self.paused_s = 0.0
+
+    def is_delayed_by(self, keys: set[bytes]) -> bool:
+        is_waiting = self.reads > 0 or not self.is_in_function
+        return is_waiting and not self.keys.isdisjoint(keys)
 
     def now(self) -> float:
         return self._monotonic() - self.paused_s

@@ -32,6 +32,9 @@ ITERATIONS = 3
 BURST, BURST_S, BURST_DELAY_S = 16, 1.0, 0.1
 """When this many clients connect within this time, a job is starting. Its ranks compete with the node and each other
 for the CPUs, so the node announces this delay before it has measured any."""
+CONGESTED_CLIENTS, CONGESTED_S, CONGESTION_DELAY_S = 4, 0.5, 1.0
+"""When slow transfers of this many clients overlap within this time, they are probably competing for one link. Packets
+are then lost, and TCP stalls some connections for several retransmission timeouts, so the node announces this delay."""
 
 
 class BusyNodes:
@@ -47,6 +50,8 @@ class BusyNodes:
         """The longest delays since the last notice, and in the interval before it."""
         self._arrivals: deque[float] = deque(maxlen=BURST)
         self._iteration_began: float | None = None
+        self._transferring: set[str] = set()
+        self._transferring_since = -math.inf
 
     def delays(self) -> dict[str, Delays]:
         """Returns the nodes that are busy now, with their delays."""
@@ -72,6 +77,16 @@ class BusyNodes:
         self._arrivals.append(now := self._clock.monotonic())
         is_burst = len(self._arrivals) == BURST and now - self._arrivals[0] < BURST_S
         self._note(max(backlog_s, BURST_DELAY_S * is_burst), BURST_DELAY_S * is_burst)
+
+    def note_slow_transfer(self, client: str, seconds: float) -> None:
+        """Call this while a slow message is crossing a client's link (`Link.on_progress`)."""
+        now = self._clock.monotonic()
+        if now > self._transferring_since + CONGESTED_S:
+            self._transferring.clear()
+            self._transferring_since = now
+        self._transferring.add(client)
+        if len(self._transferring) >= CONGESTED_CLIENTS:
+            self._note(CONGESTION_DELAY_S, CONGESTION_DELAY_S)
 
     def note_messages(self) -> None:
         """Call this every few messages. One event loop iteration reads all links, and no timer fires meanwhile."""

@@ -158,6 +158,7 @@ class TopologyTracker:
         node.wall.observe(wall_ms / 1000, boottime - sent, boottime)
         if boottime_us := answer.pop("boottime_us", 0):
             node.uptime.observe(boottime_us / 1e6, boottime - sent, boottime)
+            self._cluster.rank_by_distance()
         self._cluster.polled_hlc = answer["hlc"]
         if "members" in answer:
             self.adopt(answer)

@@ -41,6 +41,8 @@ from agi.core.dht.types import Consistency
 NOTICE_EVERY_TICKS = 2
 HUNG_DISK_S, HUNG_DISK_SYNCS = 1.0, 4
 """A disk hangs if a sync takes longer than HUNG_DISK_S, and HUNG_DISK_SYNCS times as long as the last one."""
+PATIENCE = 1 / 8
+"""The share of its timeout for which a request counts as served although its replicas are silent."""
 CROWD = 64
 """A busy node sends no notices to more clients than this. They learn from its peers that it is busy."""
 
@@ -61,6 +63,11 @@ class RequestInProgress:
     ticks: int = 0
     operation: Operation | None = None
     reported: set[int] = field(default_factory=set)
+
+    @property
+    def has_time(self) -> bool:
+        """Whether its timeout is so long that it can wait for silent replicas, which may only be busy."""
+        return self.ticks * TICK_S < PATIENCE * self.request.timeout_ms / 1000
 
     @property
     def needs_all_replicas(self) -> bool:
@@ -124,11 +131,10 @@ class ProgressNotices:
         if not silent:
             return slow
         coordinator.wake()  # The node may be isolated, which it then has to announce (node/isolation.py).
-        # A quorum can do without one replica.
         unreachable = silent + len(peers.all) - len(peers.usable)
-        if unreachable >= min(2, len(peers.all)):
-            return []
-        return [tracked for tracked in slow if not tracked.needs_all_replicas]
+        assert self._node.topology is not None
+        has_quorum = 2 * unreachable < self._node.topology.replica_count
+        return [tracked for tracked in slow if tracked.has_time or (has_quorum and not tracked.needs_all_replicas)]
 
     def _has_hung_disk(self) -> bool:
         commit = self._node.replica.pending_commit()

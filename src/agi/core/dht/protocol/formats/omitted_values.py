@@ -20,6 +20,8 @@ from agi.core.dht.protocol.formats.record import FLAGS, HEADER, UNVOTED, is_soun
 
 LARGE_RECORD_BYTES = 4096
 """Below this size, sending a record costs less than verifying its checksum."""
+LARGE_IN_SCAN_BYTES = 32 * 1024
+"""The same for a scan, which pays for omitted values with another round trip."""
 
 ReusedPart: TypeAlias = tuple[int, int, int]
 """Bytes that a new record shares with the stored one: their offset in the new one and in the stored one, and their
