@@ -4,14 +4,15 @@
 
 The search is breadth-first, and runs the real `Proposal`, `apply`, `Lineage` and `SoleWriter`. It models the rest:
 
-- Rounds run in the order of their ballots, to which any run of Paxos is equivalent. Of three acceptors, a quorum finds
+- Rounds run in the order of their ballots. Of three acceptors, a quorum finds
   the newest or the second newest record. A proposal reaches none, one or a majority, whose replies may be lost.
 - An operation may go stale, and its client may then retry it at any node. The first attempt goes on.
 - A fault is the crash of a node, which forgets its attempts and its lineage, or a proposal without an origin.
 - The wall clocks are behind the key's versions, as after a write by a node whose clock is ahead. Each node then counts
   versions up from its own hybrid logical clock, so two nodes can pick the same one.
 
-It does not model transactions, the reclaiming of a register, or a change of its replicas.
+It does not model reads, transactions, timeouts, the reclaiming of a register, a change of its replicas, or a round that
+starts from an outdated cached value and is refused.
 """
 
 from __future__ import annotations
@@ -57,6 +58,7 @@ OPERATIONS = {
     "a": _put(b"a"),
     "b": _put(b"b"),
     "c": _put(b"c"),
+    "recent": _put(b"recent", since=FIRST_VERSION + 10),
     "on": _put(b"on", b"on"),
     "if_on": _put(b"if_on", condition=IF_EQUALS, expected=b"on"),
     "if_version": _put(b"if_version", condition=IF_VERSION, version=FIRST_VERSION),
@@ -81,6 +83,7 @@ class Bounds:
     homes: tuple[int, ...] = (0, 1)
     leads: tuple[int, ...] = (1, 0)
     window: int = 1
+    is_new_key: bool = False
     faults: int = 0
     retries: int = 1
 
@@ -94,6 +97,8 @@ RELEASE_BOUNDS = (
     Bounds(("a", "b"), rounds=4, homes=(0, 0), faults=1),
     Bounds(("a", "b"), rounds=4, retries=2),
     Bounds(("a", "b"), rounds=4, leads=(1, 0, 0)),
+    Bounds(("a", "b"), rounds=4, is_new_key=True),
+    Bounds(("recent", "a"), rounds=4),
     Bounds(("if_on", "on"), rounds=5),
     Bounds(("if_version", "a"), rounds=5),
     Bounds(("a", "b", "c"), rounds=4, homes=(0, 1, 0)),
@@ -245,7 +250,8 @@ class Search:
     def _first_world(self) -> World:
         bounds = self._bounds
         history = tuple(Done(b"old %d" % age, FIRST_VERSION - age, 0) for age in reversed(range(bounds.window)))
-        record = Record(consensus.ballot(1, 0), State(FIRST_VERSION, b"off", done=history))
+        state = State() if bounds.is_new_key else State(FIRST_VERSION, b"off", done=history)
+        record = Record(consensus.ballot(1, 0), state)
         nodes = tuple(
             Node(tuple(Queued(op) for op, home in enumerate(bounds.homes) if home == place), FIRST_VERSION + lead)
             for place, lead in enumerate(bounds.leads)

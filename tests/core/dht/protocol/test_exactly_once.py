@@ -19,13 +19,15 @@ TWO = ("a", "b")
         Bounds(TWO, rounds=3),
         Bounds(TWO, rounds=2, faults=1, retries=2),
         Bounds(TWO, rounds=3, homes=(0, 0), leads=(FAR_AHEAD, 0)),
+        Bounds(TWO, rounds=2, is_new_key=True),
+        Bounds(("recent", "a"), rounds=3),
         Bounds(("if_on", "on"), rounds=3),
         Bounds(("if_version", "a"), rounds=3),
         Bounds(("a", "b", "c"), rounds=1, homes=(0, 1, 0), window=2),
         pytest.param(Bounds(TWO, rounds=4, homes=(0, 0)), marks=pytest.mark.heavy),
         pytest.param(Bounds(TWO, rounds=3, faults=1), marks=pytest.mark.heavy),
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_no_operation_takes_effect_twice(bounds):
     assert Call.ACKNOWLEDGED in Search(bounds).run().endings
@@ -78,6 +80,9 @@ MUTANTS = {
     ),
     "R16: any history reaches back far enough": (
         Bounds(TWO, 3), TWICE, [(consensus.forgotten_up_to, "else oldest", "else floor")],
+    ),
+    "R16: a version may be below the client's": (
+        Bounds(("recent", "a"), 3), TWICE, [(consensus.highest_version, "op.since, ", "")],
     ),
     "R17: any conditional operation is new": (
         Bounds(("if_version", "a"), 3), REFUSED, [(exactly_once.outcome, "op.version == state.version", "True")],

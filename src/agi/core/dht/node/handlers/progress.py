@@ -41,8 +41,8 @@ from agi.core.dht.types import Consistency
 NOTICE_EVERY_TICKS = 2
 HUNG_DISK_S, HUNG_DISK_SYNCS = 1.0, 4
 """A disk hangs if a sync takes longer than HUNG_DISK_S, and HUNG_DISK_SYNCS times as long as the last one."""
-PATIENCE = 1 / 8
-"""The share of its timeout for which a request counts as served although its replicas are silent."""
+PATIENCE, PATIENCE_MAX_S = 1 / 8, 4.0
+"""A request counts as served for this share of its timeout, up to the maximum, although its replicas are silent."""
 CROWD = 64
 """A busy node sends no notices to more clients than this. They learn from its peers that it is busy."""
 
@@ -67,7 +67,7 @@ class RequestInProgress:
     @property
     def has_time(self) -> bool:
         """Whether its timeout is so long that it can wait for silent replicas, which may only be busy."""
-        return self.ticks * TICK_S < PATIENCE * self.request.timeout_ms / 1000
+        return self.ticks * TICK_S < min(PATIENCE * self.request.timeout_ms / 1000, PATIENCE_MAX_S)
 
     @property
     def needs_all_replicas(self) -> bool:
