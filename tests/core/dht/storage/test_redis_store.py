@@ -212,8 +212,14 @@ async def test_a_full_server_refuses_writes_and_serves_reads(server: RedisServer
                 key = b"big%d" % at
                 await store.apply(inserts({key: rec(key, bytes(1 << 20))}))
         await client.config_set("maxmemory", 1)  # The large command itself counted against the limit, too.
+        with pytest.raises(StorageFull, match=r"Even a delete needs room.*raise `maxmemory`"):
+            await store.apply(RecordBatch({b"a": rec(b"a", b"", hlc=2, flags=TOMBSTONE)}))
         with pytest.raises(StorageFull):
-            await store.put_meta("m", b"x")
+            await store.put_meta("m", bytes(1 << 20))
+        await store.put_meta("m", b"x")  # A node must store its boot counter before it may serve.
+        await store.close()
+        await store.open()
+        assert await store.get_meta("m") == b"x"
         assert await store.get(b"a") == rec(b"a")
         await client.config_set("maxmemory", 0)
         await store.apply(RecordBatch({b"a": rec(b"a", hlc=2)}))

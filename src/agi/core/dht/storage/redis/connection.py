@@ -25,9 +25,9 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from math import inf
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 from urllib.parse import quote
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageError, StorageFull
@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from redis.asyncio import Redis
     from redis.asyncio.client import Pipeline
 
+Command: TypeAlias = tuple[str | bytes, ...]
 
 CONNECT_TIMEOUT_S = 3.0
 RETRY_S = 0.2
@@ -55,6 +56,19 @@ _RUN_ID, _RELIES, _MARKS, _OWNER = "run_id", "relies", "marks", "owner"
 _COUNTED = "counted"
 """A metadata field set by versions before 0.7.0, which kept the transaction counter field only in the records hash. It
 is deleted on open, which makes those versions refuse the data."""
+METADATA_BYTES_MAX = 256 * 1024
+"""Metadata up to this size is stored even on a server that is above `maxmemory`, so that its node can start."""
+_DESPITE_MAXMEMORY = """
+redis.call('HDEL', KEYS[1], 'no such field')
+local at, result = 1, nil
+while at <= #ARGV do
+    local last = at + tonumber(ARGV[at])
+    result = redis.call(unpack(ARGV, at + 1, last))
+    at = last + 1
+end
+return result
+"""
+"""Runs commands, each preceded by its length. Redis lets a script finish once it has written, and HDEL always may."""
 _CLUSTER_ERRORS = "ClusterCrossSlotError", "MovedError", "AskError", "ClusterDownError"
 
 
@@ -65,9 +79,13 @@ def _storage_error(error: BaseException, doing: str) -> StorageError:
             ". This server belongs to a Redis Cluster, which would spread a node's data over several servers. "
             "Point storage.redis_url to a server with `cluster-enabled no`"
         )
-    if "OOM" in str(error) or "No space left" in str(error) or type(error).__name__ == "OutOfMemoryError":
-        return StorageFull(text)
-    return StorageError(text)
+    if _is_out_of_memory(error):
+        return StorageFull(f"{text.rstrip('.')}. Even a delete needs room for its tombstone, so raise `maxmemory`")
+    return StorageFull(text) if "No space left" in str(error) else StorageError(text)
+
+
+def _is_out_of_memory(error: BaseException) -> bool:
+    return "OOM" in str(error) or type(error).__name__ == "OutOfMemoryError"
 
 
 class ServerConnection:
@@ -151,7 +169,7 @@ class ServerConnection:
             stored: int = await client.hlen(self.records) - (count is not None)
             self._count, self._relies, self._evicted = int(count or 0), state.run_id, state.evicted
             owner = secrets.token_hex(8).encode()
-            await client.hset(self.meta, mapping={_OWNER: owner, _RELIES: state.run_id})
+            await self._write_metadata(client, [("HSET", self.meta, _OWNER, owner, _RELIES, state.run_id)])
             await self._check(client)
             self._owner = owner
             await client.connection_pool.disconnect()  # Reconnecting kills the connections of earlier processes.
@@ -159,12 +177,38 @@ class ServerConnection:
 
     async def mark_open(self) -> None:
         """Records that the data is in this version's format."""
-        async with self.call("cannot open the Redis store") as client, client.pipeline(transaction=True) as writes:
-            writes.unlink(*(f"{self.prefix}:{index}" for index in INDEXES))
-            writes.hset(self.promises, _COUNTER, b"")
-            writes.hset(self.meta, _MARKS, b"2")
-            writes.hdel(self.meta, _COUNTED)
-            await self.execute(writes)
+        commands: list[Command] = [
+            ("UNLINK", *(f"{self.prefix}:{index}" for index in INDEXES)),
+            ("HSET", self.promises, _COUNTER, b""),
+            ("HSET", self.meta, _MARKS, b"2"),
+            ("HDEL", self.meta, _COUNTED),
+        ]
+        await self.store_metadata(commands, "cannot open the Redis store")
+
+    async def store_metadata(self, commands: list[Command], doing: str) -> None:
+        """Like `execute`, but also on a server that is above `maxmemory`."""
+        async with self.call(doing) as client:
+            count = await self._write_metadata(client, [*commands, ("HINCRBY", self.records, _COUNTER, "1")])
+            self._compare(count - 1)
+            self._count = count
+
+    async def _write_metadata(self, client: Redis, commands: list[Command]) -> int:
+        """Runs commands atomically, and returns the result of the last."""
+        from redis.exceptions import NoPermissionError, ResponseError
+
+        try:
+            async with client.pipeline(transaction=True) as writes:
+                for command in commands:
+                    writes.execute_command(*command)
+                return int((await writes.execute())[-1])
+        except ResponseError as error:
+            size = sum(len(word) for command in commands for word in command)
+            if not _is_out_of_memory(error) or size > METADATA_BYTES_MAX:
+                raise
+            arguments = [word for command in commands for word in (str(len(command)), *command)]
+            with suppress(NoPermissionError):
+                return int(await client.eval(_DESPITE_MAXMEMORY, 1, self.meta, *arguments))
+            raise
 
     async def archive(self) -> None:
         """Renames the node's keys to `{prefix}:removed:*`."""
@@ -231,7 +275,7 @@ class ServerConnection:
         self._evicted, self._evicts, self.memory = state.evicted, state.evicts, state.memory
         relies = b"" if state.keeps and not (self._relies and state.rewrites) else state.run_id
         if relies != self._relies:
-            await client.hset(self.meta, _RELIES, relies)
+            await self._write_metadata(client, [("HSET", self.meta, _RELIES, relies)])
             self._relies = relies
 
     async def _connected(self, connection: Any) -> None:

@@ -319,9 +319,7 @@ class RedisStore(MemoryStore):
             return cast(bytes | None, await client.hget(self._server.meta, NAMED + name))
 
     async def put_meta(self, name: str, value: bytes) -> None:
-        async with self._server.call("a write failed") as client, client.pipeline(transaction=True) as writes:
-            writes.hset(self._server.meta, NAMED + name, value)
-            await self._server.execute(writes)
+        await self._server.store_metadata([("HSET", self._server.meta, NAMED + name, value)], "a write failed")
 
     async def save_hints(self, hints: Sequence[Hint], gone: Sequence[bytes], *, synced: bool = False) -> None:
         async with self._server.call("a write of hints failed") as client, client.pipeline(transaction=True) as writes:
