@@ -60,6 +60,9 @@ class RecordsInMemory:
     def get(self, key: bytes) -> bytes | None:
         return self._records.get(key)
 
+    def unverified_header(self, key: bytes) -> bytes:
+        return self._records.get(key, b"")
+
 
 def merged_values(topology: Topology, checkpoints: Mapping[str, Mapping[bytes, bytes]]) -> dict[str, bytes]:
     """Returns the live keys of a snapshot, given each node's records."""

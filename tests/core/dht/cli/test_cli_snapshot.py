@@ -265,11 +265,26 @@ async def test_a_replica_that_was_damaged_before_the_backup_is_left_out(tmp_path
     async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
         assert await (await alone.client()).get_many(data) == data
     async with Cluster(1, loopback=True) as target:
-        refused(await command("restore", tmp_path / "two", on=target), errors.StorageCorrupt, "cannot be restored")
-        assert not target.node(0).restoring
-        run = await command("restore", tmp_path / "one", on=target)
-        assert run.code == 0 and "without n0" in run.err
+        if pattern == "*.sst":
+            refused(await command("restore", tmp_path / "two", on=target), errors.StorageCorrupt, "cannot be restored")
+            assert not target.node(0).restoring
+        # One sound copy of a large value is enough.
+        run = await command("restore", tmp_path / ("one" if pattern == "*.sst" else "two"), on=target)
+        assert run.code == 0 and "without the damaged data of n0" in run.err
         assert await (await target.client()).get_many(data) == data
+
+
+async def test_compaction_does_not_hide_damage_from_a_snapshot(tmp_path, nodes_on_disk):
+    async with nodes_on_disk(3) as source:
+        client = await source.client(timeout=30)
+        await client.put("kept", os.urandom(9000), consistency="ALL")
+        flip_a_byte(tmp_path / "node0", "values-*.dat")
+        await client.put("replaced", os.urandom(90_000), consistency="ALL")
+        await client.put("replaced", b"small", consistency="ALL")
+        files = set((tmp_path / "node0").glob("values-*.dat"))
+        await source.node(0).store.compact()
+        assert files.isdisjoint((tmp_path / "node0").glob("values-*.dat"))
+        assert (await client.snapshot(tmp_path / "backup", max_pause=5))["nodes"] == ["n1", "n2"]
 
 
 async def test_a_snapshot_notices_damage_and_has_it_repaired(tmp_path, nodes_on_disk, command):

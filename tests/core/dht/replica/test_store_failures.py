@@ -4,6 +4,7 @@ the store fails permanently."""
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -168,6 +169,38 @@ async def test_writes_wait_while_the_store_defers_them(
         await until(lambda: answer == [OK])
     finally:
         await store.close()
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_nothing_is_written_or_answered_while_the_lease_is_in_doubt(tmp_path, monkeypatch, is_taken_over):
+    store = RocksStore(tmp_path, token_bytes("xxh3"))
+    await store.open()
+    try:
+        bench = Bench(store)
+        stored = bench.write(record(b"k", b"v", 1000))
+        await until(lambda: stored == [OK])
+        engine = store._open_engine()
+        errors = []
+        with monkeypatch.context() as outage:
+            outage.setattr(HostLease, "_touch", mock.Mock(side_effect=OSError("the file server is gone")))
+            engine.lease._valid_until = 0.0
+            store._in_place_until = 0.0
+            writes_before = engine.db.latest_sequence_number()
+            bench.replica.read([b"k"], lambda _, error: errors.append(error))
+            bench.replica.read_headers([b"k"], lambda _, error: errors.append(error))
+            await bench.replica.scan(b"", b"", 10, 1000, lambda _, error: errors.append(error))
+            own_writes = asyncio.gather(store.put_meta("m", b"x"), store.save_hints([], [b"h"]), return_exceptions=True)
+            await asyncio.sleep(0.3)
+            assert not errors and not own_writes.done() and "lease" in store.stuck()
+            assert engine.db.latest_sequence_number() == writes_before
+            if is_taken_over:
+                next(tmp_path.glob("dht.lease.*")).unlink()
+        await until(lambda: len(errors) == 3)
+        assert [bool(each) for each in (*errors, *await own_writes)] == [is_taken_over] * 5
+    finally:
+        with contextlib.suppress(StorageError):
+            await store.close()
 
 
 @pytest.mark.parametrize("call", ["read", "headers", "put", "delete"])

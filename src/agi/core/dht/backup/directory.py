@@ -29,7 +29,7 @@ from agi.core.dht.ring.topology import unpack
 from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
-from agi.core.dht.storage.files import file_checksum, is_system_file
+from agi.core.dht.storage.files import file_checksum, is_system_file, sync_parents
 
 FORMAT, FORMAT_WITH_LINKS = 1, 2
 """The formats differ only in that earlier versions refuse the second, instead of reporting damage."""
@@ -128,6 +128,8 @@ class BackupDirectory:
                     )
                 marker.touch()
                 self._created.insert(0, marker)
+                system.sync_path(self.path)  # Without its marker, the next snapshot would refuse the directory.
+                sync_parents(self.path)
             self._lock = os.open(marker, (os.O_RDWR if write else os.O_RDONLY) | system.O_PLAIN)
             try:
                 system.lock_descriptor(self._lock, shared=not write)
@@ -138,6 +140,8 @@ class BackupDirectory:
                 path.mkdir(mode=0o700, exist_ok=True)
                 if is_new:
                     self._created.insert(0, path)
+            if write:
+                system.sync_path(self.path)
             on_error.pop_all()
         return self
 

@@ -192,8 +192,16 @@ class HostLease:
         return self._lost
 
     @property
+    def is_held(self) -> bool:
+        """Whether no other host can be writing. Does no I/O unless a renewal is late but has not failed."""
+        if system.boottime() < self._valid_until:
+            return True
+        return not self._is_unreadable and not self.is_lost and not self.is_in_doubt
+
+    @property
     def is_in_doubt(self) -> bool:
-        """Whether the lease has run out while its file cannot be read. No write may be acknowledged until it can."""
+        """Whether the lease has run out while its file cannot be read. Until it can, no write may begin, and no call
+        may be answered."""
         return self._is_unreadable and not self._lost and system.boottime() >= self._valid_until
 
     def await_certainty(self) -> None:

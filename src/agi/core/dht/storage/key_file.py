@@ -90,14 +90,26 @@ def write_keys(path: Path, keys: list[Key], *, new: bool = False) -> None:
                 file.write(text_of(keys))
                 file.flush()
                 system.sync_file(descriptor)
-            if new:  # Of two processes that create the file at once, only one may succeed.
-                os.close(system.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
-            system.despite_conflicts(lambda: unfinished.replace(path))
+            if new:
+                _create_from(unfinished, path)
+            else:
+                system.despite_conflicts(lambda: unfinished.replace(path))
             system.sync_path(path.parent)  # The new key must be durable before it encrypts data.
         finally:
             unfinished.unlink(missing_ok=True)
     except OSError as error:
         raise KeyFileUnusable(f"cannot write the key file {path}: {error.strerror}") from None
+
+
+def _create_from(draft: Path, path: Path) -> None:
+    """Gives a file a name that must not exist yet. With a hard link, a crash cannot leave an empty file there."""
+    try:
+        os.link(draft, path)
+    except FileExistsError:
+        raise
+    except OSError:  # The file system has no hard links.
+        os.close(system.open_file(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        system.despite_conflicts(lambda: draft.replace(path))
 
 
 def new_key() -> Key:

@@ -301,7 +301,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
             else:
                 restore_directory(opened, into, next(iter(key_files), None), show)
     for node, reason in opened.damaged.items():
-        output.note(f"the restore is complete without {node}, whose data was damaged: {reason}")
+        output.note(f"the restore is complete without the damaged data of {node}: {reason}")
     info, count = manifest.info, opened.merge.count
     text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {count} records"
     output.result({"name": info.name, "taken_ms": info.taken_ms, "records": count}, text)

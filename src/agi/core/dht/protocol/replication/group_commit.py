@@ -33,6 +33,8 @@ from agi.core.dht.protocol.invariants import violated
 
 T = TypeVar("T")
 
+EMPTY_WRITE_BYTES = 1024
+"""What a reply that only waits for the sync counts as, so that their number is bounded too."""
 GROUP_BYTES_MAX = 64 * 1024 * 1024
 """Maximum total size of the writes that wait for the next sync. Beyond it, callers get Overloaded until the disk
 catches up."""
@@ -159,6 +161,7 @@ class GroupCommit(Generic[T]):
         size = sum(map(len, records.values())) + HEADER * len(records)
         if promises:
             size += sum(len(key) + len(promise) for key, promise in promises.items()) + HEADER * len(promises)
+        size = size or EMPTY_WRITE_BYTES
         if group.bytes and group.bytes + size > self._bytes_max:  # An empty group takes a write of any size.
             raise Overloaded(f"{group.bytes} bytes are already waiting to be written to disk")
         if group.records:

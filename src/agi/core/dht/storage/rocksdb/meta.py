@@ -10,9 +10,10 @@ import xxhash
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import TOMBSTONE, flags_of
-from agi.core.dht.storage.rocksdb import wal_check
+from agi.core.dht.storage.rocksdb import torn_tail, wal_check
 from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
+from agi.core.dht.storage.rocksdb.mirror import mirrored
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
@@ -37,12 +38,16 @@ def unpack_meta(name: str, stored: bytes | None) -> bytes | None:
 
 @contextlib.contextmanager
 def _open_read_only(directory: Path) -> Iterator[Rdict]:
+    """A node reads its metadata before it opens the store, so this must also work after a power loss."""
     try:
-        wal_check.check(directory)
-        options, access = Options(raw_mode=True), AccessType.read_only(False)
-        database = Rdict(str(directory), options, column_families={META: options}, access_type=access)
-        with contextlib.closing(database):
-            yield database
+        with contextlib.ExitStack() as cleanup:
+            options = Options(raw_mode=True)
+            path = str(directory)
+            if tears := torn_tail.find(directory):
+                path = cleanup.enter_context(mirrored(directory, options, tears))
+            wal_check.check(Path(path))
+            database = Rdict(path, options, column_families={META: options}, access_type=AccessType.read_only(False))
+            yield cleanup.enter_context(contextlib.closing(database))
     except Exception as error:
         raise as_storage_error(error, f"cannot read {directory}", opening=True) from error
 

@@ -16,7 +16,7 @@ from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageCorrupt, S
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Page, RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
-from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import POWER_LOSS_ADVICE, Engine, as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
@@ -102,6 +102,14 @@ class SnapshotStore(UnreplicatedStore):
         return self._verify(key, self._read_large(key, record) if record[0] == MARK else record)
 
     def _read_large(self, key: bytes, reference: bytes, length: int | None = None) -> bytes:
+        try:
+            return self._read_verified(key, reference, length)
+        except StorageCorrupt as error:
+            if self._large.is_unsynced(self._open_engine(), reference):
+                raise StorageCorrupt(f"{error.message}; {POWER_LOSS_ADVICE}") from None
+            raise
+
+    def _read_verified(self, key: bytes, reference: bytes, length: int | None) -> bytes:
         with self._files_lock:  # Opening one value file may close another.
             self._open_engine()
             stored = super()._read_large(key, reference, length)

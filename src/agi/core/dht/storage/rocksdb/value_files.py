@@ -272,6 +272,10 @@ def refers_to(reference: bytes, stored: bytes) -> bool:
     return bool(xxhash.xxh3_64_intdigest(stored) == _REFERENCE.unpack(reference)[4])
 
 
+def with_wrong_checksum(reference: bytes) -> bytes:
+    return reference[:-1] + bytes([reference[-1] ^ 0xFF])
+
+
 def length_of(stored: bytes) -> int:
     """Returns a record's length, given what RocksDB stores for it: the record itself or a reference."""
     return int.from_bytes(stored[9:13], "big") if stored[0] == MARK else len(stored)

@@ -25,7 +25,7 @@ from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error, get
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords, parts
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.scan import walk
-from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of
+from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of, refers_to
 
 if TYPE_CHECKING:
     from agi.core.dht.storage.encryption import RecordCipher
@@ -314,9 +314,10 @@ class ValueFileCollector:
                 place, reference = used.pop()
                 if engine.db.get(place) == reference:  # It has not been overwritten meanwhile.
                     key, stored = place[8:], self._files.read(reference)
+                    is_damaged = not refers_to(reference, stored)
                     if self._cipher is not None and self._cipher.wants(stored):
                         stored = self._cipher.encrypt(key, self._cipher.decrypt(key, stored))
-                    self.large.put(engine, writes, place, stored)
+                    self.large.put(engine, writes, place, stored, is_damaged=is_damaged)
                     size += length_of(reference)
             self._write(engine, writes)
             bytes_max -= size

@@ -1,9 +1,10 @@
 """Checks RocksDB's write-ahead log (WAL) files for corruption before RocksDB opens them.
 
-The recovery mode that tolerates a torn last write has two gaps, and a flipped bit can trigger either (RocksDB 9.8):
+The recovery mode that tolerates a torn last write has three gaps (RocksDB 9.8):
 
 - A record type that belongs to recycled logs makes recovery loop forever. This store never recycles logs.
 - A length that points past the end of the file looks like a torn write, so the rest of the log is silently dropped.
+- A header of zeros looks like preallocated space, so the rest of its block is silently skipped.
 
 A torn write leaves only the start of a record, whereas a record with a corrupt length is still complete. So `check`
 walks the record headers, and if the last record appears truncated, tests whether the stored CRC matches a shorter
@@ -75,12 +76,20 @@ def check(directory: Path) -> None:
     for path in wal_files(directory):
         with path.open("rb") as log:
             number = 0
+            has_gap = False
             while not log.tell() % BLOCK_BYTES and (block := log.read(BLOCK_BYTES)):  # The last block may be growing.
-                _check_block(path, number, block)
+                if has_gap and block.strip(b"\0"):
+                    raise _gap_error(path)
+                has_gap |= _check_block(path, number, block)
                 number += 1
 
 
-def _check_block(path: Path, number: int, block: bytes) -> None:
+def _gap_error(path: Path) -> StorageCorrupt:
+    return StorageCorrupt(f"the write-ahead log is damaged: {path.name} has zeros in place of records")
+
+
+def _check_block(path: Path, number: int, block: bytes) -> bool:
+    """Returns whether the block ends with zeros in place of records."""
     at, size = 0, len(block)
     while at + RECORD_HEADER.size <= size:
         crc, length, kind = RECORD_HEADER.unpack_from(block, at)
@@ -88,13 +97,16 @@ def _check_block(path: Path, number: int, block: bytes) -> None:
         if kind in _RECYCLED_TYPES:
             raise StorageCorrupt(f"the write-ahead log is damaged: record type {kind} ({where})")
         if kind == 0 and length == 0:
-            return  # preallocated, never written
+            if block[at:].strip(b"\0"):
+                raise _gap_error(path)
+            return True
         end = at + RECORD_HEADER.size + length
         if end > size:
             # RocksDB reports this in a full block, but in the last block it assumes a torn write, perhaps wrongly.
             if size == BLOCK_BYTES or _holds_for_a_prefix(crc, block[at + 6 :]):
                 raise StorageCorrupt(f"the write-ahead log is damaged: length {length} ({where})")
-            return
+            return False
         if kind > _LAST_PLAIN_TYPE:
-            return  # A newer record format; leave it to RocksDB.
+            return False  # A newer record format; leave it to RocksDB.
         at = end
+    return False
