@@ -132,3 +132,10 @@ def test_slow_nodes_fail_no_call_that_has_time(slow_down, amount, size, seed):
         assert not any(node.replica.promises or node.coordinator.pending for node in cluster.running.values())
 
     simulate(program, seed=seed)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("seed", [1, 2])
+def test_the_lineage_tells_the_outcome_of_a_commit_on_hot_keys(seed):
+    """Over 16 other commits pass before one client has left the hung coordinator (X11)."""
+    assert not measure("transaction-shared", "hung", 3, seed).errors

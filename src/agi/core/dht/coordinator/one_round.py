@@ -49,6 +49,7 @@ from agi.core.dht.protocol.registers.consensus import (
     round_of,
     unchanged_parts,
 )
+from agi.core.dht.protocol.registers.lineage import displaced_by, origin_of
 from agi.core.dht.protocol.registers.linked import with_link
 from agi.core.dht.protocol.space import KEY_OVERHEAD, demand_of_transaction
 from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterAccept, RegisterAccepted, WireError
@@ -105,6 +106,13 @@ class _Commit:
     @property
     def is_ready(self) -> bool:
         return not self.has_ended and len(self.bases) == len(self.transaction.versions)
+
+    def origin_of(self, key: bytes, now_ms: int) -> bytes:
+        """Returns the step of a key's lineage that its new record makes (R14)."""
+        base = self.bases[key]
+        state = self.states[key]
+        base_ballot = (base.record or b"")[:BALLOT_BYTES]
+        return origin_of(base_ballot, base.state, state, displaced_by(base.state, state), now_ms)
 
     def reused_parts(self, key: bytes) -> list[ReusedPart]:
         base = self.bases[key]
@@ -368,7 +376,10 @@ class OneRoundCommits:
             return OpResult(error=StorageFull(reason).to_wire())
         proposed = self._linked_states(commit, written) if is_linked else written
         records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}
-        fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX if is_linked else self._node.store.is_atomic(records)
+        if is_linked:
+            fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX
+        else:
+            fits = self._node.store.make_atomic(records)
         if not records or not fits:
             return DECLINED
         commit.states, commit.records = proposed, records
@@ -414,10 +425,15 @@ class OneRoundCommits:
         records = [record for commit in commits for record in commit.records.values()]
         groups = [len(commit.records) for commit in commits]
         admitted = range(len(keys))
+        now_ms = self._node.clock.wall_ms()
+        origins = [commit.origin_of(key, now_ms) for commit in commits for key in commit.records]
+        self._node.acceptor.lineage.note(keys, records, origins)
         if peers := [name for name in frame.waiting if name != requests.me]:
             admitted, first = range(0), commits[0].pending.op
             trace = first.trace or first.name.hex()
             message = RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups)
+            if any(origins):
+                message.origins = origins
             frame.accept = AcceptRequest(
                 message, [commit.reused_parts(key) for commit in commits for key in commit.records]
             )

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from agi.core.dht.protocol.registers.consensus import (
     COMMIT,
+    COMMIT_ALL,
     IDEMPOTENT_KINDS,
     IF_VERSION,
     NOTHING,
@@ -33,7 +34,8 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.lineage import Lineage, displaced_by, origin_of
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
-from agi.core.dht.protocol.wire.messages import Op, OpResult
+from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, committed_in_one_phase
+from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 
 class Attempt:
@@ -99,6 +101,18 @@ class Proposal:
         if result is None and base.is_chosen:
             attempt.newest_seen = newest_of(base.state)
         return result
+
+    def commit_outcome(self, key: bytes, step: TransactionStep) -> int:
+        """Looks in the lineage for a one-round commit that the stored history is too short for (X11). Returns
+        COMMITTED, ABORTED, or PAST if that does not tell either. The commit must no longer be able to succeed."""
+        base = self.base
+        floor = base.floor()
+        history = self._lineage.extended(
+            Op(step.name, key, COMMIT_ALL, since=step.since), base.ballot, base.state, floor
+        )
+        if committed_in_one_phase(step.name, history):
+            return COMMITTED
+        return ABORTED if forgotten_up_to(history, floor) <= step.since else PAST
 
     def advance(self, state: State) -> None:
         """Continues from the state after an operation."""
