@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 
-GROUP = 64
 LARGE_VALUE = bytes(range(256)) * (9 * 4096)
 """Large enough to be stored in chunks."""
 
@@ -57,13 +56,7 @@ async def wait(rank: Rank) -> None:
 
 
 async def barrier(rank: Rank) -> None:
-    """The combining-tree barrier of docs/hpc.md, which spreads the ranks over the nodes."""
-    client, groups = rank.client, -(-rank.count // GROUP)
-    group = rank.number % groups
-    size = len(range(group, rank.count, groups))
-    if await client.incr(f"barrier:{group}") == size and await client.incr("barrier", size) == rank.count:
-        await client.put_many({f"open:{each}": b"" for each in range(groups)})
-    await rank.wait_for(f"open:{group}")
+    await rank.client.barrier("ranks", rank=rank.number, size=rank.count)
 
 
 async def read(rank: Rank) -> None:
@@ -87,7 +80,7 @@ STEPS: dict[str, Callable[[Rank], Awaitable[None]]] = {
     "read": read,
     "work": work,
 }
-COUNTED = ("count", "update", "lock", "wait", "barrier", "work")
+COUNTED = ("count", "update", "lock", "wait", "work")
 """The steps in which each rank adds one to the key of the same name."""
 
 

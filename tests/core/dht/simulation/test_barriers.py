@@ -14,6 +14,7 @@ from agi.core.dht.client.ranks.environment import Rank, rank_of
 from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import free_clients
+from agi.core.dht.watch import feeds, subscriptions
 from lab import barriers
 from lab.healthy import healthy_cluster, in_new_process
 
@@ -155,3 +156,76 @@ def test_the_loss_of_a_node_fails_no_rank_at_any_default_level(level):
         await asyncio.gather(*(start(f"p{n}", partial(meet, n, 2, after_s=3 * n)) for n in range(2)))
 
     simulate(main)
+
+
+@pytest.mark.parametrize("limit", [(feeds, "FEEDS_MAX"), (subscriptions, "WATCHES_MAX")], ids=["node", "client"])
+def test_ranks_poll_if_their_watches_are_refused(limit, monkeypatch):
+    monkeypatch.setattr(*limit, 0)
+
+    async def program(rank, client):
+        for _ in range(2):
+            await meet(rank, 3, client, timeout=20)
+        if not rank:
+            await asyncio.sleep(1)
+            await client.put("plan", b"1")
+        return await client.wait_for("plan", timeout=20)
+
+    assert outcomes(*(partial(program, rank) for rank in range(3))) == [b"1"] * 3
+
+
+@pytest.mark.parametrize("late", range(3))
+def test_all_gather_never_returns_another_value_than_it_was_given(late):
+    async def program(rank, client):
+        gather = partial(client.all_gather, "g", rank=rank, size=3, timeout=5)
+        await gather(b"first")
+        if rank != late:
+            with pytest.raises(TimedOut):
+                await gather(b"old")
+        await asyncio.sleep((10 if rank == late else 5) + rank / 10)
+        return await gather(b"new")
+
+    for rank, found in enumerate(outcomes(*(partial(program, rank) for rank in range(3)))):
+        assert "pass the same value" in found.message if isinstance(found, InvalidRequest) else found[rank] == b"new"
+
+
+def test_a_call_may_follow_an_interrupted_one_at_once():
+    async def interrupted(client):
+        first = asyncio.create_task(meet(0, 2, client))
+        await asyncio.sleep(0.5)
+        first.cancel()
+        await client.barrier("b", rank=0, size=2, timeout=5)
+
+    assert outcomes(interrupted, partial(meet, 1, 2, after_s=1)) == [None, None]
+
+
+def test_a_smaller_group_keeps_the_release_of_a_stalled_rank():
+    async def main(sim):
+        async def program(rank, client):
+            await meet(rank, 3, client)
+            await asyncio.sleep(rank < 2)
+            if rank == 0:
+                sim.hosts["p2"].pause()
+                sim.loop.at(sim.now + 0.5, sim.hosts["p2"].resume)
+            await meet(rank, 3, client)
+            for _ in range(3 * (rank < 2)):
+                await meet(rank, 2, client)
+
+        cluster = await healthy_cluster(sim, 3)
+        return await asyncio.gather(*(in_new_process(cluster, f"p{n}", partial(program, n)) for n in range(3)))
+
+    assert simulate(main) == [None] * 3
+
+
+def test_a_variable_overrides_the_job_that_a_timeout_shows(monkeypatch):
+    monkeypatch.setenv("AGI_DHT_JOB", "both halves")
+    assert "in job 'both halves'" in outcomes(partial(meet, 0, 2))[0].message
+
+
+@pytest.mark.heavy
+def test_all_gather_carries_a_list_that_needs_chunks():
+    values = [bytes([rank]) * 3_000_000 for rank in range(4)]
+
+    async def program(rank, client):
+        return [await client.all_gather("g", values[rank], rank=rank, size=4) == values for _ in range(2)]
+
+    assert outcomes(*(partial(program, rank) for rank in range(4))) == [[True, True]] * 4

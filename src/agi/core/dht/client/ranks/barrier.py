@@ -49,9 +49,10 @@ class Barrier:
     """The state that a rank keeps between its steps. It only saves requests, unless a step `is_unfinished`."""
 
     def __init__(self, client: KeyValueClient, name: str, rank: Rank, method: str) -> None:
-        self.is_running = False
+        self._running: asyncio.Task[object] | None = None
         self._client, self._name, self._rank = client, name, rank
         self._now = core_of(client).clock.monotonic
+        self._created_at = self._now()
         self._call = f"{method} with size {rank.size}"
         self._children = children_of(rank.number, rank.size)
         encode_key(self._key(rank.size, "down"))
@@ -75,16 +76,19 @@ class Barrier:
 
     async def step(self, value: bytes | None, seconds: float) -> dict[int, bytes]:
         """Waits for all ranks, and returns their values. Raises TimedOut, InvalidRequest."""
-        if self.is_running:
-            raise InvalidRequest(f"rank {self._rank.number} is already waiting at {self._name!r}: use another name")
-        self.is_running = True
+        until = self._now() + SEARCH_S
+        while self._running is not None:
+            if not self._running.cancelling() or self._now() > until:
+                raise InvalidRequest(f"rank {self._rank.number} is already waiting at {self._name!r}: use another name")
+            await asyncio.sleep(POLL_MIN_S)  # An interrupted call is still unwinding.
+        self._running = asyncio.current_task()
         try:
             async with asyncio.timeout(seconds):
                 outcome = await self._step(value, min(HEARTBEAT_S, seconds / 4))
         except TimeoutError:
             raise await self._timeout_error(seconds) from None
         finally:
-            self.is_running = False
+            self._running = None
             if self.is_unfinished:
                 self._version = 0  # The children that have arrived so far may be gone by the next call.
                 await self.close()
@@ -101,7 +105,10 @@ class Barrier:
             self._outcome = await self._report(own, report_s) if self._rank.number else own
         outcome = self._outcome
         if self._children:
-            await self._publish(Release(tokens=[each.token for each in self._arrivals.values()], outcome=outcome))
+            tokens = [each.token for each in self._arrivals.values()]
+            is_recent = self._now() < self._created_at + KEEP_S
+            larger = self._release.releases_beyond(len(self._children)) if is_recent else []
+            await self._publish(Release(tokens=tokens, outcome=outcome, larger=larger))
         self._token, self._arrivals, self._outcome = b"", None, None
         return outcome
 
@@ -187,8 +194,8 @@ class Barrier:
                     release = self._decode(Release, await self._parent.next_value())
                 if release.challenge != self._parents_challenge:
                     self._parents_challenge, write_at = release.challenge, -math.inf
-                if self._token in release.tokens:
-                    return release.outcome
+                if (outcome := release.outcome_for(self._token)) is not None:
+                    return outcome
 
     # --- after a timeout
 
@@ -201,7 +208,8 @@ class Barrier:
                 for _ in range(SEARCH_PARENTS):
                     if parents:
                         other_call = await self._search(parents, missing) or other_call
-        what = f"{self._name!r} timed out after {seconds:g} s{other_call and f' ({other_call} last)'}"
+        job = f" in job {self._rank.job!r}" if self._rank.job else ""
+        what = f"{self._name!r} timed out after {seconds:g} s{job}{other_call and f' ({other_call} last)'}"
         if missing:
             return TimedOut(f"{what}; missing ranks: {as_ranges(missing)}{', and perhaps more' * bool(parents)}")
         return TimedOut(f"{what}; {'the cluster is not responding' if parents else 'a rank has left after it arrived'}")

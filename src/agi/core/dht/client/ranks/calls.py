@@ -11,13 +11,13 @@ from agi.core.dht.client.api.base import CallGroup, KeyValueClient
 from agi.core.dht.client.ranks.barrier import Barrier
 from agi.core.dht.client.ranks.environment import Rank, rank_of
 from agi.core.dht.client.ranks.patient import KeyFollower, patiently
-from agi.core.dht.errors import InvalidKey, TimedOut
+from agi.core.dht.errors import InvalidKey, InvalidRequest, TimedOut
 from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.types import Consistency, check_value
 
 WAIT_S = 1800.0
-IDLE_BARRIERS_MAX = 16
-"""A client keeps the watches of this many names open between their steps."""
+IDLE_BARRIERS_MAX = 12
+"""A client keeps the watches of this many names open between their steps. A full node allows it 16 in all."""
 
 
 class RankCalls(CallGroup):
@@ -55,10 +55,17 @@ class RankCalls(CallGroup):
 
         Every 32nd rank stores the whole list, so gather the keys of large values instead of the values.
 
-        Raises InvalidValue, and the errors of `barrier`.
+        Raises InvalidValue, and the errors of `barrier`. If it continues a step with another value, it raises
+        InvalidRequest in case the other ranks have already gathered the first one.
         """
         own = rank_of(rank, size, os.environ)
-        values = await self._meet("all_gather", name, check_value(value), own, timeout)
+        value = check_value(value)
+        values = await self._meet("all_gather", name, value, own, timeout)
+        if values[own.number] != value:
+            raise InvalidRequest(
+                f"{name!r} has gathered the value of rank {own.number}'s interrupted call, which this call continued: "
+                "pass the same value again after a timeout"
+            )
         return [values[each] for each in range(own.size)]
 
     async def wait_for(self, key: str, *, timeout: float | timedelta | None = None) -> bytes:

@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
-from agi.core.dht.errors import BatchError, DHTError, StorageFull
+from agi.core.dht.errors import BatchError, DHTError, Overloaded, StorageFull
 from agi.core.dht.runtime.retry import is_transient, retry_until_known
 from agi.core.dht.runtime.retry_policy import PAUSE_MAX_S
+from agi.core.dht.types import Consistency
 from agi.core.dht.watch.reader import Watch
 
 T = TypeVar("T")
@@ -33,11 +34,23 @@ class KeyFollower:
     def __init__(self, client: KeyValueClient, key: str) -> None:
         self._client, self._key = client, key
         self._watch: Watch | None = None
+        self._last_value: bytes | None = None
 
     async def next_value(self) -> bytes:
         return await patiently(self._client, self._next_value)
 
-    async def _next_value(self, _: float) -> bytes:
+    async def _next_value(self, timeout: float) -> bytes:
+        try:
+            value = await self._next_watched_value()
+        except Overloaded:  # The client or the node has too many watches, so the retries poll.
+            polled = await self._client.get(self._key, consistency=Consistency.QUORUM, timeout=timeout)
+            if polled is None or polled == self._last_value:
+                raise
+            value = polled
+        self._last_value = value
+        return value
+
+    async def _next_watched_value(self) -> bytes:
         watch = self._watch = self._watch or self._client.watch(self._key)
         try:
             while (value := (await watch.next()).value) is None:

@@ -38,12 +38,22 @@ class Arrival(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Release(msgspec.Struct, array_like=True, frozen=True):
-    """Lets the children with these tokens pass, and sets the challenge for their next step."""
+    """Lets the children with these tokens pass, and sets the challenge for their next step. `larger` has the earlier
+    releases of larger groups, whose other ranks may not have seen them yet (A2)."""
 
     call: str = ""
     challenge: bytes = b""
     tokens: list[bytes] = []
     outcome: Outcome = Outcome()
+    larger: list[Release] = []
+
+    def outcome_for(self, token: bytes) -> Outcome | None:
+        return next((each.outcome for each in (self, *self.larger) if token in each.tokens), None)
+
+    def releases_beyond(self, children: int) -> list[Release]:
+        """Returns the releases in this one that a step with this number of children must keep."""
+        own = Release(tokens=self.tokens, outcome=self.outcome)
+        return [each for each in (*self.larger, own) if len(each.tokens) > children]
 
 
 def parent_of(rank: int) -> int:
