@@ -253,3 +253,28 @@ def test_a_file_is_stored_or_dropped(group, earlier, nodes, prefix, monkeypatch)
         if thread.name == "dht-close":
             thread.join(60)
     assert {name: outcome(root + name, earlier) for name in expected} == expected
+
+
+@pytest.mark.parametrize("opener", [BINARY["fs.open"], BINARY["fsspec.open"], LAYERED["fs.open for text"]])
+def test_a_block_that_fails_after_a_close_causes_one_warning(opener, nodes, prefix, monkeypatch, caplog):
+    monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
+    url = f"dht://{prefix[:-1]}/file"
+    with suppress(Failure), opener(url) as file:
+        file.close()
+        raise Failure
+    assert fs().isfile(url) and caplog.text.count("may be incomplete") == 1
+
+
+def test_caches_see_a_replaced_file_and_created_parents_stay(nodes, prefix, monkeypatch):
+    monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
+    root = f"dht://{prefix[:-1]}"
+    tags = set()
+    for _ in range(2):
+        fs().pipe(f"{root}/file", b"same")
+        tags.add(fs().info(f"{root}/file")["ETag"])
+    with fs().open(f"{root}/file", default_cache="none") as file:
+        assert len(tags) == 2 and file.read() == b"same"
+    fs().mkdir(f"{root}/a/b/c")
+    fs().rmdir(f"{root}/a/b/c")
+    fs().rmdir(f"{root}/a/b")
+    assert fs().isdir(f"{root}/a")

@@ -42,6 +42,7 @@ def test_cache_matches_the_in_memory_cache(client, prefix) -> None:
         asyncio.run(cache.aset({keys[0]: (None, None)}))
         assert cache.get(keys[:1]) == {keys[0]: None}
         asyncio.run(cache.aclear())
+        cache.set({keys[0]: ("expired", 0)})
         assert cache.get(keys) == {}
 
 

@@ -445,3 +445,27 @@ def test_an_empty_checkpoint_id_means_the_newest(client, prefix, checkpoint_id) 
         results = [program.invoke({"total": 1, "messages": ["a"]}, thread) for _ in range(2)]
         seen.append((results, [each.parent_config is None for each in saver.list(thread, before=thread)]))
     assert seen[0] == seen[1]
+
+
+@pytest.mark.parametrize("deletes", range(3))
+def test_a_repeated_prune_finishes_an_interrupted_one(client, prefix, monkeypatch, deletes) -> None:
+    saver, place = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    for number in range(3):
+        checkpoint = generate_checkpoint(channel_values={"a": bytes(100_000)}, channel_versions={"a": number})
+        place = saver.put(place, checkpoint, generate_metadata(), {"a": number})
+        saver.put_writes(place, [("a", number)] * (number < 2), "task")
+    delete, left = type(saver._keys).delete_prefix, iter(range(deletes))
+
+    async def interrupted(*arguments, **options):
+        if next(left, None) is None:
+            raise InterruptedError
+        return await delete(*arguments, **options)
+
+    with monkeypatch.context() as patch, pytest.raises(InterruptedError):
+        patch.setattr(type(saver._keys), "delete_prefix", interrupted)
+        saver.prune(["1"])
+    assert next(saver.list({"configurable": {"thread_id": "1"}})).config == place
+    assert all(each.checkpoint["channel_values"] for each in saver.list({"configurable": {"thread_id": "1"}}))
+    saver.prune(["1"])
+    assert len([*client.iterate_keys(prefix)]) == 3
+    saver.delete_thread("1")

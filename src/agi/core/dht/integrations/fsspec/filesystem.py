@@ -49,7 +49,8 @@ CONCURRENT_FILES = 16
 """The default number of files that one call transfers concurrently. Each can hold 32 MiB."""
 _COMMON_OPTIONS = {"asynchronous", "loop", "use_listings_cache", "listings_expiry_time", "max_paths", "auto_mkdir"}
 _TUNING_KEYWORDS = {
-    "batch_size", "block_size", "cache_options", "cache_type", "callback", "concurrency", "expand_info",
+    "batch_size", "block_size", "cache_options", "cache_type", "callback", "concurrency", "default_block_size",
+    "default_cache", "default_cache_type", "default_fill_cache", "expand_info", "fill_cache",
     "max_concurrency", "max_gap", "refresh", "size", "sizes",
 }  # fmt: skip
 """Keywords that tune caching, concurrency or progress reports in some file systems, and never change a result."""
@@ -582,6 +583,7 @@ class DHTFileSystem(AsyncFileSystem):
 
         - It was opened through `simplecache::`.
         - Another thread closes it.
+        - A `close()` comes first, even one in a wrapper's `finally` clause. The failure is then logged.
         - The only `with` block belongs to a wrapper, such as `gzip.open`.
 
         Use `fs.transaction` there. It keeps about the last 20 MiB of each closed file in memory. To include a file that

@@ -84,6 +84,7 @@ def file_info(path: str, entry: Entry) -> dict[str, Any]:
         "size": size_of(entry.value),
         "type": "file",
         "version": entry.version,
+        "ETag": f'"{entry.version:x}"',
         "created": entry.created_at / 1000,
         "mtime": entry.updated_at / 1000,
         "expires": None if entry.expires_at is None else entry.expires_at / 1000,
@@ -254,11 +255,16 @@ class FileStore(KeepsValues):
         return await anext(self._keys.iterate_keys(f"{path}/", page_size=1), None) is not None
 
     async def make_directory(self, path: str, ttl_seconds: float | None) -> None:
+        if not path:
+            return
         entry, marker = await all_of([self.summary(path), self.summary(f"{path}/")])
         if entry is not None:
             raise failure(errno.EEXIST, path)
-        if path and marker is None:
+        if marker is None:
             await self.write(f"{path}/", b"", ttl_seconds, None)
+            # The parent must stay when this directory is removed. It may be a file, or outside the user's role.
+            with contextlib.suppress(FileExistsError, AccessDenied):
+                await self.make_directory(path.rpartition("/")[0], ttl_seconds)
 
     async def remove_directory(self, path: str) -> None:
         if not await self._can_only_be_file(path):

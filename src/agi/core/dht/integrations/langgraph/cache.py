@@ -88,7 +88,8 @@ class DHTNodeCache(CachesValues, BaseCache[Any]):
         """Serializes the results and groups them by TTL."""
         by_ttl: dict[float | None, dict[str, bytes]] = {}
         for key, (value, ttl) in pairs.items():
-            by_ttl.setdefault(ttl or self.ttl_seconds, {})[_name(key)] = _encode(self.serde.dumps_typed(value))
+            if ttl is None or ttl > 0:  # For LangGraph, a TTL of 0 has already passed.
+                by_ttl.setdefault(ttl or self.ttl_seconds, {})[_name(key)] = _encode(self.serde.dumps_typed(value))
         return by_ttl
 
     def _deserialize(self, keys: Sequence[FullKey], stored: Mapping[str, bytes | None]) -> dict[FullKey, Any]:

@@ -557,13 +557,13 @@ class Steps:
             (unused if _id(name) in gone else needed).update(self._value_names(step).values())
         unused -= needed
         # These deletes scan the values, a page at a time, because deleting a large value needs its manifest.
-        under = self._step(StepPlace(some.thread, some.namespace, ""))
-        await self._keys.delete_prefix(under, only=lambda name: name in steps and _id(name) in gone)
-        await self._keys.delete_prefix(
-            f"{self._thread(some.thread)}v:{part(some.namespace)}:", only=unused.__contains__
-        )
-        under = self._writes_name(under)
-        await self._keys.delete_prefix(under, only=lambda name: name[len(under) :].partition(":")[0] in gone)
+        values = f"{self._thread(some.thread)}v:{part(some.namespace)}:"
+        checkpoints = self._step(StepPlace(some.thread, some.namespace, ""))
+        writes = self._writes_name(checkpoints)
+        await self._keys.delete_prefix(values, only=unused.__contains__)
+        await self._keys.delete_prefix(writes, only=lambda name: name[len(writes) :].partition(":")[0] in gone)
+        # The checkpoints go last, because a repeated call needs them to find the rest.
+        await self._keys.delete_prefix(checkpoints, only=lambda name: name in steps and _id(name) in gone)
 
 
 async def _delete_outside_lease(keys: OwnKeys, thread: str, lease: Lease) -> None:
