@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import importlib
+import sys
 import threading
 import warnings
 from unittest import mock
@@ -15,6 +17,7 @@ from test_job_interface import Request, echo
 from waiting import HANG_S
 
 from agi.core.dht import InvalidValue, JobFailed, Json, MessagePack
+from agi.core.dht.client.queues.results import JobCodecs
 
 
 class Unprintable(Exception):
@@ -142,7 +145,7 @@ def test_a_result_that_a_codec_rejects_fails_its_job_without_a_retry(error: type
 
 @in_virtual_time()
 async def test_a_job_is_retried_if_its_codec_lacks_a_resource(cluster: Cluster) -> None:
-    codec = mock.Mock(encode=mock.Mock(side_effect=[OSError, MemoryError, b"result"]), decode=bytes)
+    codec = mock.Mock(encode=mock.Mock(side_effect=[*[OSError] * 4, *[MemoryError] * 4, b"result"]), decode=bytes)
     handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
     await queue.work(echo, idle=0)
     assert await handle.result() == b"result"
@@ -153,3 +156,37 @@ async def test_a_result_codec_that_returns_text_causes_a_warning(cluster: Cluste
     await (queue := (await cluster.client()).queue("jobs", result_codec=mock.Mock(encode=str))).submit(b"job")
     with pytest.warns(UserWarning, match="must return bytes"):
         await queue.work(echo, idle=0)
+
+
+@in_virtual_time()
+async def test_a_passing_error_of_a_codec_repeats_the_encoding_but_not_the_job(cluster: Cluster) -> None:
+    codec = mock.Mock(encode=mock.Mock(side_effect=[RuntimeError, OSError, b"result"]), decode=bytes)
+    handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
+    await queue.work(echo, idle=0)
+    assert (await handle.result(), (await handle.status()).attempts) == (b"result", 1)
+
+
+@pytest.mark.real_time
+def test_a_codec_that_imports_does_not_deadlock_that_import(tmp_path, monkeypatch) -> None:
+    has_turn = threading.Event()
+
+    class Codec:
+        def encode(self, value):
+            return value
+
+        def decode(self, data):
+            has_turn.set()
+            return importlib.import_module("uses_the_codec").encoded
+
+    codecs = JobCodecs(Codec())
+    decoded = []
+    worker = threading.Thread(target=lambda: decoded.append(codecs.decode_body(b"")), daemon=True)
+    monkeypatch.setitem(sys.modules, "shared", mock.Mock(codecs=codecs, worker=worker, has_turn=has_turn))
+    source = "from shared import codecs, has_turn, worker; worker.start(); has_turn.wait()\n"
+    (tmp_path / "uses_the_codec.py").write_text(source + "encoded = codecs.encode_body(b'body')")
+    monkeypatch.syspath_prepend(tmp_path)
+    importer = threading.Thread(target=importlib.import_module, args=["uses_the_codec"], daemon=True)
+    importer.start()
+    importer.join(HANG_S)
+    worker.join(HANG_S)
+    assert decoded == [b"body"]

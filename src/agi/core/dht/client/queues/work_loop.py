@@ -15,7 +15,7 @@ from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failur
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
 from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
 from agi.core.dht.client.queues.results import JobCodecs
-from agi.core.dht.errors import InvalidRequest, JobLost
+from agi.core.dht.errors import InvalidRequest, InvalidValue, JobLost
 from agi.core.dht.queues.records import Result
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
@@ -341,13 +341,28 @@ class WorkLoop:
         """Notes a success in the job's own task, because the function's last step may trigger a shutdown."""
         if not inspect.isawaitable(running := self._function(delivery)):
             raise WrongFunctionKind
-        delivery.result = result_to_store(delivery, await running, self._consumer.codecs)
+        value = await running
+        for pause_s in ENCODING_PAUSES_S:
+            with contextlib.suppress(EncodeAgain):
+                delivery.result = result_to_store(delivery, value, self._consumer.codecs, may_retry=pause_s > 0)
+                break
+            await asyncio.sleep(pause_s)
         if delivery.abandoned:  # The function has swallowed its cancellation.
             raise asyncio.CancelledError
 
 
-def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Result | None:
-    """Encodes a job's return value. Returns None if its attempt has ended. Raises DescribedFailure."""
+ENCODING_PAUSES_S = (0.1, 0.4, 1.5, 0.0)
+"""The pause after each failed attempt to encode a result. The last attempt has none."""
+_VALUE_ERRORS = (InvalidValue, TypeError, ValueError, AttributeError, RecursionError)
+
+
+class EncodeAgain(Exception):  # control flow, not an error
+    """A result's codec has failed for a reason that may pass, such as an outage of a store that it uses."""
+
+
+def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may_retry: bool) -> Result | None:
+    """Encodes a job's return value. Returns None if its attempt has ended. Raises DescribedFailure, and EncodeAgain if
+    it `may_retry`."""
     job = delivery.job
     if delivery.abandoned:
         return None
@@ -357,7 +372,10 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs) -> Res
         return None
     try:
         return Result(False) if delivery.attempt is None else codecs.encode_result(value)
-    except (OSError, MemoryError):  # These say nothing about the value.
-        raise
-    except Exception as error:  # noqa: BLE001  # A retry would repeat the job's effects, and fail in the same way.
+    except Exception as error:
+        if may_retry and not isinstance(error, _VALUE_ERRORS):
+            raise EncodeAgain from None
+        if isinstance(error, OSError | MemoryError):  # These say nothing about the value.
+            raise
+        # A retry of the job would repeat its effects, and fail in the same way.
         raise log_failure(error, job.id, delivery.steps.keys.name, is_final=True) from None

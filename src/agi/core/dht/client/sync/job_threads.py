@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import threading
 from collections.abc import Callable
@@ -11,12 +12,13 @@ from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import Any
 
+from agi.core.dht.client.queues.consumer import Delivery
 from agi.core.dht.client.queues.descriptions import DescribedFailure, describe, log_failure
 from agi.core.dht.client.queues.isolation import PROCESS_ISOLATION
 from agi.core.dht.client.queues.job import delivery_of
 from agi.core.dht.client.queues.queue import Queue, attribute_calls_to
 from agi.core.dht.client.queues.results import JobCodecs
-from agi.core.dht.client.queues.work_loop import WrongFunctionKind, result_to_store
+from agi.core.dht.client.queues.work_loop import ENCODING_PAUSES_S, EncodeAgain, WrongFunctionKind, result_to_store
 from agi.core.dht.client.sync import greenlets
 from agi.core.dht.client.sync.bridge import CoroutineRunner, unwrap
 from agi.core.dht.client.sync.jobs import SyncJob
@@ -75,7 +77,7 @@ class JobThreads:
         attribute_calls_to(delivery := delivery_of(unwrap(job)))
         if done.set_running_or_notify_cancel():
             try:
-                result = result_to_store(delivery, self._do(job.body), self._codecs)
+                result = self._encoded(delivery, self._do(job.body))
             except WrongFunctionKind as error:
                 done.set_exception(error)
             except BaseException as error:  # noqa: BLE001  # This fails the job, not the thread.
@@ -83,6 +85,13 @@ class JobThreads:
                 done.set_exception(DescribedFailure(error) if is_moot else log_failure(error, job.id, self._queue.name))
             else:
                 done.set_result(result)
+
+    def _encoded(self, delivery: Delivery, value: object) -> object:
+        for pause_s in ENCODING_PAUSES_S:
+            with contextlib.suppress(EncodeAgain):
+                return result_to_store(delivery, value, self._codecs, may_retry=pause_s > 0)
+            threading.Event().wait(pause_s)
+        raise AssertionError("the last attempt is not retried")
 
     def _do(self, body: object) -> object:
         try:
