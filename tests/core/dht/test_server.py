@@ -21,7 +21,10 @@ from agi.core.dht import system
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ConfigError, ConnectFailed, DHTError, InvalidRequest, StorageFull
 from agi.core.dht.node.lifecycle import process
+from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.roles import TABLE_KEY
 from agi.core.dht.server import DHTServer, DHTServerConfig
+from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb.large_records import LARGE_BYTES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles
@@ -64,6 +67,8 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
                 await client.put("plain", b"1")
                 assert server.node.endpoint == server.address
                 assert server.ring.get_node("k").node_id == client.ring.get_node("k").node_id == "a"
+                reserved = RecordBatch({TABLE_KEY: pack(TABLE_KEY, b"", 1, 1, 1, 0)}, [TABLE_KEY] * (not turn))
+                await server._stop_requests.node.store.apply(reserved)
                 assert await server.storage.scan("", 10) == await client.scan()
                 assert await server.storage.count() == 2 and (await server.storage.get("plain")).value == b"1"
                 with pytest.raises(InvalidRequest, match="through a client"):

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+RECONNECT_S = 3.0
 START_TIMEOUT_S = 20.0
 LISTEN_TIMEOUT_S = 60.0
 """How long a node's process may take to listen. A virus scanner slows down its first imports."""
@@ -304,13 +305,19 @@ async def wait_ready(
 ) -> None:
     """Waits until these nodes are ready and connected to each other. Raises NotReady with the reasons, or the errors of
     `DHTClient.connect`."""
-    deadline = asyncio.get_running_loop().time() + timeout_s
-    async with DHTClient(unix=False, timeout=5.0, identity=identity) as client:
-        await client.connect(addresses, timeout=timeout_s)
-        while waiting := _missing(await client.status(), node_ids):
-            if asyncio.get_running_loop().time() > deadline:
-                raise NotReady(f"not all nodes became ready: {waiting}")
-            await asyncio.sleep(0.02)
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout_s
+    while True:
+        # A node may have moved, and the first client may have followed its old address to its previous process.
+        async with DHTClient(unix=False, timeout=5.0, identity=identity) as client:
+            await client.connect(addresses, timeout=timeout_s)
+            reconnect_at = now() + RECONNECT_S
+            while now() < reconnect_at:
+                if not (waiting := _missing(await client.status(), node_ids)):
+                    return
+                if now() > deadline:
+                    raise NotReady(f"not all nodes became ready: {waiting}")
+                await asyncio.sleep(0.02)
 
 
 def _missing(status: dict[str, NodeStatus], running: list[str]) -> dict[str, str]:

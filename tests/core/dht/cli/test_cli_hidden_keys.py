@@ -77,3 +77,21 @@ async def test_statistics_hide_the_key_that_blocks_collection(tmp_path: Path, mo
         assert page is not None
         for shown in (page.body, await node.queries.answer("stats", b"")):
             assert b"fails its checksum" in shown and b"secret" not in shown
+
+
+@pytest.mark.real_time
+async def test_load_stores_the_permitted_keys_after_any_number_of_denied_ones(run_cli, tmp_path, monkeypatch) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    monkeypatch.setenv(IDENTITY_VARIABLE, str(certificates.make("ann", "agent")))
+    monkeypatch.setattr("agi.core.dht.cli.commands.load.FAILURES_MAX", 10)
+    monkeypatch.setattr("agi.core.dht.cli.commands.load.BATCH_KEYS", 8)
+    keys = [*(f"bob:{number}" for number in range(30)), "ann:1"]
+    (tmp_path / "keys.csv").write_text("key,value\n" + "".join(f"{key},1\n" for key in keys))
+    async with Cluster(1, factor=1, loopback=True, settings=SETTINGS, certificates=certificates) as cluster:
+        admin = await cluster.client()
+        await admin._core.live().query("n0", "access", pack(RoleCommand("set", "agent", Role((), ("ann:",), ()))))
+        loaded = await asyncio.to_thread(
+            run_cli, "load", str(tmp_path / "keys.csv"), "--connect", cluster.node(0).address
+        )
+        assert loaded.code and "30 of the" in loaded.err and "stopped" not in loaded.err
+        assert await admin.get("ann:1") == b"1"

@@ -7,6 +7,7 @@ import base64
 import contextlib
 import errno
 import itertools
+import multiprocessing
 import os
 import random
 import shutil
@@ -939,3 +940,35 @@ async def test_a_restore_that_fails_while_it_moves_its_files_can_be_repeated(tmp
     with mock.patch("agi.core.dht.backup.restore.share", side_effect=[None, OSError(errno.ENOSPC, "full")]):
         refused(await command("restore", backup, "--into", state), errors.StorageFull, "full")
     assert (await command("restore", backup, "--into", state)).code == 0
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_forked_child_does_not_keep_a_backup_locked(tmp_path):
+    backup = BackupDirectory(tmp_path / "backup").open(write=True)
+    (tmp_path / "backup" / "files" / "kept").touch()
+    context = multiprocessing.get_context("fork")
+    meeting = context.Barrier(2)
+    child = context.Process(target=lambda: (meeting.wait(60), meeting.wait(60)))
+    child.start()
+    try:
+        meeting.wait(60)
+        assert (tmp_path / "backup" / "snapshots").exists()
+        backup._created = []
+        backup.close()
+        BackupDirectory(tmp_path / "backup").open(write=True).close()
+    finally:
+        meeting.wait(60)
+        child.join(60)
+
+
+async def test_snapshots_of_a_directory_that_was_only_read_belong_to_one_cluster(tmp_path, nodes_on_disk, command):
+    async with nodes_on_disk(1) as source:
+        client = await source.client(timeout=30)
+        await client.put("k", b"v")
+        await client.snapshot(tmp_path / "first", max_pause=5)
+    assert (await command("restore", tmp_path / "first", "--into", tmp_path / "state")).code == 0
+    for _ in range(2):
+        async with DHTClient.open(tmp_path / "state", read_only=True) as reader:
+            await reader.snapshot(tmp_path / "second", keep=1, max_pause=5)
+    assert len(BackupDirectory(tmp_path / "second").names()) == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 from typing import Any
 
 import pytest
@@ -116,3 +117,28 @@ async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -
             with pytest.warns(UserWarning, match=f"{place} is stored as the float"):
                 record = await service.update("a", lambda record, new=new: record.data.update(new))
         assert record.data["n"] == float(number)
+
+
+async def test_update_stores_a_returned_record(client: DHTClient) -> None:
+    agents, sessions = AgentStates(client), Sessions(client)
+    await agents.put({"agent_id": "a", "data": {"step": 1}}, ttl_seconds=600)
+    await sessions.create("s", data={"step": 1})
+
+    def changed_copy(record):
+        record = copy.deepcopy(record)
+        record.data["step"] = 2
+        return record
+
+    assert (await sessions.update("s", changed_copy)).data["step"] == 2
+    assert (await agents.update("a", changed_copy, keep_ttl=True)).data["step"] == 2
+    assert (await client.get_entry("agent:a")).expires_at is not None
+    assert (await agents.update("a", lambda _: AgentState(metadata={"k": "v"}))).metadata == {"k": "v"}
+    assert (await agents.update("a", lambda state: state.metadata.pop("k"))).metadata == {}
+
+
+async def test_the_listing_skips_an_agents_other_keys(client: DHTClient, caplog: pytest.LogCaptureFixture) -> None:
+    agents = AgentStates(client)
+    await agents.put({"agent_id": "a:1"})
+    await client.put_many({"agent:a:1:notes": b"free text", "agent:a:1:empty": b""})
+    assert [state.agent_id async for state in agents.iterate()] == ["a:1"]
+    assert "skipped 2 keys" in caplog.text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import Cluster
@@ -333,3 +334,22 @@ async def test_subscribing_does_not_examine_other_subscriptions(command: str) ->
         ask = Caller(await cluster.client())
         ask.session.port.channels.subscribers[""] = Unlisted()
         await ask(command)
+
+
+@pytest.mark.real_time
+async def test_the_messages_of_a_transaction_keep_their_order() -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client(timeout=30))
+        listener = ask.session.port.channels
+        script = [b"EVAL", b"redis.call('PUBLISH', 'c', ARGV[1])", b"0"]
+        requests = [[b"PUBLISH", b"c", b"1"], [*script, b"2"], [b"PUBLISH", b"c", b"3"], [*script, b"4"]]
+        with mock.patch.object(type(listener), "deliver", return_value=0) as deliver:
+            await ask("MULTI")
+            ask.session.queued += requests
+            await ask("EXEC")
+            assert [call.args[2] for call in deliver.call_args_list] == [b"1", b"2", b"3", b"4"]
+            ask.session.who = Principal("dht", USER, "ann", ("reader",))
+            with pytest.raises(AccessDenied, match="may not publish"):
+                await run(ask.session, "EVAL", [*script, b"5"])
+            assert deliver.call_count == 4
+        await ask.session.port.scripts.close()

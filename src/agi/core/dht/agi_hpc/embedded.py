@@ -18,6 +18,7 @@ from agi.core.dht.config import load_config
 from agi.core.dht.errors import ConfigError, InvalidRequest, StorageClosed
 from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running
 from agi.core.dht.observability.logs import library_logging
+from agi.core.dht.protocol.access import RESERVED
 from agi.core.dht.protocol.entry import DHTEntry, found
 from agi.core.dht.protocol.formats.record import FLAGS, REGISTER, is_live
 from agi.core.dht.protocol.registers.consensus import as_plain
@@ -167,6 +168,8 @@ class LocalEntries(StoredEntries):
         return sum([len(page) async for page in self.pages(1000)])
 
     def _entry(self, key: bytes, record: bytes) -> DHTEntry | None:
+        if key >= RESERVED:  # The cluster's own records, such as its roles.
+            return None
         plain = as_plain(key, record) if record[FLAGS] & REGISTER else record
         return copy_of(found(key, plain)) if plain is not None and is_live(plain, self._clock.wall_ms()) else None
 

@@ -15,6 +15,7 @@ import os
 import re
 import secrets
 import time
+import weakref
 from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Annotated, Self
@@ -96,6 +97,17 @@ def _second_of(name: str) -> str:
     return name.partition("-")[0]
 
 
+_locked: weakref.WeakSet[BackupDirectory] = weakref.WeakSet()
+
+
+def _after_fork() -> None:
+    for directory in list(_locked):
+        directory._leave_to_parent()
+
+
+system.at_fork(after_in_child=_after_fork)
+
+
 class BackupDirectory:
     """A backup directory, locked from `open` to `close`. Every method may raise StorageError kinds."""
 
@@ -131,6 +143,7 @@ class BackupDirectory:
                 system.sync_path(self.path)  # Without its marker, the next snapshot would refuse the directory.
                 sync_parents(self.path)
             self._lock = os.open(marker, (os.O_RDWR if write else os.O_RDONLY) | system.O_PLAIN)
+            _locked.add(self)
             try:
                 system.lock_descriptor(self._lock, shared=not write)
             except BlockingIOError:
@@ -149,6 +162,7 @@ class BackupDirectory:
         """Unlocks the directory, and removes it if `open` created it and it is still empty."""
         lock, self._lock = self._lock, -1
         created, self._created = self._created, []
+        _locked.discard(self)
         try:
             with contextlib.suppress(OSError):  # The directory has files, which the next backup reuses.
                 while created and created[0] != self.path:
@@ -161,6 +175,11 @@ class BackupDirectory:
         with contextlib.suppress(OSError):
             if created == [self.path]:
                 self.path.rmdir()
+
+    def _leave_to_parent(self) -> None:
+        """Closes a forked child's copy of the lock, which would keep the directory locked for as long as it lives."""
+        self._created = []
+        self.close()
 
     # --- reading
 

@@ -9,12 +9,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from google.protobuf.message import Message
+
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidKey, InvalidRequest
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.retry import TRY_S
 
-T = TypeVar("T")
+M = TypeVar("M", bound=Message)
 
 ID_BYTES_MAX = 512
 """The maximum size of an id, such as a session id. It is half of the key size limit, because some keys contain more
@@ -58,9 +60,12 @@ def checked_id(name: str, value: object) -> str:
     return value
 
 
-def apply(change: Callable[[T], object], record: T) -> None:
-    """Applies the caller's `change` function to a record. Raises InvalidRequest if the function is async."""
+def apply(change: Callable[[M], object], record: M) -> None:
+    """Applies the caller's `change` function to a record, in place. If the function returns a record of the same type,
+    that replaces the content. Raises InvalidRequest if the function is async."""
     result = change(record)
+    if isinstance(result, type(record)) and result is not record:
+        record.CopyFrom(result)
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidRequest("`change` must not be async: it is re-run after each conflicting write")

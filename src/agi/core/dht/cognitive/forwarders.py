@@ -40,16 +40,24 @@ class AgentStatesForwarders(SyncWrapper[AgentStates]):
         return self._call(self._inner.put(state, if_version=if_version, ttl_seconds=ttl_seconds))
 
     def update(
-        self, agent_id: str, change: Callable[[AgentState], object], *, ttl_seconds: float | timedelta | None = None
+        self,
+        agent_id: str,
+        change: Callable[[AgentState], object],
+        *,
+        ttl_seconds: float | timedelta | None = None,
+        keep_ttl: bool = False,
     ) -> AgentState:
         """Atomically applies `change` to an agent's state, and returns the result. A new agent starts with an empty
         state.
+
+        `change` may modify its argument, or return an `AgentState` to store instead. Without `ttl_seconds` or
+        `keep_ttl`, the update removes the state's expiry.
 
         Concurrent writes are never lost: `change` is re-run after a conflict, so it must have no side effects. Raises
         InvalidValue for a number that `data` cannot hold exactly, and the errors of `change` and
         `SyncDHTClient.update`.
         """
-        return self._call(self._inner.update(agent_id, change, ttl_seconds=ttl_seconds))
+        return self._call(self._inner.update(agent_id, change, ttl_seconds=ttl_seconds, keep_ttl=keep_ttl))
 
     def delete(self, agent_id: str) -> bool:
         """Deletes an agent's state. Returns whether it existed."""
@@ -199,7 +207,8 @@ class SessionsForwarders(SyncWrapper[Sessions]):
 
     def update(self, session_id: str, change: Callable[[Session], object]) -> Session:
         """Atomically applies `change` to the session's fields, and returns the result. Concurrent changes are never
-        lost: `change` is re-run after a conflict, so it must have no side effects.
+        lost: `change` is re-run after a conflict, so it must have no side effects. It may modify its argument, or
+        return a changed copy.
 
         Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
         hold exactly, and the errors of `SyncDHTClient.update`.

@@ -138,7 +138,8 @@ class Sessions:
 
     async def update(self, session_id: str, change: Callable[[Session], object]) -> Session:
         """Atomically applies `change` to the session's fields, and returns the result. Concurrent changes are never
-        lost: `change` is re-run after a conflict, so it must have no side effects.
+        lost: `change` is re-run after a conflict, so it must have no side effects. It may modify its argument, or
+        return a changed copy.
 
         Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
         hold exactly, and the errors of `DHTClient.update`.

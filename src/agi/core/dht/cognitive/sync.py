@@ -87,7 +87,10 @@ class SyncAgentStates(SyncService[AgentStates], AgentStatesForwarders):
         super().__init__(client, AgentStates)
 
     def iterate(self) -> Iterator[AgentState]:
-        """Yields the states of all agents in id order. This scans the cluster, so it is slower than `get`."""
+        """Yields the states of all agents in id order. This scans the cluster, so it is slower than `get`.
+
+        Other keys under the prefix, such as `agent:a1:notes`, are skipped with a warning in the log.
+        """
         yield from iterate_blocking(self._inner.iterate(), self._call)
 
 

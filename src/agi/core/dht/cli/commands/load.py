@@ -29,6 +29,7 @@ from agi.core.dht.cli.transfer.rows import Columns, LoadItem, joined
 from agi.core.dht.cli.transfer.shared_parts import copy_shared_parts
 from agi.core.dht.cli.transfer.submitted_jobs import is_job_record, merged_with_queues, with_queue_entries_last
 from agi.core.dht.errors import (
+    AccessDenied,
     BatchError,
     DHTError,
     InvalidRequest,
@@ -72,6 +73,8 @@ class LoadReport:
     bytes: int = 0
     failed: list[tuple[str, str]] = field(default_factory=list)
     skipped: list[tuple[str, str]] = field(default_factory=list)
+    denied: int = 0
+    """How many of the failed items the user may not write. They are no sign that further items would fail."""
     stopped: str = ""
     """Why the import stopped early, if it did."""
     lost: set[str] = field(default_factory=set)
@@ -429,7 +432,7 @@ def _store(
                 flush()
             batch[item.key] = item
             size += len(item.value) + len(item.key)
-        if not report.stopped and failures_max and len(report.failed) >= failures_max:
+        if not report.stopped and failures_max and len(report.failed) - report.denied >= failures_max:
             report.stopped = f"{failures_max} failures"
         if report.stopped:
             return report
@@ -539,7 +542,7 @@ def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTErro
                 client.put_many(values, ttl_seconds=first.ttl_left())
         except BatchError as error:
             failed.update(error.failed)
-            last = next(iter(error.failed.values()))
+            last = next((each for each in error.failed.values() if not isinstance(each, AccessDenied)), last)
         else:
             stored_any = True
 
@@ -584,9 +587,12 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
     else:
         for key, reason in failed.items():
             _record_failure(report, progress, names[key], str(reason))
-    # A value that was withheld for a lost part says nothing about the cluster.
-    if not stored and any(report.lost.isdisjoint(referenced_parts(batch[key])) for key in failed):
-        report.stopped = str(next(iter(failed.values())))
+    errors = {key: error for key, error in failed.items() if not isinstance(error, AccessDenied)}
+    withheld = {key for key in errors if not report.lost.isdisjoint(referenced_parts(batch[key]))}
+    report.denied += len(failed) - len(errors)
+    # A value that was denied, or withheld for a lost part, says nothing about the cluster.
+    if not stored and errors.keys() - withheld:
+        report.stopped = str(next(iter(errors.values())))
 
 
 def _send_large(client: SyncDHTClient, item: LoadItem, report: LoadReport, progress: ProgressBar) -> None:
@@ -599,6 +605,7 @@ def _send_large(client: SyncDHTClient, item: LoadItem, report: LoadReport, progr
         return
     except DHTError as error:
         report.lost.add(item.key)
+        report.denied += isinstance(error, AccessDenied)
         _record_failure(report, progress, item.source, str(error))
         return
     report.loaded += 1

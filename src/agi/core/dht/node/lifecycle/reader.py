@@ -69,8 +69,11 @@ class DirectoryReader:
             cleanup.push_async_callback(store.close)
             ledger = Ledger(store)
             topology = await ledger.topology.load()
-            if await ledger.restored_snapshot_name():  # It forms its cluster in memory.
-                return self._node(defaults, await ledger.owner() or "restored", "127.0.0.1:1")
+            if snapshot := await ledger.restored_snapshot_name():  # It forms its cluster in memory.
+                node_id = await ledger.owner() or "restored"
+                # The disk id decides which cluster that is, and it must be the same for every reader.
+                await ledger.open(node_id, defaults, random.Random(snapshot))
+                return self._node(defaults, node_id, "127.0.0.1:1")
             if topology is None:
                 await ledger.check_copy(defaults)
                 raise FolderUnusable(f"{directory} is not initialized yet: open it once without read_only")

@@ -6,6 +6,9 @@ import secrets
 from collections.abc import Hashable
 from typing import Any
 
+from agi.core.dht.errors import AccessDenied
+from agi.core.dht.protocol.access import ENDS_CHANNEL, USER
+from agi.core.dht.protocol.roles import permissions_of
 from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import call
 from agi.core.dht.redis.engine.listings import Listing
@@ -53,6 +56,14 @@ return run and 1 or {err = 'ERR Error compiling script (new function): ' .. wron
 """
 
 
+def _check_may_publish(session: Session, encoded: bytes) -> None:
+    """Raises AccessDenied, as the node would after the commit."""
+    who = session.who
+    if who is not None and who.kind == USER and not permissions_of(who, session.port.roles).writes(encoded):
+        channel = encoded.partition(ENDS_CHANNEL)[0].decode(errors="replace")
+        raise AccessDenied(f"{who} may not publish to {channel!r:.80}, so the script has written nothing")
+
+
 def _caller(session: Session, request: list[bytes]) -> Hashable:
     """Identifies the calls that probably use the same undeclared keys: those with the same script and first key."""
     return session.user, session.prefix, hash(request[1]), None if request[2] == b"0" else hash(tuple(request[3:4]))
@@ -94,7 +105,7 @@ class _ScriptCall:
         usual_keys.record(caller, result.used - declared)
         # Validate now, because the script cannot fail after the commit.
         for command, channel, message in result.publishes:
-            packed("s" if command == b"SPUBLISH" else "", channel, message)
+            _check_may_publish(session, packed("s" if command == b"SPUBLISH" else "", channel, message))
         for name, copy in result.changed.items():
             new = copy.item()
             loaded.items[name].put(new.value, new.expires)
