@@ -25,7 +25,7 @@ KEYS = [b"%d" % number for number in range(12)]
 SECTOR = torn_tail.SECTOR_BYTES
 
 
-async def crashed(tmp_path, *, flushes=False):
+async def crashed(tmp_path, *, flushes=False, zeros=0):
     """Returns the copy of an open store, and the size of its log after each write."""
     store = RocksStore(tmp_path / "live", TOKEN_OF)
     await store.open()
@@ -33,7 +33,7 @@ async def crashed(tmp_path, *, flushes=False):
         await store.put_meta("name", b"value")
         sizes = []
         for number, key in enumerate(KEYS):
-            value = random.Random(number).randbytes(5000)
+            value = random.Random(number).randbytes(5000 - zeros) + bytes(zeros)
             await store.apply(RecordBatch({key: pack(key, value, 1, 1, 1, 0)}, [key]))
             sizes.append(wal_files(tmp_path / "live")[-1].stat().st_size)
         if flushes:
@@ -109,6 +109,19 @@ async def test_other_damage_in_a_log_is_reported(tmp_path, damage, after):
     with pytest.raises(StorageCorrupt):
         await stored_keys(directory)
     assert not list(directory.glob("dht.cut.*"))
+
+
+async def test_a_flipped_bit_is_not_taken_for_a_tear_although_the_value_has_zeros(tmp_path):
+    directory, sizes = await crashed(tmp_path, zeros=3 * SECTOR)
+    log = wal_files(directory)[-1]
+    content = log.read_bytes()
+    for offset in [*range(sizes[1], sizes[1] + 10), sizes[1] + 3000, sizes[2] - 2 * SECTOR]:
+        for bit in range(8):
+            overwrite(log, offset, bytes([content[offset] ^ 1 << bit]))
+            assert not torn_tail.find(directory), (offset - sizes[1], bit)
+        overwrite(log, offset, content[offset : offset + 1])
+    overwrite(log, sizes[1] // SECTOR * SECTOR + 2 * SECTOR, bytes(SECTOR))
+    assert torn_tail.find(directory) == [(log, sizes[1])]
 
 
 async def test_a_torn_record_of_the_manifest_is_cut(tmp_path):

@@ -6,10 +6,10 @@ that were written. RocksDB tolerates a log that ends early, but takes zeros for 
 A synced sector that the disk has zeroed looks the same. To hide as little damage as possible, a file is cut only
 
 - after an unclean stop,
-- at a record that fails its checksum and has a sector of zeros, and
+- at a record that fails its checksum and has a sector of zeros, unless one flipped bit explains it, and
 - for the MANIFEST, if all the files that its remaining records need are still there.
 
-The bytes that were cut are kept beside the file. All other damage is left for RocksDB and wal_check.py to report.
+The bytes that were cut are kept beside the file. All other damage is reported when the store opens.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ from agi.core.dht import system
 from agi.core.dht.storage.dir_lock import is_locked
 from agi.core.dht.storage.files import open_shared, share
 from agi.core.dht.storage.rocksdb import missing_files
-from agi.core.dht.storage.rocksdb.manifest import LiveTables, manifest_of, masked_crc32c
+from agi.core.dht.storage.rocksdb.crc32c import flipped_byte, masked_crc32c
+from agi.core.dht.storage.rocksdb.manifest import LiveTables, manifest_of
 from agi.core.dht.storage.rocksdb.wal_check import BLOCK_BYTES, RECORD_HEADER, wal_files
 
 _log = structlog.get_logger("agi.core.dht.storage.rocksdb.torn_tail")
@@ -34,6 +35,7 @@ SECTOR_BYTES = 512
 KEPT_PREFIX = "dht.cut."
 KEPT_FILES = 4
 """How many of the files with earlier cuts are kept."""
+_LENGTH_OFFSET = 4
 _TYPE_OFFSET = RECORD_HEADER.size - 1
 
 
@@ -102,7 +104,7 @@ def _manifest_tears(directory: Path) -> list[Tear]:
 
 
 def _first_torn_record(path: Path) -> int | None:
-    """Returns the offset of the first record that fails its checksum and has a sector of zeros."""
+    """Returns the offset of the first record that fails its checksum, if an unwritten sector is the reason."""
     with open_shared(path) as file:
         for start in range(0, os.fstat(file.fileno()).st_size, BLOCK_BYTES):
             block = file.read(BLOCK_BYTES)
@@ -112,18 +114,43 @@ def _first_torn_record(path: Path) -> int | None:
                 end = at + RECORD_HEADER.size + length
                 if end > len(block):  # The file ends early, which is harmless, or the length is damaged.
                     return None
-                if _has_zeroed_sector(block, at, end) and masked_crc32c(block[at + _TYPE_OFFSET : end]) != checksum:
-                    return start + at
+                if masked_crc32c(block[at + _TYPE_OFFSET : end]) != checksum:
+                    return start + at if _is_torn(block, at, end) else None
                 at = end
     return None
 
 
-def _has_zeroed_sector(block: bytes, start: int, end: int) -> bool:
-    """Whether a sector that the record touches is all zeros. Its first sector counts from the start of the record,
-    because earlier records may have been synced, and its last sector only up to the end of the file."""
+def _is_torn(block: bytes, start: int, end: int) -> bool:
+    """Whether an unwritten sector is the best explanation of why a record fails its checksum."""
+    zeroed = _zeroed_sectors(block, start, end)
+    if not zeroed:
+        return False
+    # The zeros may be part of a value, with the real damage elsewhere.
+    flipped = _flipped_byte(block, start)
+    return flipped is None or flipped // SECTOR_BYTES in zeroed
+
+
+def _zeroed_sectors(block: bytes, start: int, end: int) -> list[int]:
+    """Returns the numbers of a record's sectors that are all zeros. Its first sector counts from the start of the
+    record, because earlier records may have been synced, and its last sector only up to the end of the file."""
+    zeroed = []
     while start < end:
         boundary = start - start % SECTOR_BYTES + SECTOR_BYTES
-        if not block[start] and not block[start:boundary].strip(b"\0"):
-            return True
+        if not block[start] and block.count(0, start, boundary) == min(boundary, len(block)) - start:
+            zeroed.append(start // SECTOR_BYTES)
         start = boundary
-    return False
+    return zeroed
+
+
+def _flipped_byte(block: bytes, start: int) -> int | None:
+    """Returns the offset in the block at which one flipped bit would explain why a record fails its checksum."""
+    checksum, length, _ = RECORD_HEADER.unpack_from(block, start)
+    checked = block[start + _TYPE_OFFSET :]  # The checksum covers the type and the data.
+    difference: int = masked_crc32c(checked[: 1 + length]) ^ checksum
+    if difference.bit_count() == 1:
+        return start + (difference.bit_length() - 1) // 8
+    for bit in range(16):
+        if masked_crc32c(checked[: 1 + (length ^ 1 << bit)]) == checksum:
+            return start + _LENGTH_OFFSET + bit // 8
+    flipped = flipped_byte(checksum, checked[: 1 + length])
+    return None if flipped is None else start + _TYPE_OFFSET + flipped

@@ -20,35 +20,12 @@ from pathlib import Path
 
 from agi.core.dht import system
 from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.storage.rocksdb.crc32c import holds_for_a_prefix
 
 BLOCK_BYTES = 32 * 1024
 RECORD_HEADER = struct.Struct("<IHB")
 _LAST_PLAIN_TYPE = 4
 _RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11))
-
-
-def _table() -> list[int]:
-    entries = []
-    for value in range(256):
-        for _ in range(8):
-            value = value >> 1 ^ (0x82F63B78 if value & 1 else 0)
-        entries.append(value)
-    return entries
-
-
-CRC32C = _table()
-
-
-def _holds_for_a_prefix(masked: int, data: bytes) -> bool:
-    """Whether some prefix of `data` (a record's type byte, then its payload) has this masked CRC-32C."""
-    rotated = (masked - 0xA282EAD8) & 0xFFFFFFFF
-    wanted = (rotated >> 17 | rotated << 15) & 0xFFFFFFFF ^ 0xFFFFFFFF
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc = CRC32C[(crc ^ byte) & 0xFF] ^ crc >> 8
-        if crc == wanted:
-            return True
-    return False
 
 
 def wal_files(directory: Path) -> list[Path]:
@@ -103,7 +80,7 @@ def _check_block(path: Path, number: int, block: bytes) -> bool:
         end = at + RECORD_HEADER.size + length
         if end > size:
             # RocksDB reports this in a full block, but in the last block it assumes a torn write, perhaps wrongly.
-            if size == BLOCK_BYTES or _holds_for_a_prefix(crc, block[at + 6 :]):
+            if size == BLOCK_BYTES or holds_for_a_prefix(crc, block[at + 6 :]):
                 raise StorageCorrupt(f"the write-ahead log is damaged: length {length} ({where})")
             return False
         if kind > _LAST_PLAIN_TYPE:
