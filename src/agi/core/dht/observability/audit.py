@@ -19,6 +19,7 @@ import mmap
 import os
 import secrets
 import time
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -162,6 +163,8 @@ class AuditLog:
         descriptor = os.open(path, os.O_RDWR | os.O_APPEND | system.O_PLAIN)
         size = os.fstat(descriptor).st_size
         try:
+            if size and not any(chunk.strip(b"\0") for chunk in iter(partial(os.read, descriptor, 65536), b"")):
+                os.ftruncate(descriptor, 0)  # The power failed before its first sync.
             with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as content:
                 end = content.rfind(b"\n") + 1
                 # After a power loss, unsynced lines may read as zeros.

@@ -241,6 +241,8 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
                     for _ in batches(latest.merge.records()):
                         progress.advance(latest.merge.count - progress.done)
                 count = latest.merge.count
+    if latest.damaged and count is None:
+        raise StorageCorrupt(f"{latest.damage}: pass --key-file to check whether the snapshot can still be restored")
     if latest.damaged:
         raise StorageCorrupt(f"snapshot {latest.manifest.info.name} can still be restored, but {latest.damage}")
     read = "its records need --key-file" if count is None else f"read its {count} records"

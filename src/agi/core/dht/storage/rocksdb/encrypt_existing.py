@@ -18,7 +18,7 @@ from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.protocol.replication.hints import pack_hint, unpack_hint
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import in_thread
-from agi.core.dht.storage.base import RecordStore
+from agi.core.dht.storage.base import RecordStore, WritesDeferred
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.rocksdb.compaction import REWRITE_OPTIONS, parts_of
 from agi.core.dht.storage.rocksdb.damaged_tables import RocksDBTables
@@ -94,7 +94,7 @@ class EncryptionPass:
                 await self._collector.sweep(first)
                 await self._compact()
                 await self._cipher.finish_pass(self._store)
-            except StorageFull:
+            except (StorageFull, WritesDeferred):
                 await asyncio.sleep(FULL_PAUSE_S)
             except StorageCorrupt as error:
                 _log.warning("encryption_waits_for_repair", error=error.message)
