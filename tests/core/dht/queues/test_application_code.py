@@ -166,6 +166,26 @@ async def test_a_passing_error_of_a_codec_repeats_the_encoding_but_not_the_job(c
     assert (await handle.result(), (await handle.status()).attempts) == (b"result", 1)
 
 
+@in_virtual_time()
+async def test_a_codec_is_not_given_an_iterator_that_it_has_consumed(cluster: Cluster) -> None:
+    errors = [ConnectionError()]
+
+    def encode(parts):
+        encoded = b"".join(parts)
+        if errors:
+            raise errors.pop()
+        return encoded
+
+    async def report(_):
+        return iter([b"report"])
+
+    client = await cluster.client()
+    queue = client.queue("jobs", result_codec=mock.Mock(encode=encode, decode=bytes))
+    handle = await queue.submit(b"job")
+    await queue.work(report, idle=30)
+    assert await handle.result() == b"report"
+
+
 @pytest.mark.real_time
 def test_a_codec_that_imports_does_not_deadlock_that_import(tmp_path, monkeypatch) -> None:
     has_turn = threading.Event()

@@ -153,7 +153,7 @@ class Sessions:
             for field in ("session_id", "incarnation", "turns", "parts", "indexed", "recent"):
                 if getattr(session, field) != getattr(kept, field):
                     raise InvalidRequest(
-                        f"`change` must not modify {field}: turns are immutable, and added by `append`"
+                        f"`change` must not modify {field}: return a copy of its argument, and add turns by `append`"
                     )
             return check_value(session.SerializeToString())
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from collections.abc import Callable
+from typing import TypeVar
 
+T = TypeVar("T")
 STRIPES = 251
 CHECK_S = 0.1
 
@@ -19,20 +22,22 @@ class Turn:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._holders: list[int] = []
-        """The thread of each call that is in progress, innermost last."""
+        self._holder = 0
+        """The thread that last took the lock."""
 
-    def __enter__(self) -> None:
-        while not self._lock.acquire(timeout=CHECK_S):
-            if any(map(_waits_for_this_threads_import, self._holders[:1])):
-                break
-        self._holders.append(threading.get_ident())
-
-    def __exit__(self, *_: object) -> None:
-        has_lock = self._holders[0] == threading.get_ident()
-        self._holders.pop()
-        if has_lock:
-            self._lock.release()
+    def call(self, function: Callable[[], T]) -> T:
+        """Calls a function during this thread's turn. Ctrl-C could interrupt a context manager that has the lock."""
+        try:
+            while not self._lock.acquire(timeout=CHECK_S):
+                if _waits_for_this_threads_import(self._holder):
+                    return function()
+            self._holder = threading.get_ident()
+            return function()
+        finally:
+            try:  # noqa: SIM105  # Ctrl-C could interrupt `suppress`
+                self._lock.release()
+            except RuntimeError:
+                pass  # This thread did not get the lock.
 
 
 def _waits_for_this_threads_import(thread: int) -> bool:

@@ -8,7 +8,7 @@ import contextlib
 import inspect
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
@@ -373,7 +373,10 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may
     try:
         return Result(False) if delivery.attempt is None else codecs.encode_result(value)
     except Exception as error:
-        if may_retry and not isinstance(error, _VALUE_ERRORS):
+        may_pass = not isinstance(error, _VALUE_ERRORS)
+        if may_pass and isinstance(value, Iterator):  # The codec may have consumed it, so the job must run again.
+            raise
+        if may_pass and may_retry:
             raise EncodeAgain from None
         if isinstance(error, OSError | MemoryError):  # These say nothing about the value.
             raise

@@ -16,7 +16,7 @@ from agi.core.dht.queues.arguments import seconds_of
 from agi.core.dht.types import Consistency, check_value
 
 WAIT_S = 1800.0
-IDLE_BARRIERS_MAX = 12
+IDLE_BARRIERS_MAX = 15
 """A client keeps the watches of this many names open between their steps. A full node allows it 16 in all."""
 
 

@@ -43,7 +43,7 @@ def rank_of(rank: object, size: object, environ: Mapping[str, str]) -> Rank:
     number, count = whole_number(rank), whole_number(size)
     if number is None or count is None or not 0 <= number < count:
         raise InvalidRequest(f"rank must be an integer from 0 to size - 1; got rank={rank!r:.40}, size={size!r:.40}")
-    return Rank(number, count, environ.get(JOB_VARIABLE, job))
+    return Rank(number, count, environ.get(JOB_VARIABLE) or job)
 
 
 def _from_launcher(environ: Mapping[str, str]) -> Rank:

@@ -306,7 +306,10 @@ class Steps:
             if self._keys.ttl_seconds or any(step.lease for step, _ in steps.values()):
                 return None  # The missing values may have expired, so the rest must not be shown.
             return next(iter(await self._load_values(steps, allow_missing=True)), None)
-        raise StorageCorrupt(f"values of checkpoint {place.id} of thread {thread!r} are missing: delete the thread")
+        raise StorageCorrupt(
+            f"values of checkpoint {place.id} of thread {thread!r} are missing: if it was being pruned or deleted, "
+            "repeat that call; otherwise delete the thread"
+        )
 
     async def _was_deleted(self, place: StepPlace, steps: Mapping[str, tuple[CheckpointStep, list[Write]]]) -> bool:
         """Returns whether a checkpoint's data is missing because its thread was deleted, and not because of data loss.
