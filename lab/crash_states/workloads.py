@@ -71,6 +71,7 @@ def transactions(driver: Driver, *settings: str) -> None:
     driver.transact(a=SMALL, c=SMALL)
     driver.transact(a=SMALL, b=LARGE)
     driver.transact(a=LARGE, b=SMALL, c=None)
+    driver.transact(a=SMALL, b=4 * LARGE)  # Too large for a one-round commit.
     driver.settle()
 
 
