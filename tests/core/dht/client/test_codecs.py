@@ -324,6 +324,7 @@ def test_messagepack_warns_of_keys_that_only_a_type_can_read_back() -> None:
     assert MessagePack(dict[cell, int]).decode(stored) == {cell(1): 2}
 
 
+@pytest.mark.filterwarnings("ignore:The .generic. unit")  # Newer NumPy, when the duration is compared with its number.
 def test_json_warns_if_a_time_or_a_fraction_becomes_a_plain_number() -> None:
     numpy = pytest.importorskip("numpy")
     for value in (numpy.datetime64("2027-01-01T12:00", "ns"), numpy.timedelta64(5, "M"), Fraction(1, 2)):
