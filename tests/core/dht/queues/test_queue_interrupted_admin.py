@@ -27,11 +27,11 @@ CALLS = {
 async def is_interrupted(client, call, requests: int) -> bool:
     stopped, count, send = asyncio.Event(), itertools.count(), ClientQueueStore._retry
 
-    async def stopping(store, *given):
+    async def stopping(store, *given, **options):
         if store._client is client and next(count) >= requests:
             stopped.set()
             raise asyncio.CancelledError
-        return await send(store, *given)
+        return await send(store, *given, **options)
 
     with mock.patch.object(ClientQueueStore, "_retry", stopping):
         await asyncio.gather(call, return_exceptions=True)

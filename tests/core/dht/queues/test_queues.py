@@ -144,9 +144,9 @@ async def test_outage_longer_than_lease_and_idle_stops_no_worker(client: DHTClie
     store: Any = queue._working.store
     known, reached = store._retry, asyncio.Event()
 
-    async def once_reached(*arguments: object) -> object:
+    async def once_reached(*arguments: object, **options: object) -> object:
         await reached.wait()
-        return await known(*arguments)
+        return await known(*arguments, **options)
 
     async def function(body: bytes) -> None:
         if body == b"1":

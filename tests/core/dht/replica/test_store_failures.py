@@ -23,7 +23,7 @@ from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import WalSync
 from agi.core.dht.storage.host_lease import HostLease
-from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.store import ATOMIC_BYTES_MAX, RocksStore
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles
 from agi.core.dht.types import Consistency
 
@@ -235,7 +235,7 @@ async def test_a_power_failure_leaves_all_or_none_of_a_transaction_with_a_large_
 
     async def write(tx: Any) -> None:
         for key in "ab":
-            tx.put(key, os.urandom(20_000 if key == large_key else 1))
+            tx.put(key, os.urandom(2 * ATOMIC_BYTES_MAX if key == large_key else 1))
 
     async with Cluster(1, store=lambda _: RocksStore(tmp_path / "store", token_bytes("xxh3"))) as cluster:
         with mock.patch.object(ValueFiles, "sync", lose_power):

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agi.core.dht.coordinator import consensus
-from agi.core.dht.protocol.registers import lineage
+from agi.core.dht.protocol.registers import exactly_once, lineage
 from agi.core.dht.protocol.registers.consensus import Done
 from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.types import BULK_VALUE_BYTES
@@ -72,7 +72,7 @@ def test_a_lineage_without_the_operations_ids_is_caught():
     def nameless(before, after):
         return [Done(b"", entry.version, entry.number) for entry in lineage.displaced_by(before, after)]
 
-    with patch.object(consensus, "displaced_by", nameless):
+    with patch.object(exactly_once, "displaced_by", nameless):
         assert any(simulate(count_exactly_once, 1, seed=seed)["excess"] for seed in range(10))
 
 

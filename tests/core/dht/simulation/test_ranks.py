@@ -48,7 +48,7 @@ def test_a_backlog_of_handshakes_repeats_no_work():
 
 def test_without_notices_a_busy_node_is_taken_for_dead(monkeypatch):
     monkeypatch.setattr(BusyNodes, "delays", lambda self: {})
-    assert simulate(CROWDED).errors["count", "OutcomeUnknown"]
+    assert simulate(CROWDED).messages["Update"] > CROWDED.ranks
 
 
 @pytest.mark.heavy

@@ -27,17 +27,20 @@ class Turn:
 
     def call(self, function: Callable[[], T]) -> T:
         """Calls a function during this thread's turn. Ctrl-C could interrupt a context manager that has the lock."""
+        has_lock = False
         try:
             while not self._lock.acquire(timeout=CHECK_S):
                 if _waits_for_this_threads_import(self._holder):
                     return function()
+            has_lock = True
             self._holder = threading.get_ident()
             return function()
         finally:
-            try:  # noqa: SIM105  # Ctrl-C could interrupt `suppress`
+            try:  # Always try, because Ctrl-C can arrive before `has_lock` is set.
                 self._lock.release()
             except RuntimeError:
-                pass  # This thread did not get the lock.
+                if has_lock:
+                    raise
 
 
 def _waits_for_this_threads_import(thread: int) -> bool:
