@@ -39,7 +39,8 @@ class _SharedCluster:
     """
 
     def __init__(self, local: LocalCluster, threads: ClusterOfThreads) -> None:
-        self._local, self._threads = local, threads
+        self._local = local
+        self._threads = threads
         self.used = False
         self._kept = 0
         self.owners: set[object] = set()
@@ -234,7 +235,8 @@ def pytest_fixture_setup(fixturedef: Any, request: pytest.FixtureRequest) -> Gen
 def _note_dynamic_dependency(name: str, request: pytest.FixtureRequest) -> None:
     """Records the fixture `name` as a user of the cluster if it asks for the cluster with `getfixturevalue`. pytest
     lists such a dependency only for the first test that uses the fixture."""
-    get, config = request.getfixturevalue, request.config
+    get = request.getfixturevalue
+    config = request.config
 
     def get_and_note(argname: str) -> Any:
         value = get(argname)

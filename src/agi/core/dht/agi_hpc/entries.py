@@ -35,7 +35,8 @@ class NewEntry(DHTEntry):
 
     def __post_init__(self) -> None:
         now = SystemClock().wall_ms() / 1000
-        self.created_at, self.updated_at = self.created_at or now, self.updated_at or now
+        self.created_at = self.created_at or now
+        self.updated_at = self.updated_at or now
 
 
 def copy_of(entry: DHTEntry) -> NewEntry:

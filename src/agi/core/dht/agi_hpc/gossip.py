@@ -172,7 +172,8 @@ class GossipProtocol:
         """
         if self._ping is not None:
             raise InvalidRequest("gossip is already running")
-        self._ping, self._relay = ping_fn, relay_fn
+        self._ping = ping_fn
+        self._relay = relay_fn
         self._core.stalled(self._clock.monotonic() - self._stopped)
         self._perform([])
 
@@ -213,7 +214,8 @@ class GossipProtocol:
     def _mark_alive(self, node_id: str, incarnation: int, answer: Callable[[int, int], Message]) -> None:
         """Marks a node as alive. Only a higher incarnation clears a suspicion, and pings carry none, so it is
         incremented here."""
-        state, known = self.nodes[node_id], self._core.view.get(node_id)
+        state = self.nodes[node_id]
+        known = self._core.view.get(node_id)
         state.last_heartbeat = self._clock.wall_ms() / 1000
         state.suspicions.clear()
         incarnation = max(incarnation, known.incarnation + (known.status is not MemberStatus.ALIVE))
@@ -242,7 +244,8 @@ class GossipProtocol:
         self._perform(self._core.advance(now))
 
     def _report(self, report: StatusChange) -> None:
-        state, status = self.nodes.get(report.node), _STATUS[report.status]
+        state = self.nodes.get(report.node)
+        status = _STATUS[report.status]
         if state is None:
             return
         state.status = status

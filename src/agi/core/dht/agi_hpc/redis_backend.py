@@ -56,7 +56,9 @@ class RedisBackend(StorageBackend):
             raise
 
     async def close(self) -> None:
-        client, self._client, self._closed = self._client, None, True
+        client = self._client
+        self._client = None
+        self._closed = True
         if client is not None:
             await client.aclose()
 
@@ -88,7 +90,8 @@ class RedisBackend(StorageBackend):
         return None if stored is None else _entry(key, stored)
 
     async def put(self, entry: DHTEntry) -> bool:
-        key, value = encode_key(entry.key), check_value(entry.value)
+        key = encode_key(entry.key)
+        value = check_value(entry.value)
         created_ms, updated_ms, expires_ms = complete(entry, self._clock.wall_ms())
         stored = msgspec.msgpack.encode((value, entry.version, entry.ttl_seconds, created_ms, updated_ms))
         async with self._call() as client:
@@ -112,7 +115,8 @@ class RedisBackend(StorageBackend):
         keys = sorted(await self._keys(prefix))
         async with self._call() as client:
             while keys and len(found) < limit:
-                page, keys = keys[: limit - len(found)], keys[limit - len(found) :]
+                page = keys[: limit - len(found)]
+                keys = keys[limit - len(found) :]
                 for key, stored in zip(page, await client.mget(page), strict=True):
                     if stored is not None:  # It may have expired meanwhile.
                         found.append(_entry(key[len(PREFIX) :].decode(), stored))

@@ -158,7 +158,8 @@ class StoredEntries(StorageBackend):
         return None if record is None else self._entry(raw, record)
 
     async def put(self, entry: DHTEntry) -> bool:
-        key, value = encode_key(entry.key), check_value(entry.value)
+        key = encode_key(entry.key)
+        value = check_value(entry.value)
         now_ms = self._clock.wall_ms()
         created_ms, updated_ms, expires_ms = complete(entry, now_ms)
         record = pack(key, value, entry.version, updated_ms, created_ms, expires_ms)
@@ -208,7 +209,8 @@ class StoredEntries(StorageBackend):
         """Decodes a record into an entry, or returns None if it has expired."""
         if not is_live(record, self._clock.wall_ms()):
             return None
-        updated_ms, expires_ms = int.from_bytes(record[8:16], "big"), expires_ms_of(record)
+        updated_ms = int.from_bytes(record[8:16], "big")
+        expires_ms = expires_ms_of(record)
         ttl_seconds = (expires_ms - updated_ms) / 1000 if expires_ms else 0
         times = created_ms_of(record) / 1000, updated_ms / 1000
         return NewEntry(key.decode(), record[HEADER:], hlc_of(record), ttl_seconds, *times)

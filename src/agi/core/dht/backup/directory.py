@@ -32,7 +32,8 @@ from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 from agi.core.dht.storage.files import file_checksum, is_system_file, sync_parents
 
-FORMAT, FORMAT_WITH_LINKS = 1, 2
+FORMAT = 1
+FORMAT_WITH_LINKS = 2
 """The formats differ only in that earlier versions refuse the second, instead of reporting damage."""
 FIRST_VERSIONS = {FORMAT: "0.8.0", FORMAT_WITH_LINKS: "0.11.0"}
 CLOCK_SKEW_S = 3600
@@ -113,7 +114,8 @@ class BackupDirectory:
 
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = expand_home(path).absolute()
-        self._files, self._manifests = self.path / "files", self.path / "snapshots"
+        self._files = self.path / "files"
+        self._manifests = self.path / "snapshots"
         self._lock = -1
         self._created: list[Path] = []
 
@@ -160,8 +162,10 @@ class BackupDirectory:
 
     def close(self) -> None:
         """Unlocks the directory, and removes it if `open` created it and it is still empty."""
-        lock, self._lock = self._lock, -1
-        created, self._created = self._created, []
+        lock = self._lock
+        self._lock = -1
+        created = self._created
+        self._created = []
         _locked.discard(self)
         try:
             with contextlib.suppress(OSError):  # The directory has files, which the next backup reuses.
@@ -223,7 +227,8 @@ class BackupDirectory:
 
     def survey(self) -> tuple[list[BackupManifest], dict[str, str]]:
         """Returns the intact manifests, oldest first, and what is wrong with each of the others, by name."""
-        manifests, damaged = [], {}
+        manifests = []
+        damaged = {}
         for name in self.names():
             try:
                 manifests.append(self.manifest(name))

@@ -33,7 +33,8 @@ BATCHES = ("batch_put", "batch_get")
 CAS = "cas"
 NAMES = (*WORKLOADS, *BATCHES, CAS)
 CALLERS_MAX = 4096
-SECONDS_MIN, SECONDS_MAX = 0.01, 86_400
+SECONDS_MIN = 0.01
+SECONDS_MAX = 86_400
 PRELOAD_BATCH_BYTES = 1 << 20
 
 
@@ -113,12 +114,14 @@ async def measure(client: DHTClient, load: Load, workload: str, callers: int, se
     make = _caller(client, load, workload)
     latencies: list[float] = []
     errors: Counter[str] = Counter()
-    before, cpu_before = await client.stats(), time.process_time()
+    before = await client.stats()
+    cpu_before = time.process_time()
     start = time.perf_counter()
     until = start + seconds
     counts = await asyncio.gather(*(make(load.seed + i, until, latencies, errors) for i in range(callers)))
     elapsed = time.perf_counter() - start
-    cpu_after, after = time.process_time(), await client.stats()
+    cpu_after = time.process_time()
+    after = await client.stats()
     operations = sum(counts)
     latencies.sort()
     each = max(1, operations)
@@ -141,12 +144,16 @@ Caller = Callable[[int, float, list[float], Counter[str]], Awaitable[int]]
 
 
 def _single_calls(client: DHTClient, load: Load, value: bytes, reads: float) -> Caller:
-    clock, put, get = time.perf_counter, client.put, client.get
+    clock = time.perf_counter
+    put = client.put
+    get = client.get
     keys = [load.key(i) for i in range(load.keys)]
 
     async def single(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
         rng = random.Random(seed)
-        draw, randrange, add = rng.random, rng.randrange, latencies.append
+        draw = rng.random
+        randrange = rng.randrange
+        add = latencies.append
         count = 0
         while (start := clock()) < until:
             key = keys[randrange(load.keys)]
@@ -166,7 +173,8 @@ def _single_calls(client: DHTClient, load: Load, value: bytes, reads: float) -> 
 
 
 def _batch_calls(client: DHTClient, load: Load, value: bytes, workload: str) -> Caller:
-    clock, keys = time.perf_counter, [load.key(i) for i in range(load.keys)]
+    clock = time.perf_counter
+    keys = [load.key(i) for i in range(load.keys)]
 
     async def batches(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
         rng = random.Random(seed)
@@ -191,10 +199,12 @@ def _batch_calls(client: DHTClient, load: Load, value: bytes, workload: str) -> 
 
 
 def _conditional_calls(client: DHTClient, load: Load, value: bytes) -> Caller:
-    clock, put = time.perf_counter, client.put
+    clock = time.perf_counter
+    put = client.put
 
     async def conditional(seed: int, until: float, latencies: list[float], errors: Counter[str]) -> int:
-        key, count = load.cas_key(seed), 0
+        key = load.cas_key(seed)
+        count = 0
         version = await put(key, value, consistency=Consistency.LINEARIZABLE)
         while (start := clock()) < until:
             try:

@@ -12,7 +12,8 @@ import tty
 from types import FrameType
 from typing import Any, Self
 
-_ENTER, _LEAVE = b"\x1b[?1049h\x1b[?25l", b"\x1b[?25h\x1b[?1049l"
+_ENTER = b"\x1b[?1049h\x1b[?25l"
+_LEAVE = b"\x1b[?25h\x1b[?1049l"
 """Escape sequences that enter the alternate screen and hide the cursor, and that reverse both."""
 _EXIT_SIGNALS = (signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT)
 

@@ -129,7 +129,8 @@ def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callab
     anything.
     """
     group.interrupted = False
-    note_at, end_at = time.monotonic() + STILL_RUNNING_NOTICE_S, time.monotonic() + max(LINGER_S, grace_s)
+    note_at = time.monotonic() + STILL_RUNNING_NOTICE_S
+    end_at = time.monotonic() + max(LINGER_S, grace_s)
     ended = False
     while group.is_running():
         if not allowed():
@@ -336,7 +337,8 @@ class _Terminal:
     def close(self) -> None:
         """Takes the terminal back from the command for good, and records whether a key such as Ctrl-C has signalled the
         command's group."""
-        observer, self._observer = self._observer, None
+        observer = self._observer
+        self._observer = None
         if observer is not None:
             observer.send_signal(signal.SIGCONT)
             try:

@@ -25,9 +25,11 @@ WAKE_S = 1.0
 """If it stalls past a deadline, the deadline is extended by the length of the stall, up to this limit."""
 FALLBACK_AFTER_S = 0.1
 """If no replica answers a blocking thread within this time, the event loop takes over, because it can fail over."""
-READ_LATE_MIN_S, READ_LATE_MAX_S = 0.01, 0.25
+READ_LATE_MIN_S = 0.01
+READ_LATE_MAX_S = 0.25
 """A direct read goes to a coordinator after the 99th percentile within these bounds, or after half of its timeout."""
-SILENT_S, SILENT_WRITES = 0.25, 4
+SILENT_S = 0.25
+SILENT_WRITES = 4
 """A node is gone after SILENT_S at the earliest, or SILENT_WRITES times the latency of a write or of the witness."""
 NOTICE_LASTS_S = 0.15
 """For how long a coordinator's notice shows that a request is waiting there, and not for a transfer."""
@@ -35,7 +37,8 @@ OVERTAKEN_S = 2 * SILENT_S
 """How long a large reply may take from a node that is sending others and is not busy."""
 LOCK_PING_S = 2 * SILENT_S
 """How often a lock's waiter pings the coordinator."""
-BUSY_S_MAX, ANSWER_S_MAX = 4.0, 10.0
+BUSY_S_MAX = 4.0
+ANSWER_S_MAX = 10.0
 """The longest that a witness's answer is trusted, and that it is awaited."""
 STALLS_S_MAX = 2.0
 """How long the client's own stalls can postpone a witness's verdict."""

@@ -96,7 +96,8 @@ class TracedFutures(list["asyncio.Future[Any]"]):
         call = self._tracing.begin(self._operation)
         future.add_done_callback(partial(_done, call))
         if self._first is None:
-            self._first, self.header = call, call.header
+            self._first = call
+            self.header = call.header
         else:
             call.joins(self._first)
 

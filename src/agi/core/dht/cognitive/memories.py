@@ -77,7 +77,8 @@ class MemoryIndex:
         key = _key(made.memory_type, made.key)
         values = dict.fromkeys(entries(made), b"")
         values[key] = check_value(made.SerializeToString(deterministic=True))
-        prefix, new = _prefix(made.memory_type), None
+        prefix = _prefix(made.memory_type)
+        new = None
         if vector is not None:
             try:
                 definition = (await self._collection(prefix)).definition
@@ -224,7 +225,8 @@ class MemoryIndex:
     async def delete(self, memory_type: str, key: str) -> bool:
         """Deletes a memory's reference from the index, but not the memory that it points to. Returns whether the
         reference existed."""
-        name, existed = _key(memory_type, key), False
+        name = _key(memory_type, key)
+        existed = False
 
         async def gone(tx: Transaction) -> None:
             nonlocal existed

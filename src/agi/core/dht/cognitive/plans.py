@@ -50,8 +50,10 @@ Request: TypeAlias = str | Mapping[str, Any] | Sequence[Any]
 DAY_S = 86_400.0
 LEASE_S = 15.0
 WAIT_S = 600.0
-LEASE_MIN_S, LEASE_MAX_S = 1.0, 3600.0
-POLL_FIRST_S, POLL_MAX_S = 0.02, 0.5
+LEASE_MIN_S = 1.0
+LEASE_MAX_S = 3600.0
+POLL_FIRST_S = 0.02
+POLL_MAX_S = 0.5
 """The initial and maximum interval for polling whether another process has finished computing a plan, if watches are
 unavailable."""
 FALLBACK_POLL_S = 2.0
@@ -211,7 +213,8 @@ class PlanCache(Generic[V]):
 
         async def with_request(tx: Transaction) -> None:
             assert name is not None
-            stored, ttl_ms = same(await tx.get(_key(plan_id))), ttl_to_ms(self._ttl)
+            stored = same(await tx.get(_key(plan_id)))
+            ttl_ms = ttl_to_ms(self._ttl)
             longer_ms = ttl_ms and min(ttl_ms + CHECKSUM_EXTRA_TTL_MS, TTL_MS_MAX)
             tx.put(_key(plan_id), stored, self._ttl)
             tx.put(_checksum_key(name), _checksum(stored) + plan_id.encode(), longer_ms / 1000)
@@ -226,8 +229,10 @@ class PlanCache(Generic[V]):
 
     async def _lookup(self, name: str) -> V | None:
         found = await self._client.get_many([_request_key(name), _checksum_key(name)])
-        plan_id, guard = found[_request_key(name)], found[_checksum_key(name)] or b""
-        checksum, guarded_id = guard[:CHECKSUM_BYTES], guard[CHECKSUM_BYTES:]
+        plan_id = found[_request_key(name)]
+        guard = found[_checksum_key(name)] or b""
+        checksum = guard[:CHECKSUM_BYTES]
+        guarded_id = guard[CHECKSUM_BYTES:]
         if guard and plan_id not in (None, guarded_id):  # The two reads are not atomic, so the id may be the older one.
             plan_id = await self._client.get(_request_key(name))
         data = None if plan_id is None else await self._client.get(_key(plan_id.decode()))
@@ -240,7 +245,8 @@ class PlanCache(Generic[V]):
     ) -> V | None:
         """Waits until a request's plan exists, and returns it. If this process first wins the right to compute the
         plan, appends that `PlanClaim` to `turns` and returns None."""
-        backoff, clock = Backoff(POLL_FIRST_S, POLL_MAX_S), asyncio.get_running_loop().time
+        backoff = Backoff(POLL_FIRST_S, POLL_MAX_S)
+        clock = asyncio.get_running_loop().time
         mine = secrets.token_bytes(16)
         making: PlanClaim[V] | None = None
         try:
@@ -298,7 +304,8 @@ class PlanClaim(Generic[V]):
     async def _renew(self, timeout: float) -> bool:
         """Renews the lease on this caller's right to compute the plan. Returns False if the lease has already expired,
         in which case another process may compute the plan too."""
-        client, key = self._plans._client, _claim(self._name)
+        client = self._plans._client
+        key = _claim(self._name)
         try:
             self._version = await client.put(
                 key, self._mine, if_version=self._version, ttl_seconds=self._lease, timeout=timeout

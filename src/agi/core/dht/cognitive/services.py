@@ -19,7 +19,8 @@ from agi.core.dht.runtime.tasks import as_async, cancel_all
 from agi.core.dht.types import real_number
 
 LEASE_S = 15.0
-LEASE_MIN_S, LEASE_MAX_S = 0.5, 3600.0
+LEASE_MIN_S = 0.5
+LEASE_MAX_S = 3600.0
 
 _INFO = Proto(ServiceInfo)
 _PREFIX = "service:"

@@ -44,10 +44,12 @@ from agi.core.dht.runtime.retry import TIMEOUT_S, retry_until_known
 from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import check_value, whole_number
 
-NEWEST, NEWEST_BYTES = 20, 64 * 1024
+NEWEST = 20
+NEWEST_BYTES = 64 * 1024
 """A session's main record keeps this many of the newest turns, so reading them costs one `get`. Every append rewrites
 the record, so it keeps fewer if they take more than this many bytes, but always the last one."""
-SPARE_TURNS, SPARE_BYTES = 40, 64 * 1024
+SPARE_TURNS = 40
+SPARE_BYTES = 64 * 1024
 """Older turns move from a session's main record to a separate chunk once there are this many of them, or they take this
 many bytes."""
 BUSY = 4
@@ -68,7 +70,8 @@ READ_CHUNKS = 32
 KNOWN_TURNS_ALL = 500_000
 """How many id hashes of older turns a process caches, across all sessions."""
 
-_TURNS, _IDS = Proto(Turns), Proto(TurnIds)
+_TURNS = Proto(Turns)
+_IDS = Proto(TurnIds)
 
 
 class Sessions:
@@ -206,7 +209,8 @@ class Sessions:
                 except _NothingNew:
                     return None
                 except _StaleCache:
-                    current, verified = await self._head(session_id), True
+                    current = await self._head(session_id)
+                    verified = True
                     if current is None or (older is not None and older.contradicts(current)):
                         older = None
                         self._older.pop(session_id, None)
@@ -273,7 +277,8 @@ class Sessions:
         """
         key = _key(session_id)
         last: Session | None = None
-        runs, atomic = 0, True
+        runs = 0
+        atomic = True
 
         async def gone(tx: Transaction) -> None:
             nonlocal last, runs, atomic
@@ -309,7 +314,8 @@ class Sessions:
     async def _load_older(self, behind: NeedsOlderTurns, older: SpilledTurns | None) -> SpilledTurns:
         """Loads what an append needs to detect duplicate turn ids: the id hashes of the session's older turns, or the
         chunk that holds a turn whose hash matches."""
-        session, place = behind.session, behind.place
+        session = behind.session
+        place = behind.place
         if older is None or older.incarnation != session.incarnation:
             older = await self._load_index(session)
         start = max(older.end, moved(session) - KNOWN_TURNS)
@@ -334,7 +340,8 @@ class Sessions:
         """Loads the session's stored index of older turn ids. Sessions written by earlier versions have none."""
         latest: Session | None = session
         while latest is not None and latest.incarnation == session.incarnation and latest.indexed:
-            number, [name] = latest.indexed, indexes(latest)
+            number = latest.indexed
+            [name] = indexes(latest)
             value = await self._client.get(name)
             if value is not None:
                 return SpilledTurns(session.incarnation, sum(latest.parts[:number]), _IDS.decode(value).hashes)
@@ -371,7 +378,8 @@ class Sessions:
     async def _move(self, session: Session) -> None:
         """Moves older turns out of the session's main record into a separate chunk, to keep the record small. `session`
         must be a version that was actually stored."""
-        first, count = moved(session), _count_movable_turns(session)
+        first = moved(session)
+        count = _count_movable_turns(session)
         spare = session.recent[:count]
         name = chunk_key(session, first, first + count)
         items = {name: Turns(turns=spare).SerializeToString()}
@@ -382,11 +390,14 @@ class Sessions:
             older.add(hashes_of(spare[older.end - first :]), first + count)
             self._remember(session.session_id, older)
             items[index(name)] = TurnIds(hashes=older.until(first + count)).SerializeToString()
-        needed, until, replaced = False, boottime() + REFERENCE_WITHIN_S, list[str]()
+        needed = False
+        until = boottime() + REFERENCE_WITHIN_S
+        replaced = list[str]()
 
         def shortened(value: bytes | None) -> bytes:
             nonlocal needed, replaced
-            needed, replaced = False, []
+            needed = False
+            replaced = []
             head = opened(value, session.session_id)
             if head.incarnation != session.incarnation or moved(head) != first:
                 needed = name in named(head)
@@ -398,7 +409,8 @@ class Sessions:
             del head.recent[:count]
             head.parts.append(count)
             if len(items) > 1:
-                head.indexed, replaced = len(head.parts), before
+                head.indexed = len(head.parts)
+                replaced = before
             return head.SerializeToString()
 
         self._moving.add(session.session_id)

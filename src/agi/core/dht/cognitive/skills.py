@@ -31,7 +31,9 @@ VERSIONS_MAX = 1000
 FRESH_S = 10.0
 
 _log = logging.getLogger("agi.core.dht.cognitive")
-_SKILL, _STATS, _VERSIONS = Proto(SkillDefinition), Proto(SkillStats), Proto(SkillVersions)
+_SKILL = Proto(SkillDefinition)
+_STATS = Proto(SkillStats)
+_VERSIONS = Proto(SkillVersions)
 
 
 class SkillRegistry:
@@ -197,20 +199,23 @@ class SkillRegistry:
             if data is not None:
                 name = key.removeprefix(_PREFIX)
                 skills[name] = _checked(name, data)
-        self._skills, self._changes = skills, changes
+        self._skills = skills
+        self._changes = changes
         self._current = {skill_id: name for skill_id, name in current.items() if name in skills}
         if outdated:
             self._renewed_at = began
 
     async def _versions(self, *, outdated: bool) -> tuple[int, Mapping[str, bytes]]:
         """Returns the live copy's change count and all skills' version lists. Scans if watches are unavailable."""
-        followed, self._followed = self._followed, None
+        followed = self._followed
+        self._followed = None
         try:
             if followed is None:
                 followed = await self._client.copy(_VERSIONS_PREFIX).__aenter__()
             elif outdated:
                 await followed.catch_up(TRY_S)
-            changes, versions = followed.changes, dict(followed)
+            changes = followed.changes
+            versions = dict(followed)
         except ClientClosed:
             raise
         except DHTError as error:
@@ -220,7 +225,9 @@ class SkillRegistry:
         return changes, versions
 
 
-_PREFIX, _VERSIONS_PREFIX, _STATS_PREFIX = "skill:", "skill-versions:", "skill-stats:"
+_PREFIX = "skill:"
+_VERSIONS_PREFIX = "skill-versions:"
+_STATS_PREFIX = "skill-stats:"
 
 
 def hash_of(skill: SkillDefinition) -> str:
@@ -244,7 +251,8 @@ def _hashes(value: bytes | None) -> list[str]:
 
 def _score(skill: SkillDefinition, words: list[str]) -> int:
     """Returns the keyword score. A match in the name counts double."""
-    name, rest = skill.name.casefold(), f"{skill.description} {skill.category}".casefold()
+    name = skill.name.casefold()
+    rest = f"{skill.description} {skill.category}".casefold()
     return sum(2 if word in name else word in rest for word in words)
 
 

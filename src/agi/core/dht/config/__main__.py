@@ -91,7 +91,8 @@ def _link(setting: str) -> str:
 
 def _default_with_unit(setting: str) -> str:
     group, _, name = setting.partition(".")
-    default, unit = _default(group, name), KNOBS[f"{ROOT}.{setting}"].unit
+    default = _default(group, name)
+    unit = KNOBS[f"{ROOT}.{setting}"].unit
     return f"`{default}` ({unit})" if unit else f"`{default}`"
 
 

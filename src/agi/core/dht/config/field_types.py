@@ -13,7 +13,8 @@ from agi.core.dht.types import Consistency, format_address, parse_address
 T = TypeVar("T")
 AUTO = "auto"
 PORT_MAX = 65535
-PREFIXES_MAX, PREFIX_BYTES_MAX = 32, 64
+PREFIXES_MAX = 32
+PREFIX_BYTES_MAX = 64
 
 
 class UnmetRequirement(ValueError):

@@ -63,7 +63,8 @@ def load_config(
 
         given = list(settings_in(path))
     for key, text, source in (*given, *_from_environ(environ), *_from_overrides(overrides, options)):
-        values[key], sources[key] = parse_setting(key, text, source), source
+        values[key] = parse_setting(key, text, source)
+        sources[key] = source
     groups = {
         name: group(**{key.rpartition(".")[2]: value for key, value in values.items() if key.split(".")[1] == name})
         for name, group in GROUPS.items()

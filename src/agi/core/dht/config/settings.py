@@ -205,7 +205,8 @@ class Config:
 
     def pace(self) -> Pace:
         """The failure detector's settings, with `auto` values taken from the preset."""
-        health, preset = self.health, PRESETS[self.health.preset]
+        health = self.health
+        preset = PRESETS[self.health.preset]
 
         def value(name: str) -> int:
             given: int | None = getattr(health, name)
@@ -266,7 +267,8 @@ class Config:
                 derived["dht.node.id"] = self.node_id(), "advertise"
         rows = []
         for key, row in KNOBS.items():
-            value, source = as_text(self.value(key)), self.sources.get(key, DEFAULT_SOURCE)
+            value = as_text(self.value(key))
+            source = self.sources.get(key, DEFAULT_SOURCE)
             if source == DEFAULT_SOURCE and key in derived:
                 value, how = derived[key]
                 source = f"{DEFAULT_SOURCE} ({how})"

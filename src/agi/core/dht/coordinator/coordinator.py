@@ -66,20 +66,25 @@ class Coordinator:
         self._covering = RingCoverage(node, topology, ring, on_stale)
         self._scanner = Scanner(self._covering, self.proposer)
         self._searcher = Searcher(self._covering, self._reads)
-        self.get, self.write, self.update = self._reads.start, self._writes.start, self.updates.start
-        self.scan, self.search = self._scanner.scan, self._searcher.search
+        self.get = self._reads.start
+        self.write = self._writes.start
+        self.update = self.updates.start
+        self.scan = self._scanner.scan
+        self.search = self._searcher.search
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
         self.wake = self._requests.wake
         # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
-        self.admit, self.release = self._requests.admit, self._requests.release
+        self.admit = self._requests.admit
+        self.release = self._requests.release
 
     def set_write_throttles(
         self, conditional: Callable[[list[Op], float], float], plain: Callable[[list[bytes], float], float]
     ) -> None:
         """Installs the write throttles. Each takes a write and the longest allowed delay, and returns the reply's
         delay."""
-        self.updates.delay_s, self._requests.delay_s = conditional, plain
+        self.updates.delay_s = conditional
+        self._requests.delay_s = plain
 
     def advance(self, now: float) -> None:
         """Fails requests whose deadline has passed, and retries postponed ones."""

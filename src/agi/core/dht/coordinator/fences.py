@@ -55,10 +55,13 @@ class TokenChecks:
         again: Callable[[bytes, list[PendingOp]], None],
         fail: Callable[[PendingOp, DHTError], None],
     ) -> None:
-        self._clock, self._ledger = node.clock, node.ledger
+        self._clock = node.clock
+        self._ledger = node.ledger
         self._metrics = node.metrics
         self._refusal = refusal_if_superseded if node.config.reclaim.trust_unknown_locks else fence_refusal
-        self._run, self._again, self._fail = run, again, fail
+        self._run = run
+        self._again = again
+        self._fail = fail
         self._verdicts: OrderedDict[tuple[bytes, int], _Verdict] = OrderedDict()
         self._waiting: dict[tuple[bytes, int], list[PendingOp]] = {}
         self._now_ms = 0

@@ -57,7 +57,8 @@ class _Share(NamedTuple):
 
 def _divide(view: RingView, sets: Sequence[ReplicaSet], able: Sequence[str]) -> list[_Share] | None:
     """Gives each replica set to the first of its nodes in `able`. Returns None if a set has none."""
-    ranks, shares = {name: rank for rank, name in enumerate(able)}, dict[str, list[ReplicaSet]]()
+    ranks = {name: rank for rank, name in enumerate(able)}
+    shares = dict[str, list[ReplicaSet]]()
     irreplaceable: set[str] = set()
     for replicas in sets:
         if not (choices := [name for name in replicas if name in ranks]):

@@ -52,7 +52,8 @@ class _LockWaiter:
     def end_request(self, *, dismissed: bool) -> None:
         """Answers the current wait request, if any, with no lock version, as on a timeout. `dismissed` tells the client
         that the waiter itself ended the request, by leaving the queue or by sending a newer one."""
-        reply, self.reply = self.reply, None
+        reply = self.reply
+        self.reply = None
         if reply is not None:
             deliver(reply, LockWaitReply(self.id, dismissed=dismissed))
 
@@ -135,7 +136,8 @@ class LockWaitQueues:
         line = self._lines.get(op.key)
         if line is None or op.kind != PUT or op.retry or op.condition not in (IF_ABSENT, IF_VERSION):
             return None
-        lock, state = lock_record_or_none(op.value), self._state(op.key)
+        lock = lock_record_or_none(op.value)
+        state = self._state(op.key)
         if lock is None or not lock.holder or lock.token or lock.holder == holder_of(state.value):
             return None  # It is a release, a renewal, or another attempt of the holder.
         if state.value is not None and op.version < state.version:
@@ -204,14 +206,16 @@ class LockWaitQueues:
             report()
 
     def _join(self, request: LockWait, reply: ReplyTo) -> None:
-        key, waiter = request.key, request.waiter
+        key = request.key
+        waiter = request.waiter
         line = self._lines.setdefault(key, _LockQueue())
         place = line.places.get(waiter)
         if place is None:
             place = line.places[waiter] = _LockWaiter()
             self._places += 1
         place.end_request(dismissed=True)
-        place.id, place.reply = request.id, reply
+        place.id = request.id
+        place.reply = reply
         place.serial = self._timer(key, waiter, min(request.timeout_ms, WAIT_MS_MAX) / 1000)
         if request.version <= (state := self._state(key)).version > 0:
             self._update(key, line, state)
@@ -231,7 +235,10 @@ class LockWaitQueues:
         if state.version == line.version:
             return
         holder = holder_of(state.value)
-        line.version, line.free, line.offered, line.serial = state.version, not holder, False, 0
+        line.version = state.version
+        line.free = not holder
+        line.offered = False
+        line.serial = 0
         for place in line.places.values():
             if not place.admitted:  # Waiters are admitted from the front.
                 break
@@ -243,7 +250,8 @@ class LockWaitQueues:
 
     def _admit_next(self, key: bytes, line: _LockQueue) -> None:
         """Admits the first waiter that is not admitted yet and is reachable, and wakes it if it has an open request."""
-        line.offered, line.serial = True, 0
+        line.offered = True
+        line.serial = 0
         for waiter, place in list(line.places.items()):
             if not place.admitted and (
                 place.reply is None or self._answer(key, waiter, place, line.version, free=line.free)
@@ -253,7 +261,8 @@ class LockWaitQueues:
 
     def _answer(self, key: bytes, waiter: str, place: _LockWaiter, version: int, *, free: bool) -> bool:
         """Replies to a waiter and keeps its position for PLACE_S. Returns whether the reply could be sent."""
-        reply, place.reply = place.reply, None
+        reply = place.reply
+        place.reply = None
         assert reply is not None
         if not deliver(reply, LockWaitReply(place.id, version, None, free)):
             self._leave(key, waiter)

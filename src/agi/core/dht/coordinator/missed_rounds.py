@@ -38,11 +38,13 @@ class MissedRounds:
 
     def add(self, replica: str, overdue: int | None = None) -> None:
         """Records a missed write. `overdue` is the id of its request if the replica may still answer."""
-        now, gap = self._clock.monotonic(), self._gaps.get(replica)
+        now = self._clock.monotonic()
+        gap = self._gaps.get(replica)
         if gap is None or gap.last < self.repaired_at(replica):
             self._gaps[replica] = _MissedPeriod(self._clock.wall_ms(), now, now, overdue)
         else:
-            gap.last, gap.overdue_request = now, None if gap.overdue_request is None else overdue
+            gap.last = now
+            gap.overdue_request = None if gap.overdue_request is None else overdue
 
     def note_late_reply(self, replica: str, request: int) -> None:
         """Records an acknowledgement that came after its deadline. A replica handles its requests in order."""

@@ -151,7 +151,8 @@ class _CommitFrame:
             self._failed(replica, error)
             return
         self._stop_waiting(replica)
-        refused, first = dict(refusals or ()), 0
+        refused = dict(refusals or ())
+        first = 0
         for commit in self.commits:
             if (higher := refused.get(first)) is not None:  # A replica refuses all of a commit's records or none.
                 self.proposer.note_preempted(higher)
@@ -235,7 +236,8 @@ class OneRoundCommits:
     def _flush(self) -> None:
         """Starts the new commits, and sends those that are ready. Nothing may write to the store in between, because a
         commit at a sole replica skips Prepare, so no promise protects what it has read."""
-        queued, self._queued = self._queued, []
+        queued = self._queued
+        self._queued = []
         by_replicas: dict[tuple[str, ...], list[_Commit]] = {}
         self._unsent_bytes = 0
         for commit in queued:
@@ -260,7 +262,8 @@ class OneRoundCommits:
     def _start(self, commit: _Commit) -> OpResult | None:
         """Reserves the keys, and finds or requests each one's `_BaseState`. Returns a result if the commit ends
         here."""
-        proposer, (versions, writes) = self._proposer, commit.transaction
+        proposer = self._proposer
+        (versions, writes) = commit.transaction
         commit.replicas = self._shared_replicas([*versions])
         is_sole = len(commit.replicas) == 1
         if not commit.replicas or not (is_sole or self._may_link(commit)):
@@ -293,7 +296,9 @@ class OneRoundCommits:
 
     def _may_link(self, commit: _Commit) -> bool:
         """Whether a transaction on keys with several replicas may write linked records now."""
-        op, keys, peers = commit.pending.op, commit.transaction.versions, self._requests.peers
+        op = commit.pending.op
+        keys = commit.transaction.versions
+        peers = self._requests.peers
         if not all(
             peer.reads_linked_records for peer in peers.all.values()
         ):  # Any member may coordinate the keys (X25).
@@ -311,10 +316,14 @@ class OneRoundCommits:
     def _read_own_store(self, commit: _Commit) -> None:
         """Reads the bases from this node's store, when it is the sole replica. The new ballots exceed its promises, so
         they preempt any round in progress."""
-        replica, clock, (versions, writes) = self._node.replica, self._node.clock, commit.transaction
-        wall_ms, now = clock.wall_ms(), clock.monotonic()
+        replica = self._node.replica
+        clock = self._node.clock
+        (versions, writes) = commit.transaction
+        wall_ms = clock.wall_ms()
+        now = clock.monotonic()
         for key in versions:
-            record, ballot = replica.newest(key), b""
+            record = replica.newest(key)
+            ballot = b""
             if key in writes:
                 promise = max(replica.watermarks.promise, replica.promises.get(key, b""))
                 ballot = self._proposer.ballots.ballot_for_overwrite(key, record, promise, wall_ms, now)
@@ -364,8 +373,10 @@ class OneRoundCommits:
         """Checks the read set, and makes the records. Returns a result if the commit ends here."""
         if commit.pending.answered or self._node.clock.monotonic() > commit.pending.deadline:  # Its caller has gone.
             return DECLINED
-        clock, states = self._node.clock, {key: base.state for key, base in commit.bases.items()}
-        now_ms, uncertainty_ms = clock.wall_ms(), clock.uncertainty_ms()
+        clock = self._node.clock
+        states = {key: base.state for key, base in commit.bases.items()}
+        now_ms = clock.wall_ms()
+        uncertainty_ms = clock.uncertainty_ms()
         result, written = decide(
             commit.transaction, states, now_ms, uncertainty_ms, self._floor_of, partial(self._tick, now_ms)
         )
@@ -382,7 +393,8 @@ class OneRoundCommits:
             fits = self._node.store.make_atomic(records)
         if not records or not fits:
             return DECLINED
-        commit.states, commit.records = proposed, records
+        commit.states = proposed
+        commit.records = records
         commit.pending.first_sent_version = written[commit.pending.op.key].version  # It may take effect now (D3).
         for register in commit.registers:
             register.round = None
@@ -393,7 +405,8 @@ class OneRoundCommits:
         """Returns a linked state for every key, including those that were only read (X19), or none if a key cannot be
         linked."""
         commit.name = self._node.rng.randbytes(NAME_BYTES)
-        keys, states = [*commit.transaction.versions], {}
+        keys = [*commit.transaction.versions]
+        states = {}
         for index, key in enumerate(keys):
             before = commit.bases[key].state
             if before.intent is not None or len(before.commit_records) >= COMMIT_RECORDS_MAX:
@@ -419,7 +432,8 @@ class OneRoundCommits:
 
     def _ask(self, commits: list[_Commit]) -> None:
         """Sends one Accept with the records of these commits to their replicas."""
-        requests, frame = self._requests, _CommitFrame(self._proposer, commits)
+        requests = self._requests
+        frame = _CommitFrame(self._proposer, commits)
         frame.id = requests.enter(frame, phase_deadline(self._node.clock.monotonic(), frame.deadline))
         keys = [key for commit in commits for key in commit.records]
         records = [record for commit in commits for record in commit.records.values()]
@@ -429,7 +443,8 @@ class OneRoundCommits:
         origins = [commit.origin_of(key, now_ms) for commit in commits for key in commit.records]
         self._node.acceptor.lineage.note(keys, records, origins)
         if peers := [name for name in frame.waiting if name != requests.me]:
-            admitted, first = range(0), commits[0].pending.op
+            admitted = range(0)
+            first = commits[0].pending.op
             trace = first.trace or first.name.hex()
             message = RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups)
             if any(origins):

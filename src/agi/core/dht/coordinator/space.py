@@ -75,7 +75,8 @@ class SpaceChecks:
 
     def check(self, key: bytes, demand: SpaceDemand, decided: SpaceCallback) -> None:
         """Calls `decided` with the error that refuses a write of this key, or with None."""
-        me, replicas = self._requests.me, self._requests.replicas(key)
+        me = self._requests.me
+        replicas = self._requests.replicas(key)
         check = _Check(demand, replicas, {}, decided)
         if me in replicas and (reason := self._node.replica.refusal(demand)):
             check.refusals[me] = reason
@@ -87,7 +88,8 @@ class SpaceChecks:
         self._queued.append(check)
 
     async def _ask_peers(self) -> None:
-        checks, self._queued = self._queued, []
+        checks = self._queued
+        self._queued = []
         peers = sorted({name for check in checks for name in check.replicas} - {self._requests.me})
         await all_of(self._ask(name, [check for check in checks if name in check.replicas]) for name in peers)
         for check in checks:

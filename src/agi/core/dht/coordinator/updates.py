@@ -131,7 +131,10 @@ class Updates:
             self._finish(batch)
 
     def _finish(self, batch: _InFlightBatch) -> None:
-        requests, request, results, now = self.requests, batch.request, batch.results, self._clock.monotonic()
+        requests = self.requests
+        request = batch.request
+        results = batch.results
+        now = self._clock.monotonic()
         requests.release(now, batch.cost, len(results))
         requests.metrics.operations["update"] += len(results)
         requests.metrics.latencies["update"].observe(now - batch.started, len(results))

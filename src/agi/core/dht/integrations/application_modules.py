@@ -68,7 +68,8 @@ def is_application_file(file: str) -> bool:
 def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str, object]]]:
     """Yields the application's modules among `names`, and those that they import. Each is a tuple of its name, the hash
     of its file, and the globals whose current values differ from the file."""
-    left, seen = [*names], set()
+    left = [*names]
+    seen = set()
     while left:
         if (name := left.pop(0)) in seen:
             continue

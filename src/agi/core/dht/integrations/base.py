@@ -51,7 +51,8 @@ T = TypeVar("T")
 
 CONNECT_S = 10.0
 """The timeout of the first connection attempt."""
-RECONNECT_S, RECONNECT_TIMEOUT_S = 10.0, 1.0
+RECONNECT_S = 10.0
+RECONNECT_TIMEOUT_S = 1.0
 """After a failed connection attempt, a worker process waits RECONNECT_S, then retries with a timeout of
 RECONNECT_TIMEOUT_S. An unreachable cache therefore costs at most a tenth of the worker's time."""
 
@@ -73,7 +74,8 @@ class SharedClient:
         store: str = "",
     ) -> None:
         self.supplied = client is not None
-        self.place, self.store = (addresses, identity), store
+        self.place = (addresses, identity)
+        self.store = store
         self.id = secrets.token_hex(8)
         self._client = client
         self._closed = ""
@@ -129,10 +131,12 @@ class SharedClient:
         from another working directory."""
         session = core_of(unwrap(client)).session
         assert session is not None
-        (addresses, identity), first = self.place, session.cluster.given[0]
+        (addresses, identity) = self.place
+        first = session.cluster.given[0]
         certificate = identity
         if directory_of(first) is not None:
-            addresses, self.store = first, store_identity(first)
+            addresses = first
+            self.store = store_identity(first)
         elif not identity:
             certificate = os.environ.get(IDENTITY_VARIABLE)
         if certificate and not (path := Path(certificate).expanduser()).is_absolute():
@@ -146,18 +150,21 @@ class SharedClient:
     def open(self) -> None:
         """Allows reconnecting after `close`, unless the application supplied the client."""
         self._closed = "" if not self.supplied else self._closed
-        self._failed, self.store = None, self.store if self.connected else ""
+        self._failed = None
+        self.store = self.store if self.connected else ""
 
     def close(self) -> None:
         with greenlets.once_free(self._lock):
-            client, self._client = self._client, None
+            client = self._client
+            self._client = None
             self._closed = self._closed or "the client is closed"
         if isinstance(client, SyncDHTClient):
             client.close()
 
     def forked(self) -> None:
         """Discards the client in a forked process, unless the application supplied one that reconnects there."""
-        self._lock, self._failed = threading.Lock(), None
+        self._lock = threading.Lock()
+        self._failed = None
         if not self.supplied:
             self._client = None
         elif not isinstance(self._client, SyncDHTClient):
@@ -299,7 +306,8 @@ class Integration:
         """Runs `call` on the journal (an append-only log, integrations/journal.py) with this name, and returns its
         result."""
         keys = OwnKeys(lambda: self._dht, None, self.patience_s)
-        key, ttl_seconds = await self._keys.start() + name, ttl_seconds or self._keys.ttl_seconds
+        key = await self._keys.start() + name
+        ttl_seconds = ttl_seconds or self._keys.ttl_seconds
         return await call(Journal(keys, key, small_bytes=small_bytes, ttl_seconds=ttl_seconds))
 
     @property

@@ -41,7 +41,9 @@ with needs("claude-agent"):
 SMALL_BYTES = 0
 """Zero stores all transcript entries in separate chunks. This keeps each transcript's main key small, because listing
 sessions reads all of them."""
-RENEWED_AFTER, SUBAGENT_TTLS, MARKER_TTLS = 0.25, 1.5, 3.0
+RENEWED_AFTER = 0.25
+SUBAGENT_TTLS = 1.5
+MARKER_TTLS = 3.0
 """Multiples of the session's TTL: the marker's age at which the subagents are renewed, the subagents' TTL, and the
 marker's TTL."""
 CONCURRENT_RENEWALS = 128
@@ -100,7 +102,8 @@ class DHTSessionStore(KeepsValues, SessionStore):
             await self._run(self._delete_session(_session(key)))
 
     async def _append(self, key: SessionKey, records: list[bytes], note: Callable[[bytes], bytes]) -> None:
-        session, is_subagent = _session(key), bool(key.get("subpath"))
+        session = _session(key)
+        is_subagent = bool(key.get("subpath"))
         marker = (await self._keys.get_entries([_renewal_marker_key(session)]))[_renewal_marker_key(session)]
         exists = bool(marker or self.ttl_seconds) and await self._keys.exists(session)
         if marker and not exists:

@@ -37,7 +37,8 @@ Item = TypeVar("Item", bound=CollectionItem)
 
 MORE = 4
 """Factor by which each page is larger than the previous one, when the integration has rejected some items."""
-SAMPLE_HITS, ASSUMED_ITEMS = 32, 128
+SAMPLE_HITS = 32
+ASSUMED_ITEMS = 128
 """Estimated keyword statistics come from this many hits and sampled items, as if there were this many items."""
 ASSUMED_LENGTH = 100
 """The mean length by which those hits are ranked. If no item was counted, the shortest texts would otherwise win."""
@@ -98,7 +99,8 @@ class OwnCollection:
 
     async def index_texts(self, language: str, text_of: Callable[[CollectionItem], str]) -> int:
         """Gives the collection a language, indexes the integration's items, and returns how many it has changed."""
-        start, keys = await self._keys.start(), self._keys
+        start = await self._keys.start()
+        keys = self._keys
 
         async def index(client: DHTClient, timeout: float | None) -> int:
             opening = partial(open_collection, client, start, timeout=timeout, nests=True)
@@ -231,7 +233,8 @@ class OwnCollection:
 
     async def drop(self) -> None:
         """Deletes the integration's keys and the collection's definition. Nested prefixes keep their keys."""
-        start, keys = await self._keys.start(), self._keys
+        start = await self._keys.start()
+        keys = self._keys
         if not await keys.call_with_retries(lambda client, timeout: drop(client, start, keys.owns_key, timeout)):
             await self.check_prefix()
             await keys.delete_prefix()
@@ -243,7 +246,8 @@ class OwnCollection:
         limit: float,
         fits: Callable[[Item], bool],
     ) -> list[Item]:
-        start, size = await self._keys.start(), int(min(limit, HITS_MAX))
+        start = await self._keys.start()
+        size = int(min(limit, HITS_MAX))
         found: list[Item] = []
         last: Item | None = None
         most = HITS_MAX
@@ -260,7 +264,8 @@ class OwnCollection:
                     found.append(replace(item, entry=replace(item.entry, key=item.key)))
             if len(items) < size:
                 break
-            last, size = items[-1], min(MORE * size, most)
+            last = items[-1]
+            size = min(MORE * size, most)
         return found
 
     async def _open_to_read(

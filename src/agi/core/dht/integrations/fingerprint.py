@@ -228,7 +228,8 @@ class _Describer:
         return self.describe(value)
 
     def _object(self, value: Any) -> object:
-        kind, is_own = self.describe(type(value)), is_application_module(type(value).__module__)
+        kind = self.describe(type(value))
+        is_own = is_application_module(type(value).__module__)
         attributes = getattr(value, "__dict__", {})
         if (type(value).__module__, type(value).__name__) == ("numpy", "vectorize"):
             return kind, self.describe([attributes.get(name) for name in _VECTORIZE_SETTINGS])
@@ -317,7 +318,8 @@ class _Describer:
     ) -> Iterator[tuple[str, object]]:
         """Yields a function's variables and, for those that are application modules, the attributes that it uses. Adds
         a module to `imported` if the function may use any of its attributes."""
-        left, expanded = [*variables.items()], set()
+        left = [*variables.items()]
+        expanded = set()
         while left:
             name, value = left.pop(0)
             uses = references.uses.get(name.rpartition(".")[2], frozenset((_USED_AS_VALUE,)))
@@ -432,7 +434,8 @@ class _CodeReferences(NamedTuple):
 @functools.lru_cache(maxsize=4096)
 def _references(code: types.CodeType) -> _CodeReferences:
     names: list[str] = []
-    imports, assigned = [], set()
+    imports = []
+    assigned = set()
     uses: defaultdict[str, set[str]] = defaultdict(set)
     for each in nested_code(code):
         names += each.co_names
@@ -478,7 +481,8 @@ def _stored_application_code(value: object) -> list[object]:
 
 def _runs_application_code(value: object) -> bool:
     """Whether calling a value runs the application's code, through any decorators, partials and bound methods."""
-    left, seen = [value], {}
+    left = [value]
+    seen = {}
     while left:
         if id(each := left.pop()) in seen:
             continue

@@ -231,7 +231,8 @@ class _File(io.BytesIO):
 
     def __init__(self, backend: DHTStoreBackend, path: str) -> None:
         super().__init__()
-        self._backend, self._path = backend, path
+        self._backend = backend
+        self._path = path
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is None:

@@ -29,7 +29,8 @@ log = logging.getLogger("agi.core.dht.integrations")
 
 SMALL_BYTES = 4 * 1024
 """The records of one append are stored inline if they total at most this size."""
-HEAD_BYTES, HEAD_SEGMENTS = 64 * 1024, 128
+HEAD_BYTES = 64 * 1024
+HEAD_SEGMENTS = 128
 """A journal's main key (its manifest) is compacted when the records stored in it exceed this size, or when it lists
 more than this many groups of records (segments) that can be merged."""
 KEPT_SEGMENTS = 8
@@ -136,7 +137,8 @@ class Journal:
     async def _last_runs(self, runs: Sequence[RecordRun], count: int) -> list[RecordRun] | None:
         """Returns the segments that hold the last `count` records. An index, which is a stored list of segments, is
         replaced by the segments that it lists. Returns None if an index is missing."""
-        left, last = [*runs], list[RecordRun]()
+        left = [*runs]
+        last = list[RecordRun]()
         while left and count > 0:
             run = left.pop()
             if not run.is_index:
@@ -173,7 +175,8 @@ class Journal:
                 nonlocal last
                 if head.runs[-1:] != seen[-1:]:
                     raise _Conflict
-                run, last = head.runs.pop(), records[-1]
+                run = head.runs.pop()
+                last = records[-1]
                 if run.count > 1:
                     left = run.records[:-1]
                     head.runs.append(RecordRun(run.count - 1, run.size - len(last), run.id, left))
@@ -390,7 +393,8 @@ def _is_turn_to_compact(runs: Sequence[RecordRun]) -> bool:
 def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
     """Returns the spans of consecutive small segments to merge, or none if compaction is not due. A small chunk between
     two large ones is final, because it has nothing to merge with."""
-    end, kept_bytes = len(runs), 0
+    end = len(runs)
+    kept_bytes = 0
     while end and len(runs) - end < KEPT_SEGMENTS:
         kept_bytes += 0 if runs[end - 1].id else runs[end - 1].size
         if kept_bytes > HEAD_BYTES // 2:
@@ -403,7 +407,8 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
         if not is_small or (len(places) == 1 and runs[places[0]].id):
             continue
         for place in places:
-            count, size = count + 1, size + runs[place].size
+            count = count + 1
+            size = size + runs[place].size
             if size > CHUNKS_PER_COMPACTION * CHUNK_BYTES:
                 return [*spans, slice(places[0], place + 1)]
         spans.append(slice(places[0], places[-1] + 1))
@@ -414,7 +419,8 @@ def _spans_to_compact(runs: Sequence[RecordRun]) -> list[slice]:
 def runs_since(head: JournalHead, number: int) -> tuple[list[RecordRun], int]:
     """Returns the manifest entries (segments) that hold the records from index `number` on, and how many leading
     records of the first one to skip."""
-    first, begin = len(head.runs), _count(head.runs)
+    first = len(head.runs)
+    begin = _count(head.runs)
     while first > 0 and begin > number:
         first -= 1
         begin -= head.runs[first].count

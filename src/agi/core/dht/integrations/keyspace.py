@@ -62,7 +62,8 @@ NOTES = "journal::"
 It is under `journal:` because users with custom roles have permission for that prefix. Cluster dumps omit the markers,
 which are derived again after a dump is loaded.
 """
-HELD, FREE = b"held", b"free"
+HELD = b"held"
+FREE = b"free"
 STARTS_MAX = 10_000
 """How many integration prefixes are cached per client, each with the full key prefix that it resolves to."""
 KEYS_PER_CALL = 4096
@@ -132,13 +133,15 @@ class OwnKeys:
 
     def bound_to_client(self) -> OwnKeys:
         """Returns a copy that is bound to the current client, instead of looking it up for every operation."""
-        keys, client = copy.copy(self), self._client()
+        keys = copy.copy(self)
+        client = self._client()
         keys._client = lambda: client
         return keys
 
     def start_background_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Starts a background task that the client's `close` waits for."""
-        tasks, task = core_of(self._client()).upkeep, asyncio.create_task(work)
+        tasks = core_of(self._client()).upkeep
+        task = asyncio.create_task(work)
         tasks.add(task)
         task.add_done_callback(tasks.discard)
         return task
@@ -232,7 +235,8 @@ class OwnKeys:
     # --- writing
 
     async def put_many(self, items: Mapping[str, bytes], ttl_seconds: float | None = None) -> dict[str, int]:
-        start, ttl_seconds = await self.start(), ttl_seconds or self.ttl_seconds
+        start = await self.start()
+        ttl_seconds = ttl_seconds or self.ttl_seconds
         small: dict[str, bytes] = {}
         large: dict[str, bytes] = {}
         for name, value in items.items():
@@ -258,7 +262,8 @@ class OwnKeys:
         on_unknown: Callable[[], None] = lambda: None,
     ) -> bytes | None:
         """Applies `change` to a value. `on_unknown` is called after an attempt that may or may not have written."""
-        key, ttl_seconds = await self.start() + name, None if keep_ttl else ttl_seconds or self.ttl_seconds
+        key = await self.start() + name
+        ttl_seconds = None if keep_ttl else ttl_seconds or self.ttl_seconds
 
         async def attempt(client: DHTClient, timeout: float | None) -> bytes | None:
             try:
@@ -280,7 +285,8 @@ class OwnKeys:
 
         async def attempt(client: DHTClient, timeout: float | None) -> None:
             op = new_op(key, TOUCH, ttl_seconds)
-            op.condition, op.version = IF_VERSION, entry.version
+            op.condition = IF_VERSION
+            op.version = entry.version
             try:
                 with contextlib.suppress(VersionConflict):  # Otherwise the conflict would be retried.
                     await core_of(client).execute(op, timeout)
@@ -400,7 +406,8 @@ class OwnKeys:
     # --- prefix resolution
 
     async def _resolve_prefix(self) -> str:
-        prefix, client = self._prefix, self._client()
+        prefix = self._prefix
+        client = self._client()
         starts = _starts.setdefault(client, {})
         if prefix not in starts:
             stored = False
@@ -422,7 +429,8 @@ class OwnKeys:
     async def _is_legacy_prefix(self, client: DHTClient) -> bool:
         """Returns whether the prefix holds keys written by versions before 0.7.0, and so must be used without a hash
         suffix. The first call records the answer in the cluster."""
-        marker, level = _marker_key(self._prefix), core_of(client).strong_level(GET)
+        marker = _marker_key(self._prefix)
+        level = core_of(client).strong_level(GET)
         with contextlib.suppress(AccessDenied):
             if (known := await client.get(marker, consistency=level)) is not None:
                 return known == HELD

@@ -29,7 +29,8 @@ with needs("keyvalue"):
 
 T = TypeVar("T")
 
-TTL_MIN_S, TTL_MAX_S = 0.001, TTL_MS_MAX / 1000
+TTL_MIN_S = 0.001
+TTL_MAX_S = TTL_MS_MAX / 1000
 
 
 class DHTKeyValue(

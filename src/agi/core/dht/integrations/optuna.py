@@ -57,7 +57,8 @@ T = TypeVar("T")
 
 log = logging.getLogger("agi.core.dht.integrations")
 
-DELETE_STUDY, SET_PARAM = 1, 5
+DELETE_STUDY = 1
+SET_PARAM = 5
 BUFFERED_OPS = {SET_PARAM, 7, 8, 9}
 """The op codes that may be buffered: those that set a trial's parameters, intermediate values and attributes. The
 numbers are part of Optuna's journal format, also in files."""
@@ -128,7 +129,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
         appear in the stored journal."""
         self._read = 0
         """The number of lines of the stored journal that Optuna has read."""
-        self._end, self._polled_at = 0, -math.inf
+        self._end = 0
+        self._polled_at = -math.inf
         """The journal's length at the last poll, and the time of that poll."""
         self._exact = True
         """Whether Optuna's in-memory state matches a replay of the journal, so that it may be saved as a snapshot. It
@@ -209,14 +211,16 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
                 self._early.append((line[:ID_BYTES], _log(line)))
                 yield _log(line)
             return
-        lines, self._stored = self._stored, []
+        lines = self._stored
+        self._stored = []
         if not lines:
             now = time.monotonic()
             is_fresh = self._storages == 1 and self._read == self._end and now - self._polled_at < FRESH_S
             if is_fresh and self._trial_run.is_active:
                 return
             lines = self._since(first)
-            self._end, self._polled_at = first + len(lines), now
+            self._end = first + len(lines)
+            self._polled_at = now
         for line in lines:
             self._read += 1
             if self._early and self._early[0][0] == line[:ID_BYTES]:
@@ -228,7 +232,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
             yield log
 
     def _since(self, number: int) -> list[bytes]:
-        before, head = self._name, self._head()
+        before = self._name
+        head = self._head()
         try:
             self._name = _check_journal_id(before, head.note) or self._name
         except InvalidRequest as error:
@@ -255,7 +260,9 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
             count = len(self._waiting)
             if not count and not lines:
                 return 0
-            all, known, name = [*self._waiting[:count], *lines], self._name, b""
+            all = [*self._waiting[:count], *lines]
+            known = self._name
+            name = b""
 
             def named(there: bytes) -> bytes:
                 nonlocal name
@@ -286,7 +293,8 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
     def load_snapshot(self) -> bytes | None:
         """Returns the last snapshot of this journal, or None."""
         self._storages += 1  # Every storage calls this first.
-        name, value = self._head().note, self._call_cluster(self._keys.get("snapshot"))
+        name = self._head().note
+        value = self._call_cluster(self._keys.get("snapshot"))
         if not name or value is None or not value.startswith(name):
             return None  # The snapshot belongs to a deleted journal.
         self._snapshot_bytes = len(value) - len(name)
@@ -341,7 +349,8 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
         if not interval_s and (grace_period is not None or heartbeat_stale_trial_callback or failed_trial_callback):
             log.warning("grace_period and the callback for stale trials have no effect with heartbeat_interval=None")
         super().__init__(backend)
-        self.heartbeat_interval, self.grace_period = interval_s or None, grace_s
+        self.heartbeat_interval = interval_s or None
+        self.grace_period = grace_s
         self.heartbeat_stale_trial_callback = heartbeat_stale_trial_callback or failed_trial_callback
 
     def get_heartbeat_interval(self) -> Any:
@@ -363,7 +372,8 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
     def _get_stale_trial_ids(self, study_id: int) -> list[int]:
         running = self.get_all_trials(study_id, deepcopy=False, states=(TrialState.RUNNING,))
         ids = [trial._trial_id for trial in running if trial.system_attrs.get(HEARTBEAT_ATTRIBUTE) == trial._trial_id]
-        backend, keys = self._backend, {f"heartbeat:{trial_id}": trial_id for trial_id in ids}
+        backend = self._backend
+        keys = {f"heartbeat:{trial_id}": trial_id for trial_id in ids}
         alive = backend._call_cluster(backend._keys.get_many(list(keys))) if keys else {}
         return [trial_id for key, trial_id in keys.items() if alive.get(key) is None]
 
@@ -381,7 +391,8 @@ def _run_trial(run_trial: Callable[..., Any], study: Any, func: Callable[[Any], 
         run.trial = trial._trial_id
         return func(trial)
 
-    run.is_active, run.trial = True, None
+    run.is_active = True
+    run.trial = None
     try:
         return run_trial(study, objective, *args, **kwargs)
     finally:

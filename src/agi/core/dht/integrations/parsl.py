@@ -53,7 +53,8 @@ class DHTMemoizer(CachesValues, Memoizer):
         self._shared_client.open()
 
     def check_memo(self, task: TaskRecord) -> Future[Any] | None:
-        task["hashsum"], task[CACHE_HIT_KEY] = None, None
+        task["hashsum"] = None
+        task[CACHE_HIT_KEY] = None
         if not task["memoize"]:
             return None
         with harmless(f"the app {task['func_name']} runs, since its result cannot be read"):

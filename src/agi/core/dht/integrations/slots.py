@@ -48,7 +48,10 @@ class LockSlots:
 
     def __init__(self, client: DHTClient, start: str, count: int, lease_s: float, retry_for_s: float) -> None:
         self.client = client
-        self._start, self._count, self._lease_s, self._retry_for_s = start, count, lease_s, retry_for_s
+        self._start = start
+        self._count = count
+        self._lease_s = lease_s
+        self._retry_for_s = retry_for_s
         self._random = random.Random()
         self._line: deque[asyncio.Future[Lock]] = deque()
         self._server: asyncio.Task[None] | None = None
@@ -153,7 +156,9 @@ class _SlotStates:
     """
 
     def __init__(self, client: DHTClient, start: str, count: int, retry_for_s: float) -> None:
-        self._client, self._start, self._retry_for_s = client, start, retry_for_s
+        self._client = client
+        self._start = start
+        self._retry_for_s = retry_for_s
         self._clock = core_of(client).clock
         self._due = {f"{start}{number}": 0.0 for number in range(count)}
         self._versions = dict.fromkeys(self._due, 0)
@@ -196,7 +201,8 @@ class _SlotStates:
         name = key.removeprefix(_LOCKS)
         if version <= self._versions.get(name, version):  # An outdated event, or another lock under the same prefix.
             return
-        record, left_s = lock_record_or_none(value), 0.0
+        record = lock_record_or_none(value)
+        left_s = 0.0
         if record is not None and record.holder:  # A wrong wall clock only makes the next try early or late.
             left_s = max(0, record.lease_ms - max(0, self._clock.wall_ms() - physical_ms(version))) / 1000
         self._versions[name], self._due[name] = version, self._clock.monotonic() + left_s

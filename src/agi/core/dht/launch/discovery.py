@@ -89,7 +89,8 @@ class LaunchClaim:
         launch's nodes do not respond within `wait_s`.
         """
         self.found: Notice | None = None
-        self._name, self._data = name, data
+        self._name = name
+        self._data = data
         self._files = [Path(data, BESIDE_DATA)] if data else []
         self._published: Notice | None = None
         with contextlib.ExitStack() as self._lock:
@@ -135,7 +136,8 @@ class LaunchClaim:
             unmet = f"--path {self._data}"
             actual = f"with --path {found.path}" if found.path else "without that --path"
         elif essential and found.options is not None:
-            unmet, actual = ", ".join(essential), "with other options"  # A value may hold a password.
+            unmet = ", ".join(essential)  # A value may hold a password.
+            actual = "with other options"
         else:
             return differing
         raise ConfigError(

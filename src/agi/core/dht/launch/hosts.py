@@ -64,12 +64,16 @@ def find_places(
     if not number:
         places = on_hosts([socket.gethostname()], order, per_host, "", environ)
         return replace(places, where="on this host (no Slurm job)")
-    srun, parts, switches = slurm.srun_command(environ), slurm.components(environ), slurm.switches(environ)
+    srun = slurm.srun_command(environ)
+    parts = slurm.components(environ)
+    switches = slurm.switches(environ)
     if len(parts) > 1 and not max_hosts and StoredCluster(order.path).node_count == parts[0].size * per_host:
         parts = parts[:1]  # Versions before 0.12.0 used only the first component, and their stores keep that size.
     chosen = set(choose_hosts([host for part in parts for host in part.hosts], max_hosts, switches))
     left = set(chosen)  # Components may share a host.
-    commands, orders, count = [], [], 0
+    commands = []
+    orders = []
+    count = 0
     for part in parts:
         hosts = [host for host in part.hosts if host in left]
         left.difference_update(hosts)
@@ -79,7 +83,8 @@ def find_places(
             commands.append([*srun, *part.options, *layout, *MEMBER])
             orders.append(msgspec.structs.replace(order, first_rank=count, environment=order.environment | part.memory))
             count += size * per_host
-    environment, zones = slurm.srun_environment(environ), balanced_zones(chosen, switches, replicas)
+    environment = slurm.srun_environment(environ)
+    zones = balanced_zones(chosen, switches, replicas)
     omits = max_hosts is not None and max_hosts < (
         len({host for part in parts for host in part.hosts}) or parts[0].size
     )
@@ -111,8 +116,10 @@ def on_hosts(
         shell = shlex.split(remote_shell)
     except ValueError as error:
         raise ConfigError(f"--rsh must be a command; got {remote_shell!r}: {error}") from None
-    here, chosen = socket.gethostname(), hosts[:max_hosts]
-    commands, orders = [], []
+    here = socket.gethostname()
+    chosen = hosts[:max_hosts]
+    commands = []
+    orders = []
     per_command = per_host if shell else 1
     for place, host in enumerate(chosen):
         others = [*hosts[place + 1 :], *hosts[:place]][:NEIGHBOURS]
@@ -123,5 +130,6 @@ def on_hosts(
             seat = Seat(place * per_host + local, local, host, others)
             orders.append(msgspec.structs.replace(command, seat=seat, nodes=per_command))
     where = f"on {', '.join(chosen)}" if len(chosen) <= SHOWN else f"on {len(chosen)} hosts"
-    job, count = f"{here[:40]}-{os.getpid()}", len(chosen) * per_host
+    job = f"{here[:40]}-{os.getpid()}"
+    count = len(chosen) * per_host
     return LaunchPlan(where, job, commands, orders, dict(environ), count, omits_hosts=len(chosen) < len(hosts))

@@ -23,7 +23,8 @@ def check_network(network: str) -> None:
 
 def address_on(network: str) -> str:
     """Returns this host's address on an interface or network. Raises ConfigError, listing the host's addresses."""
-    found, wanted = system.interface_addresses(), _network(network)
+    found = system.interface_addresses()
+    wanted = _network(network)
     for interface, address in found:
         if interface == network or (wanted is not None and ipaddress.ip_address(address) in wanted):
             return address

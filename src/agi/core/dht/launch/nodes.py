@@ -44,7 +44,8 @@ END_S = STOP_S + 5.0
 STOPPED_S = 5.0
 POLL_S = 0.5
 """How often to check whether a command that starts nodes, such as `srun` or `ssh`, has exited without output."""
-SIGNAL_WAIT_S, ASK_AGAIN_S = 2.0, 15.0
+SIGNAL_WAIT_S = 2.0
+ASK_AGAIN_S = 15.0
 CONNECT_MAX = 256
 """The maximum number of node addresses in AGI_DHT_CONNECT. Every task connects to one of them first, so they
 share that load."""
@@ -66,7 +67,8 @@ class LaunchedNodes:
         self._unread, self._failed = b"", set[int]()
         self._are_all_gone = False
         self._ask_at = math.inf
-        self._logs, self._is_open = order.logs, order.is_open
+        self._logs = order.logs
+        self._is_open = order.is_open
         stored = self._stored = StoredCluster(order.path)
         self.cluster = cluster_name(order, stored.name, places.job)
         if warning := stored.check_node_count(places.count):
@@ -115,8 +117,10 @@ class LaunchedNodes:
             self._check()
             if warning := self._stored.check_hosts(self.members):
                 sys.stderr.write(f"{warning}\n")
-            certificates, zones = self._certificates(), self._stored.zones(self.members, self._places.zones)
-            racks, self._has_started_nodes = self._stored.racks(self.members), True
+            certificates = self._certificates()
+            zones = self._stored.zones(self.members, self._places.zones)
+            racks = self._stored.racks(self.members)
+            self._has_started_nodes = True
             for starter in self._starters:
                 _send(starter, Members(self.cluster, self.members, certificates, zones, racks))
             names = [place.node_id for place in self.members]

@@ -47,7 +47,8 @@ def grown(labels: Mapping[str, str], hosts: Mapping[str, str], replicas: int, *,
     """
 
     def plan(is_new: bool) -> dict[str, str]:
-        found, sizes = dict(labels), Counter(labels.values())
+        found = dict(labels)
+        sizes = Counter(labels.values())
         by_host = {host: labels[name] for name, host in hosts.items() if name in labels}
         for name, host in hosts.items():
             if name not in found:
@@ -68,7 +69,8 @@ def highest_load(sizes: Collection[int], replicas: int) -> float:
     The ring samples zones by their size, without replacement. In Rosén's approximation, a zone is then chosen with
     probability 1 - exp(-t * size), where t makes these probabilities add up to the number of replicas.
     """
-    low, high = 0.0, 64.0
+    low = 0.0
+    high = 64.0
     for _ in range(48):
         t = (low + high) / 2
         low, high = (t, high) if sum(1 - math.exp(-t * size) for size in sizes) < replicas else (low, t)

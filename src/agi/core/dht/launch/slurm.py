@@ -106,7 +106,8 @@ def is_in_interactive_shell(environ: Mapping[str, str]) -> bool:
 def exporting(names: Iterable[str], environ: Mapping[str, str]) -> dict[str, str]:
     """Returns the changes to the environment that make the program's `srun` pass these variables to its tasks. It
     inherits the job's --export, which may be NONE or a list."""
-    changes, added = {}, sorted(names)
+    changes = {}
+    added = sorted(names)
     for variable in ("SLURM_EXPORT_ENV", "SRUN_EXPORT_ENV"):
         value = environ.get(variable) or "ALL"
         if "ALL" not in value.upper().split(","):

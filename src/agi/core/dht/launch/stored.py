@@ -93,7 +93,8 @@ class StoredCluster:
         racks = {each.node_id: each.rack for each in self._topology.members}
         hosts = {each.node_id: each.host for each in places if each.node_id in racks}
         pairs = {(host, racks[name]) for name, host in hosts.items()}
-        host_count, rack_count = len({*hosts.values()}), len({racks[name] for name in hosts})
+        host_count = len({*hosts.values()})
+        rack_count = len({racks[name] for name in hosts})
         replicas = self._topology.replica_count
         if host_count in (1, len(hosts)) or replicas == 1:
             return ""

@@ -13,7 +13,8 @@ from collections.abc import Callable, Mapping
 
 from agi.core.dht.runtime.backoff import Backoff
 
-BACKOFF_S, BACKOFF_S_MAX = 0.5, 8.0
+BACKOFF_S = 0.5
+BACKOFF_S_MAX = 8.0
 """The initial and maximum delay before restarting a killed node."""
 POLL_S = 0.2
 STOP_S = 30.0

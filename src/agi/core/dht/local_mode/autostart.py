@@ -146,7 +146,8 @@ def _prepare(directory: str) -> list[str]:
 
 def _start(directory: str, until: float) -> dict[str, str]:
     """Starts the node and waits until it is serving. Raises its startup error, if any."""
-    python, environment = _python(), _environment()
+    python = _python()
+    environment = _environment()
     name = standby.standby_name(directory, (python, environment["PYTHONPATH"]))
     woken = standby.wake(name)
     report = b"" if woken is None else _read_report(woken, directory, until)

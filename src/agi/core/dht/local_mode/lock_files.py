@@ -32,7 +32,8 @@ LOG = "dht.log"
 OURS = "dht."
 RELEASE = "release"
 """The query with which a client announces that it is closing. The reply is whether the node closes the directory."""
-START_S, CLOSE_S = 30.0, 60.0
+START_S = 30.0
+CLOSE_S = 60.0
 """How long a client waits for a node to start, by default, and to close the directory."""
 POLL_INTERVAL_S = 0.02
 
@@ -92,7 +93,8 @@ def other_file(names: Collection[str]) -> str:
 
 def is_read_only(directory: str) -> bool:
     """Whether the directory contains a store that this process may read, but neither write nor reach a node of."""
-    database_lock, writable = Path(directory, "LOCK"), system.may_write(directory)
+    database_lock = Path(directory, "LOCK")
+    writable = system.may_write(directory)
     if writable and (system.may_write(database_lock) or not os.access(database_lock, os.F_OK)):
         return False
     if not os.access(Path(directory, "CURRENT"), os.R_OK) or listener(directory) is not None:
@@ -109,7 +111,9 @@ def starting(folder: str, timeout_s: float, lock: str = LOCK) -> Iterator[bool]:
     It is a POSIX record lock, so it works over NFS, is not inherited by a fork, and is released if the process is
     killed.
     """
-    until, directory, me = time.monotonic() + timeout_s, Path(folder).stat(), object()
+    until = time.monotonic() + timeout_s
+    directory = Path(folder).stat()
+    me = object()
     key = (directory.st_dev, directory.st_ino, lock)
     file = None
     try:

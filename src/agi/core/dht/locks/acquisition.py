@@ -21,7 +21,8 @@ from agi.core.dht.types import TIMEOUT_S_MAX
 
 _log = logging.getLogger("agi.core.dht.locks")
 
-WATCH_S_FIRST, WATCH_S_MAX = 1.0, 5.0
+WATCH_S_FIRST = 1.0
+WATCH_S_MAX = 5.0
 """A waiter rereads the lock at growing intervals, because the wait queue may have moved to another node."""
 PAUSE_S = 0.05
 """The backoff after an error, capped at a twentieth of the lease."""
@@ -111,9 +112,12 @@ class Acquisition:
     """
 
     def __init__(self, store: LockStore, key: str, holder: str, lease_ms: int) -> None:
-        self._store, self._clock = store, store.clock
-        self._key, self._holder = key, holder
-        self._lease_ms, self._lease_s = lease_ms, lease_ms / 1000
+        self._store = store
+        self._clock = store.clock
+        self._key = key
+        self._holder = holder
+        self._lease_ms = lease_ms
+        self._lease_s = lease_ms / 1000
         self._backoff = Backoff(PAUSE_S, self._lease_s / 4)
         self._watch_s = Backoff(WATCH_S_FIRST, WATCH_S_MAX)
         self.attempt: tuple[int, float] | None = None
@@ -127,7 +131,8 @@ class Acquisition:
             until = self._clock.monotonic() + 2 * step_s_max(self._lease_s)  # Allow time to resolve an unknown outcome.
         while True:
             try:
-                version, free_at = free_at, 0
+                version = free_at
+                free_at = 0
                 if not version:
                     seen = await self._store.read_record(self._key, self._step_s(until))
                     if (grant := self._earlier_grant(seen)) is not None:
@@ -198,7 +203,8 @@ class Acquisition:
         except (VersionConflict, Unavailable):
             self.attempt = before
             raise
-        took_s, limit_s = self._clock.boottime() - sent, holder_s(self._lease_ms)
+        took_s = self._clock.boottime() - sent
+        limit_s = holder_s(self._lease_ms)
         if took_s >= limit_s:
             self.attempt = (written, sent)  # The next attempt overwrites this record.
             raise OutcomeUnknown(
@@ -248,7 +254,8 @@ class Acquisition:
         """Cleans up after the caller gave up while the outcome of its write was unknown. Releases the lock if that
         write succeeded; otherwise changes the record's version, so that the write can no longer succeed."""
         assert self.attempt is not None
-        bound_to, until = self.attempt[0], self._clock.boottime() + self._lease_s
+        bound_to = self.attempt[0]
+        until = self._clock.boottime() + self._lease_s
         within_s = min(self._lease_s, step_s_max(self._lease_s))
         # At worst the attempt takes effect later and blocks the lock for one lease.
         while self._clock.boottime() < until:

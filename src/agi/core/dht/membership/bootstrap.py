@@ -46,7 +46,8 @@ POD_ADVICE = (
 async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
     """Builds the state machine with which this node forms or joins a cluster, from its configuration and its data
     directory. `vote` is the first topology that the node voted for before a restart, if any."""
-    config, cluster = node.config, node.config.cluster
+    config = node.config
+    cluster = node.config.cluster
     if cluster.force_start_without:
         _log.critical("forced_start", without=cluster.force_start_without)
     me = Member(
@@ -60,7 +61,8 @@ async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
     restored = await node.ledger.restored.load()
     if await node.ledger.restored_snapshot_name():
         # It is the copy of a cluster of one. Version 0.8.0 may have let it vote for a larger cluster.
-        restored, vote = first([me]), None
+        restored = first([me])
+        vote = None
     return Bootstrap(
         me,
         cluster.bootstrap_nodes,
@@ -115,7 +117,8 @@ class Bootstrapper:
         topology = unpack(hello.topology)
         mine = topology.by_id.get(self._node.node_id)
         if mine is not None and mine.disk_id == self._node.identity.disk_id:
-            self._admitted, self._restoring = topology, hello.restoring
+            self._admitted = topology
+            self._restoring = hello.restoring
             if self._polling is not None:
                 self._polling.reschedule(self._loop.time())
 
@@ -167,7 +170,8 @@ class Bootstrapper:
         members = {*filter(self.core.may_join_at, addresses)}
         asking = asyncio.gather(*(self._ask(address, address in members) for address in addresses))
         answers, _ = await asyncio.gather(asking, self._ask_voters(addresses))
-        unfit, refusal = list[ClusterError](), ""
+        unfit = list[ClusterError]()
+        refusal = ""
         for address, answer in zip(addresses, answers, strict=True):
             if isinstance(answer, Hello):
                 try:

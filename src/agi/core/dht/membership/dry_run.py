@@ -15,7 +15,8 @@ async def plan(node: NodeBase, topology: Topology) -> ChangePlan:
     """Estimates how much data the membership change in `topology` would move, extrapolating keys and bytes from this
     node's own data."""
     ring = topology.ring()
-    arcs, gains = 0, dict[str, list[int]]()
+    arcs = 0
+    gains = dict[str, list[int]]()
     own = 0
     for part in ring.partitions():
         replicas = part.replicas
@@ -43,7 +44,8 @@ def _shares(topology: Topology, ring: Ring | JointRing) -> dict[str, PlannedShar
     held = topology.ring_before().ownership(min(topology.factor, len({*before, *lost})))
     later = ring.after if isinstance(ring, JointRing) else ring
     replicas = min(topology.factor, len(after))
-    holds, total = later.ownership(replicas), sum(after.values())
+    holds = later.ownership(replicas)
+    total = sum(after.values())
     return {
         name: {
             "before": held.get(name, 0.0),

@@ -65,8 +65,10 @@ class FailureDetector:
 
     def start(self, topology: Topology) -> None:
         """Starts the detector. Call it after bootstrap and before connecting to peers."""
-        node, now = self._node, self._clock.monotonic()
-        boot, pace = node.identity.boot, node.config.pace()
+        node = self._node
+        now = self._clock.monotonic()
+        boot = node.identity.boot
+        pace = node.config.pace()
         self.core = Membership(node.node_id, boot, _roster(topology), pace, node.rng, now, linked=False)
         self._schedule()
 
@@ -172,7 +174,8 @@ class FailureDetector:
         self.bytes += len(frame)
 
     def _report(self, report: StatusChange) -> None:
-        node_id, status = report.node, report.status
+        node_id = report.node
+        status = report.status
         peer = self._peers.all.get(node_id)
         expected = status in (MemberStatus.ALIVE, MemberStatus.LEFT)
         expected = expected or (peer is not None and peer.is_expected_down(self._clock.monotonic()))

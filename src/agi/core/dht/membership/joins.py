@@ -59,7 +59,9 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
     check_node_hashes([*base.by_id, *(member.node_id for member, _ in joiners)], node_hash)
     everyone = labelled(base.members, [member for member, _ in joiners])
     members = {member.node_id: member for member in everyone[: len(base.members)]}
-    new, notes, lost = [], [], []
+    new = []
+    notes = []
+    lost = []
     for member, replaces in joiners:
         name = member.node_id
         if not replaces or (replaces == name and name not in base.by_id):  # Its old disk may have been evicted.
@@ -123,7 +125,8 @@ class JoinRequests:
 
         The joiner keeps asking. If its previous attempt was refused, this raises that error.
         """
-        node, topology = self._node, self._node.topology
+        node = self._node
+        topology = self._node.topology
         member = Member(hello.name, hello.disk_id, hello.address, hello.weight, hello.rack, hello.zone, state=JOINING)
         joiner = Joiner(member, hello.replaces)
         if topology is None or node.stopping or not joiner.is_pending(topology):

@@ -21,7 +21,8 @@ from agi.core.dht.types import LOCK_PREFIX
 ABANDONED_MS = 86_400_000
 """A held lock is checked for abandonment once its last write is this old. Until then, its status names the crashed
 holder."""
-PERIOD_S, RETRY_S = 6 * 3600.0, 60.0
+PERIOD_S = 6 * 3600.0
+RETRY_S = 60.0
 PAGE_KEYS = 256
 ANSWER_S = 5.0
 
@@ -42,7 +43,8 @@ class AbandonedLocks:
     async def _sweep(self) -> float:
         """Releases the abandoned locks, and returns the pause before the next sweep. Raises DHTError kinds,
         TimeoutError."""
-        node, pause_s = self._node, PERIOD_S
+        node = self._node
+        pause_s = PERIOD_S
         if not node.serving:
             return RETRY_S
         while page := await node.store.list_keys(self._start or LOCK_PREFIX, LOCK_PREFIX + b"\xff", PAGE_KEYS):

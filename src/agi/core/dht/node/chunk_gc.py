@@ -40,10 +40,13 @@ SWEEP_INTERVAL_S = 50.0
 idle node writes nothing to its disk."""
 GRACE_S = 120.0
 """How long orphaned chunks are kept, so that open readers can finish."""
-IDLE_FACTOR, PAUSE_MAX_S = 10, 300.0
+IDLE_FACTOR = 10
+PAUSE_MAX_S = 300.0
 """With many large values, the pause between sweeps is IDLE_FACTOR times as long as the search for orphans took.
 PAUSE_MAX_S keeps it short, because a sweep must see a deleted key's tombstone before that is reclaimed."""
-PAGE_KEYS, READ_KEYS, DELETE_KEYS = 1000, 16, 16
+PAGE_KEYS = 1000
+READ_KEYS = 16
+DELETE_KEYS = 16
 
 _PREFIX = CHUNK_PREFIX.encode()
 _ENTRY = struct.Struct(">8sqQ")
@@ -71,7 +74,9 @@ class ChunkCollector(Sweep):
         delete: Callable[[bytes, int], Coroutine[Any, Any, None]],
     ) -> None:
         super().__init__(node, _ENTRY)
-        self._read, self._decide, self._delete = read, decide, delete
+        self._read = read
+        self._decide = decide
+        self._delete = delete
         self._searched_s = self._page_began = 0.0
 
     def start(self) -> None:
@@ -81,7 +86,8 @@ class ChunkCollector(Sweep):
                 if name != _POSITION:
                     orphans.put(name, since_ms, version)
                 else:
-                    orphans, self._at = self._found, b"%b%016x" % (_PREFIX, version) if version else b""
+                    orphans = self._found
+                    self._at = b"%b%016x" % (_PREFIX, version) if version else b""
         self._node.chores.add(
             Chore(NAME, self.sweep, SWEEP_INTERVAL_S, SWEEP_INTERVAL_S, 0, self._place, survives_any_error=True)
         )
@@ -91,7 +97,8 @@ class ChunkCollector(Sweep):
         too. An orphan takes 24 bytes here, and stands for over 1 MiB of chunks. The orphans of earlier sweeps come
         first, then the position, then those of the current sweep."""
         digits = re.match(rb"[0-9a-f]{16}", self._at.removeprefix(_PREFIX))
-        at, found = int(digits[0], 16) if digits else 0, self._found.packed
+        at = int(digits[0], 16) if digits else 0
+        found = self._found.packed
         return self._known.packed + (_ENTRY.pack(_POSITION, 0, at) + found if at or found else b"")
 
     async def sweep(self) -> float:
@@ -111,12 +118,14 @@ class ChunkCollector(Sweep):
         self._page_began = self._node.clock.monotonic()
 
     async def _check_page(self, keys: list[bytes]) -> None:
-        clock, failure = self._node.clock, None
+        clock = self._node.clock
+        failure = None
         values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
         led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
         self._searched_s += clock.monotonic() - self._page_began
         for first in range(0, len(led), READ_KEYS):
-            began, some = clock.monotonic(), led[first : first + READ_KEYS]
+            began = clock.monotonic()
+            some = led[first : first + READ_KEYS]
             try:
                 orphans = await self._find_orphans(some, is_final=False)
                 self._searched_s += clock.monotonic() - began
@@ -136,7 +145,8 @@ class ChunkCollector(Sweep):
 
         `found` is the version of the value's key, or 0 if it is unknown.
         """
-        name, now_ms = _name_of(chunks), self._node.clock.wall_ms()
+        name = _name_of(chunks)
+        now_ms = self._node.clock.wall_ms()
         since_ms, version = self._found.get(name) or self._known.get(name) or (now_ms, 0)
         if version := max(version, found):
             self._found.put(name, since_ms, version)
@@ -183,7 +193,8 @@ class ChunkCollector(Sweep):
         belonged to."""
         is_certain = False
         for first in range(0, len(chunks), DELETE_KEYS):
-            some, now_ms = chunks[first : first + DELETE_KEYS], self._node.clock.wall_ms()
+            some = chunks[first : first + DELETE_KEYS]
+            now_ms = self._node.clock.wall_ms()
             older = {
                 key: hlc_of(header)
                 for key, header in zip(some, self._node.replica.headers(some), strict=True)

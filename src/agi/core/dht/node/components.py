@@ -198,7 +198,8 @@ class NodeComponents(NodeBase):
         core = self.bootstrap.core if self.bootstrap is not None and self.topology is None else None
         clocks = self.coordinator.updates.now() if self.coordinator is not None else (0, 0)
         hello = own_hello(self, core, clocks)
-        hello.restoring, hello.knows_busy_nodes = self.restoring, True
+        hello.restoring = self.restoring
+        hello.knows_busy_nodes = True
         hello.remembers_writes = hello.reuses_values = hello.reports_disk_waits = True
         if self.guard is not None:
             hello.principal = self.guard.identity.principal.uri_with_expiry

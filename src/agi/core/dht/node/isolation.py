@@ -40,14 +40,16 @@ class IsolationWatch:
         )
 
     def tick(self, now: float) -> None:
-        topology, peers = self._node.topology, self._node.peers.usable.values()
+        topology = self._node.topology
+        peers = self._node.peers.usable.values()
         if topology is None or not (self._quiet_ticks or self.is_in_doubt):
             return
         heard_at = max([link.last_heard() for peer in peers for link in peer.links], default=-math.inf)
         if heard_at > self._heard_at or topology.replica_count == 1:  # No other node could serve a key's only replica.
             if self._quiet_ticks >= QUIET_TICKS:
                 self._notify_clients(QueryReply(0, REJOINED_NOTICE))
-            self._heard_at, self._quiet_ticks = heard_at, 0
+            self._heard_at = heard_at
+            self._quiet_ticks = 0
             return
         self._quiet_ticks += 1
         if self._quiet_ticks < QUIET_TICKS:

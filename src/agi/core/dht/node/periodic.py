@@ -30,7 +30,8 @@ class PeriodicTasks:
 
     async def run(self) -> None:
         """Runs the node's periodic work, such as timing out requests and sampling statistics, until cancelled."""
-        node, now = self._node, self._node.clock.monotonic()
+        node = self._node
+        now = self._node.clock.monotonic()
         while True:
             due = max(now, self._due(now)) + LATE_S  # A timer slot may already have started.
             await self._sleep(due - now)
@@ -48,8 +49,10 @@ class PeriodicTasks:
     def _due(self, now: float) -> float:
         """Returns the monotonic time at which the periodic work should next run: soon if the node has traffic,
         otherwise when the next deadline or statistics snapshot is due."""
-        node, metrics = self._node, self._node.metrics
-        before, self._requests = self._requests, metrics.replica_reads + metrics.replica_writes
+        node = self._node
+        metrics = self._node.metrics
+        before = self._requests
+        self._requests = metrics.replica_reads + metrics.replica_writes
         if self._requests != before or node.acceptor.promises or self._isolation.is_in_doubt:
             return now + TICK_S
         until = min(now + IDLE_S, max(now, self._stats.due))

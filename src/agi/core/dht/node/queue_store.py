@@ -104,7 +104,8 @@ class NodeQueueStore:
 
     async def put(self, items: Mapping[str, bytes], ttl_s: float | None = None, level: Consistency = LEVEL) -> None:
         async def attempt(timeout: float) -> m.PutReply:
-            keys, ttl_ms = [key.encode() for key in items], int((ttl_s or 0) * 1000)
+            keys = [key.encode() for key in items]
+            ttl_ms = int((ttl_s or 0) * 1000)
             message = m.Put(next(self._numbers), level, int(timeout * 1000), keys, list(items.values()), ttl_ms)
             reply: m.PutReply = await replied(self._node.ready_coordinator().write, message, self._name)
             return reply
@@ -142,14 +143,17 @@ class NodeQueueStore:
                 return page
 
     async def count(self, start: str, end: str, most: int) -> int:
-        count, low = 0, start.encode()
+        count = 0
+        low = start.encode()
         while low and count < most:
             page = await self._page(low, end.encode(), min(PAGE_KEYS, most - count), keys_only=True)
-            count, low = count + len(page.keys), page.next
+            count = count + len(page.keys)
+            low = page.next
         return count
 
     async def older(self, start: str, end: str, before_ms: float) -> list[str]:
-        found, low = [], start.encode()
+        found = []
+        low = start.encode()
         while low:
             page = await self._page(low, end.encode(), PAGE_KEYS)
             pairs = zip(page.keys, page.records, strict=True)
@@ -160,7 +164,8 @@ class NodeQueueStore:
         return found
 
     async def list_keys(self, prefix: str) -> list[str]:
-        found, low = [], prefix.encode()
+        found = []
+        low = prefix.encode()
         while low:
             page = await self._page(low, prefix.encode() + b"\xff", PAGE_KEYS, keys_only=True)
             found += [key.decode() for key in page.keys]
@@ -171,7 +176,8 @@ class NodeQueueStore:
         op = m.Op(secrets.token_bytes(NAME_BYTES), key.encode(), EDIT if ttl_s is None else PUT, IF_ABSENT, value)
         op.ttl_ms = int((ttl_s or 0) * 1000)
         if expected is not None:
-            op.condition, op.expected = IF_EQUALS, expected
+            op.condition = IF_EQUALS
+            op.expected = expected
 
         async def attempt(timeout: float) -> bytes | None:
             try:

@@ -61,7 +61,8 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     if more > 0:
         exist = f"{topology.replica_count} of {topology.factor} replicas exist"
         yield f"{exist}: {more} more node{'s are' if more > 1 else ' is'} needed"
-    hints, repair = node.handoff.hints, node.antientropy
+    hints = node.handoff.hints
+    repair = node.antientropy
     for target in hints.pending():
         yield f"{target.hints} hints wait for {target.node}"
     for name, count in sorted(hints.lost.items()):

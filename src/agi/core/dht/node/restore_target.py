@@ -43,7 +43,8 @@ class RestoreTarget:
 
     async def order(self, packed: bytes) -> dict[str, object]:
         """Executes a `RestoreCommand`, and returns the node's state. Raises InvalidRequest, Unavailable."""
-        command, node = decode_request(packed, RestoreCommand), self._node
+        command = decode_request(packed, RestoreCommand)
+        node = self._node
         self._check_topology(command.digest)
         if command.step == "begin":
             if node.restoring not in ("", command.name):

@@ -48,7 +48,8 @@ class HostTable:
     def open(self) -> None:
         """Creates the shared-memory file and starts maintaining it. If there is not enough shared memory, the node runs
         without it."""
-        node, shared = self._node, self._node.config.shared
+        node = self._node
+        shared = self._node.config.shared
         name = xxhash.xxh3_64_hexdigest(f"{system.user_id()} {node.config.cluster.name} {node.node_id}".encode())
         path = FOLDER / f"agi-dht-{name}"
         run = run_number(node.identity.run_id)

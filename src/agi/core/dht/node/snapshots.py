@@ -32,7 +32,8 @@ from agi.core.dht.storage.checkpoints import Checkpoints
 
 _log = structlog.get_logger("agi.core.dht.node.snapshots")
 
-PREPARED_S, YIELD_AFTER_S = 30.0, 5.0
+PREPARED_S = 30.0
+YIELD_AFTER_S = 5.0
 """How long a prepared node waits for the pause, and how long if another snapshot needs the node."""
 DELETED_KEPT = 16
 UNUSED_S = 600.0
@@ -64,7 +65,8 @@ class SnapshotBarrier:
         self._paused_since: float | None = None
         self._prepared_at = math.inf
         self.failure = ""
-        self.paused_at_ms, self.paused_s = 0, 0.0
+        self.paused_at_ms = 0
+        self.paused_s = 0.0
 
     async def run(self, checkpoints: Checkpoints) -> None:
         try:
@@ -130,7 +132,8 @@ class SnapshotBarrier:
         if self._timer is not None:
             self._timer.cancel()
         if self._paused_since is not None:
-            self.paused_s, self._paused_since = self._node.clock.monotonic() - self._paused_since, None
+            self.paused_s = self._node.clock.monotonic() - self._paused_since
+            self._paused_since = None
             self._node.metrics.snapshot_pause_s = self.paused_s
             if self._node.store.can_sync:
                 self._node.replica.resume()
@@ -179,7 +182,8 @@ class NodeSnapshots:
 
     async def order(self, packed: bytes) -> object:
         """Executes a `SnapshotCommand`. Raises InvalidRequest, Unavailable, StorageError kinds."""
-        command, checkpoints = decode_request(packed, SnapshotCommand), self._checkpoints
+        command = decode_request(packed, SnapshotCommand)
+        checkpoints = self._checkpoints
         if command.step in ("prepare", "pause", "cut"):
             return await self._advance(command)
         if command.step == "export":

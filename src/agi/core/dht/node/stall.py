@@ -52,19 +52,24 @@ class StallDetector:
     def sample(self, now: float) -> None:
         """Checks whether writes have progressed at each stage of the write path, and logs when a stall begins or
         ends."""
-        elapsed_s, self._sampled_at = min(now - self._sampled_at, SAMPLE_MAX_S), now
-        cause, longest_s = "", 0.0
+        elapsed_s = min(now - self._sampled_at, SAMPLE_MAX_S)
+        self._sampled_at = now
+        cause = ""
+        longest_s = 0.0
         for stage in self._stages:
-            before, stage.pending = stage.pending, stage.probe()
+            before = stage.pending
+            stage.pending = stage.probe()
             if stage.pending is None or stage.pending != before:
                 stage.waited_s = 0.0
                 continue
             stage.waited_s += elapsed_s
             if stage.waited_s >= max(STALL_S, longest_s):
-                cause, longest_s = stage.pending[0], stage.waited_s
+                cause = stage.pending[0]
+                longest_s = stage.waited_s
         reason = cause and f"writes have stalled for more than {STALL_S:g} s: {cause}"
         if reason and reason != self.reason:
             _log.error("writes_stalled", reason=reason)
         elif self.reason and not reason:
             _log.info("writes_resumed", stalled_s=round(self.stalled_s, 1))
-        self.reason, self.stalled_s = reason, longest_s
+        self.reason = reason
+        self.stalled_s = longest_s

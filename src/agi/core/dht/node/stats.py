@@ -55,7 +55,8 @@ class NodeStats:
     def _totals(self) -> array[float]:
         """Returns the node's counters since its start as one flat array: the fields of `RecentLoad` from `cpu_s` on,
         with the buckets of each histogram."""
-        calls, metrics = self._node.client_calls.operations, self._node.metrics
+        calls = self._node.client_calls.operations
+        metrics = self._node.metrics
         kinds = [[calls[name] for name in names if name in calls] for names in (READS, WRITES)]
         single = [[calls[name] for name in names if name in calls] for names in (READS[:1], WRITES[:3])]
         totals = array("d", [time.process_time()])
@@ -71,7 +72,8 @@ class NodeStats:
     def now(self) -> NodeStatistics:
         """Returns the node's state, and its load over the last SLOT_S to 2 * SLOT_S seconds."""
         node = self._node
-        reasons, topology = under_replication_reasons(node), node.topology
+        reasons = under_replication_reasons(node)
+        topology = node.topology
         _, since, before = self._slots[-2 if len(self._slots) > 1 else 0] if self._slots else (0, 0.0, self._totals())
         passed = [now - then for now, then in zip(self._totals(), before, strict=True)]
         disk = disk_space(node.store.folder)
@@ -101,7 +103,8 @@ class NodeStats:
     def past(self, after: int = 0) -> dict[str, object]:
         """Returns the node's load in fixed time slots, for the last hour or only after slot number `after`. A slot's
         number is the wall time divided by `slot_s`."""
-        slots, work = [slot for slot in self._slots if slot[0] > after], []
+        slots = [slot for slot in self._slots if slot[0] > after]
+        work = []
         for (number, since, before), (_, until, later) in pairwise(slots):
             row = [now - then for now, then in zip(later, before, strict=True)]
             work.append({"slot": number, **_load(round(until - since, 3), row)})

@@ -59,7 +59,8 @@ class Sweep:
     `entry` is the format in which a candidate is packed."""
 
     def __init__(self, node: NodeComponents, entry: struct.Struct) -> None:
-        self._node, self._entry = node, entry
+        self._node = node
+        self._entry = entry
         self._known, self._found = OrphanCandidates(entry), OrphanCandidates(entry)
         """The candidates of earlier sweeps, and those that the current one has found so far."""
         self._at = b""

@@ -113,7 +113,8 @@ class AuditLog:
         """Whether the open file has been moved, deleted or truncated, so that entries would be lost."""
         self._chain = b""
         self._next = 1
-        self._second, self._time = 0, ""
+        self._second = 0
+        self._time = ""
         self.name = ""
         self.synced = Head(0, "")
         self.trouble = ""
@@ -182,8 +183,10 @@ class AuditLog:
             _log.warning("audit_log_damaged", file=str(path), effect="the log continues after its last intact entry")
         if end < size:
             os.ftruncate(descriptor, end)
-        self._descriptor, self._size = descriptor, end
-        self._next, self.name = number + 1, first.log
+        self._descriptor = descriptor
+        self._size = end
+        self._next = number + 1
+        self.name = first.log
         self._chain = chain
 
     def _begin(self) -> None:
@@ -197,7 +200,10 @@ class AuditLog:
         path = self._directory / f"audit-{number:06}.log"
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_APPEND | system.O_PLAIN, 0o600)
         before = self._descriptor, self._size, self._torn, self._removed
-        self._descriptor, self._size, self._torn, self._removed = descriptor, 0, False, False
+        self._descriptor = descriptor
+        self._size = 0
+        self._torn = False
+        self._removed = False
         self.name = self.name or secrets.token_hex(8)
         try:
             self.write("file", node=self._node_id, log=self.name, file=number, after=self._chain.decode())

@@ -89,7 +89,8 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
         if (first := _first_line(path)) is None:
             headless.append(Log("", "", problems=[f"{path} does not start with an audit log header"]))
             continue
-        known, own = parts.setdefault(first.log, {}), (path, first)
+        known = parts.setdefault(first.log, {})
+        own = (path, first)
         if first.file in known:  # A copy may be older, and so shorter. The longest is verified.
             shorter, own = sorted((known[first.file], own), key=lambda each: each[0].stat().st_size)
             copies.append(shorter)
@@ -111,13 +112,15 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
                 if log.node == witnessed.head.node:
                     log.strange[witnessed.head.log] = witnessed
     for name, log in logs.items():
-        chain, number_before = b"", 0
+        chain = b""
+        number_before = 0
         for number, (path, first) in sorted(parts[name].items()):
             if number_before and number != number_before + 1:
                 log.blame(f"{path.name}: file {number_before + 1} before it is missing")
             elif number_before and first.after.encode() != chain:
                 log.blame(f"{path.name} does not continue the file before it")
-            chain, number_before = _check_file(path, first, log, authorities, retired), number
+            chain = _check_file(path, first, log, authorities, retired)
+            number_before = number
         if log.heads and (number := max(log.heads)) > log.last:
             log.blame(f"its end is missing: {log.heads[number][0].by} witnessed line {number}")
         for witnessed in log.strange.values():
@@ -157,7 +160,9 @@ def _lines(path: Path) -> Iterator[bytes]:
 
 def _check_file(path: Path, first: AuditLine, log: Log, authorities: bytes, retired: bytes) -> bytes:
     """Verifies one file and returns its last hash."""
-    chain, expected, line = first.after.encode(), first.n, b""
+    chain = first.after.encode()
+    expected = first.n
+    line = b""
     sha256 = hashlib.sha256
     for at, line in enumerate(_lines(path), 1):
         body, _, stored = line.rpartition(CHAIN_FIELD)
@@ -189,7 +194,8 @@ def _compare(
         checked = bool(authorities and witnessed.head.signature)
         flaw = signature_error(witnessed.head, authorities) if checked else ""
         if flaw and retired and not signature_error(witnessed.head, retired):
-            checked, flaw = False, ""
+            checked = False
+            flaw = ""
         if flaw:
             log.blame(f"{path.name}, line {at}: {witnessed.by} recorded a head for it, but {flaw}")
         elif witnessed.head.chain != chain:

@@ -66,7 +66,8 @@ def signature_error(head: SignedHead, authorities: bytes) -> str:
 
     try:
         certificate = x509.load_pem_x509_certificate(head.certificate.encode())
-        key, signature = certificate.public_key(), base64.b64decode(head.signature)
+        key = certificate.public_key()
+        signature = base64.b64decode(head.signature)
         if isinstance(key, rsa.RSAPublicKey):
             key.verify(signature, head.statement, padding.PKCS1v15(), hashes.SHA256())
         else:

@@ -104,7 +104,8 @@ class ClientCalls:
         """Returns the call statistics collected so far, labelled with the sequence number `number`, and resets them."""
         with self._lock:
             report = CallReport(number, self.operations, self.errors)
-            self.operations, self.errors = {}, {}
+            self.operations = {}
+            self.errors = {}
             return report
 
 

@@ -187,7 +187,8 @@ class ClusterState:
             known["address"] = "folder-only"
         if not node["reachable"]:
             return {**known, "node_id": known["node_id"] or "?", "state": self._gone(node) if people else "unreachable"}
-        hints, peers = sum(node.get("hints", {}).values()), node["peers"].values()
+        hints = sum(node.get("hints", {}).values())
+        peers = node["peers"].values()
         age_s = node.get("repair", {}).get("last_round_s")
         dead = node.get("reclaim", {}).get("tombstones")
         generation = node.get("generation", 1)
@@ -231,7 +232,8 @@ class ClusterState:
         if self._is_healthy_local_store:
             yield "failures tolerated now: 0 (healthy: a local-mode store has one copy of each key)"
         elif self.tolerated is not None:
-            copies, factor = _copies(self.topology), self.topology["factor"]
+            copies = _copies(self.topology)
+            factor = self.topology["factor"]
             few = f", as there are too few nodes for {factor}" if copies < factor else ""
             cut_off = "; some keys have no quorum" if self.tolerated < 0 else ""
             why = f"quorums are {majority(copies)} of {copies} replicas{few}{cut_off}"
@@ -372,7 +374,8 @@ def _fast_transports(node: Mapping[str, Any]) -> Iterator[str]:
 def too_few(topology: Mapping[str, Any]) -> list[str]:
     """Returns a warning if the cluster has fewer members than the replication factor, or else an empty list. It is kept
     apart from the other causes of under-replication, because waiting cannot fix it."""
-    count, factor = sum(member["state"] != "joining" for member in topology["members"]), topology["factor"]
+    count = sum(member["state"] != "joining" for member in topology["members"])
+    factor = topology["factor"]
     if count >= factor:
         return []
     more = factor - count
@@ -502,11 +505,14 @@ def summarize(members: Sequence[Mapping[str, Any]], answers: Answers) -> dict[st
 
 
 def verdict_of(summary: Mapping[str, Any]) -> Headline:
-    copies, factor = summary["replicas"], summary["factor"]
-    tolerated, whole = summary["failures_tolerated"], summary["whole"]
+    copies = summary["replicas"]
+    factor = summary["factor"]
+    tolerated = summary["failures_tolerated"]
+    whole = summary["whole"]
     if tolerated is None and all(row["state"] == "down" for row in summary["nodes"]):
         return Headline("No node answers, so the cluster's state is unknown.", "bad")
-    cut_off, hosts = summary["without_quorum"] > 0, summary.get("host_failures_tolerated")
+    cut_off = summary["without_quorum"] > 0
+    hosts = summary.get("host_failures_tolerated")
     return verdict(copies=copies, factor=factor, tolerated=tolerated, whole=whole, cut_off=cut_off, hosts=hosts)
 
 

@@ -47,7 +47,8 @@ class MovedFile:
         """The offsets between which only this process has written."""
         self._warned: set[str] = set()
         with contextlib.suppress(OSError):  # It is not a file, or the file is deleted.
-            path, file = system.path_of(descriptor), os.fstat(descriptor)
+            path = system.path_of(descriptor)
+            file = os.fstat(descriptor)
             if stat.S_ISREG(file.st_mode) and os.path.samestat(path.stat(), file):
                 self._path = path
                 self._own_from = self._size = file.st_size

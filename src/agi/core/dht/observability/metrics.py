@@ -27,7 +27,8 @@ class Histogram:
     def of(cls, counts: list[int], total: float) -> Histogram:
         """Returns a histogram of latencies with these counts."""
         histogram = cls()
-        histogram.counts, histogram.sum = counts, total
+        histogram.counts = counts
+        histogram.sum = total
         return histogram
 
     def observe(self, value: float, count: int = 1) -> None:

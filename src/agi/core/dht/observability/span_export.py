@@ -69,7 +69,8 @@ class SpanExport:
         except Exception as error:  # noqa: BLE001  # The SDK raises a different type for each variable.
             raise ConfigError(f"observability.export_spans: invalid OpenTelemetry variables: {error}") from None
         self._throttle = Throttle(SPANS_PER_S)
-        scope, sampled = InstrumentationScope("agi.core.dht", program_version()), TraceFlags(TraceFlags.SAMPLED)
+        scope = InstrumentationScope("agi.core.dht", program_version())
+        sampled = TraceFlags(TraceFlags.SAMPLED)
 
         def send(span: TraceSpan) -> None:
             trace_id = int(span.trace_id, 16)
@@ -101,7 +102,9 @@ class SpanExport:
 
     async def stop(self) -> None:
         """Flushes the remaining spans, with a short timeout. The SDK alone would wait for many seconds."""
-        loop, sent, away = asyncio.get_running_loop(), asyncio.Event(), self._away
+        loop = asyncio.get_running_loop()
+        sent = asyncio.Event()
+        away = self._away
 
         def end() -> None:
             self._processor.shutdown()  # type: ignore[no-untyped-call]  # The SDK has no annotation here.

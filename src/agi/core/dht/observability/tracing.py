@@ -122,7 +122,8 @@ class TraceSpans:
         began_us = self._clock.wall_ms() * 1000 - took_us
         span_id = span_id or secrets.token_hex(8)
         span = TraceSpan(parent.trace_id, span_id, parent.span_id, name, self._node_id, began_us, took_us, keys)
-        span.sync_us, span.error = int(min(sync_s, took_s) * 1e6), error
+        span.sync_us = int(min(sync_s, took_s) * 1e6)
+        span.error = error
         self._kept.append(span)
         example = Example(parent.trace_id, took_s, self._clock.wall_ms() / 1000)
         self.examples.setdefault(name, {})[bisect_left(LATENCY_BUCKETS_S, took_s)] = example

@@ -30,7 +30,8 @@ CHUNK_PREFIX = "journal:"
 _STOP = "large"
 """The id of a placeholder manifest entry that precedes the entries of a record split across several chunks. No chunk
 has this id, so versions that cannot read such records stop there."""
-RECORDS, INDEX = "r", "x"
+RECORDS = "r"
+INDEX = "x"
 _CHUNK = re.compile(r"journal:(?P<key>[^:]+):[0-9a-f]{15}[0-9a-frx]", re.DOTALL)
 
 

@@ -15,7 +15,8 @@ from agi.core.dht.parts import Parts
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
 
-HEAD_PREFIX, ENTRY_PREFIX = "mem:", "mem-by:"
+HEAD_PREFIX = "mem:"
+ENTRY_PREFIX = "mem-by:"
 TIME_MAX = (1 << 48) - 1
 """The largest timestamp, in milliseconds since the Unix epoch. It is about 8,000 years away."""
 TIME_DIGITS = 12

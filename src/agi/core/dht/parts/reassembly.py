@@ -54,7 +54,8 @@ async def reassemble(
     raises Oversized for a value over 8 MiB.
     """
     known: dict[str, bytes] = {}  # Parts are immutable, so each attempt reads only the new ones.
-    header, value = b"", manifest
+    header = b""
+    value = manifest
     for _ in read_attempts(repr(key[:64])):
         if not value.startswith(MANIFESTS) or key.startswith(large.CHUNK_PREFIX):  # A chunk may start with any bytes.
             break
@@ -81,7 +82,8 @@ async def reassemble(
             if head is not None:
                 raise large.missing_chunks_error(key)
             raise StorageCorrupt(f"parts of the Redis collection {key[:64]!r} are missing although it has not changed")
-        header, value = record[:HEADER], record[HEADER:]
+        header = record[:HEADER]
+        value = record[HEADER:]
     return header, value
 
 
@@ -104,8 +106,10 @@ async def reassemble_page(read: ReadRecords, page: ScanReply, *, limited: bool =
     omitted: set[bytes] = set()
     if not any(record.startswith(MANIFESTS, HEADER) for record in page.records):
         return omitted
-    scanned, size = list(zip(page.keys, page.records, strict=True)), 0
-    page.keys, page.records = [], []
+    scanned = list(zip(page.keys, page.records, strict=True))
+    size = 0
+    page.keys = []
+    page.records = []
     for key, stored in scanned:
         if size > BATCH_BYTES_MAX:
             page.next = page.keys[-1] if page.reverse else key

@@ -19,7 +19,8 @@ from agi.core.dht.types import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 MARK = b"\0agi.dht.redis\1"
 """The magic prefix of a stored Redis collection. A letter for its type follows."""
-LONG_LIST, STREAM = b"L", b"x"
+LONG_LIST = b"L"
+STREAM = b"x"
 CHUNK_PREFIX = "resp:piece:"
 _HEADS = (MARK + LONG_LIST, MARK + STREAM)
 _CHUNK = re.compile(r"resp:piece:(?P<key>[^:]*):[0-9a-f]+", re.DOTALL)

@@ -29,16 +29,22 @@ from agi.core.dht.parts.redis_lists import MARK, with_first_field
 from agi.core.dht.protocol.formats.chunked_list import members_of
 from agi.core.dht.runtime.decoders import msgpack_decoder
 
-HASH, SET, SORTED_SET = b"H", b"S", b"Z"
+HASH = b"H"
+SET = b"S"
+SORTED_SET = b"Z"
 HEADS = (MARK + HASH, MARK + SET, MARK + SORTED_SET)
 NODE_PREFIX = "resp:node:"
-TREE_ID_BYTES, NAME_BYTES, COUNT_BYTES = 10, 13, 5
+TREE_ID_BYTES = 10
+NAME_BYTES = 13
+COUNT_BYTES = 5
 GENERATION = slice(1, 5)
 """The position of the generation in a name."""
 CLAIM_LEVEL = 255
-RENAMED, COPIED = 1, 2
+RENAMED = 1
+COPIED = 2
 NODE_ID_BYTES = TREE_ID_BYTES + NAME_BYTES
-BY_MEMBER, BY_SCORE = b"m", b"s"
+BY_MEMBER = b"m"
+BY_SCORE = b"s"
 """The first byte of an entry's key. A member's key continues with a 4-byte hash of the member, and then the member. A
 sorted set has a second entry for each member, whose key continues with the score, and then the member."""
 MEMBER_AT = 5

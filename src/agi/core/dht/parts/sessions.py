@@ -14,7 +14,8 @@ from google.protobuf.message import DecodeError
 from agi.core.dht.parts import Parts, Rename
 from agi.core.dht.proto.dht_cognitive_pb2 import Session
 
-HEAD_PREFIX, CHUNK_PREFIX = "session:", "session-part:"
+HEAD_PREFIX = "session:"
+CHUNK_PREFIX = "session-part:"
 _CHUNK = re.compile(r"session-part:(?P<id>.+):[0-9a-f]{16}:[0-9]{10,}-[0-9]{10,}(:i)?", re.DOTALL)
 
 

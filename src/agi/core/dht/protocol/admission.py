@@ -75,7 +75,8 @@ class Admission:
     def leave(self, count: int, now: float, *, done: bool = True) -> None:
         """Records that work has ended. `done` means that it was executed, successfully or not. Work that was rejected
         or timed out does not count towards throughput."""
-        before, self.pending = self.pending, self.pending - count
+        before = self.pending
+        self.pending = self.pending - count
         if before > self._limit / 2 >= self.pending:
             self._calm_since = now
         self._done += count if done else 0

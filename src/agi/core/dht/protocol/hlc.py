@@ -51,7 +51,8 @@ def clock_bounds(others_ms: Sequence[float], skew_ms: int) -> tuple[float, float
     """
     if not others_ms:
         return -inf, inf
-    known, tolerance = sorted(others_ms), skew_ms / 2
+    known = sorted(others_ms)
+    tolerance = skew_ms / 2
     most = (len(known) + 1) // 2 + 1
     low = known[-most] - tolerance if most <= len(known) else -inf
     return low, known[len(known) // 2] + tolerance

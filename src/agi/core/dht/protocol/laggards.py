@@ -10,7 +10,8 @@ import statistics
 
 WINDOW_S = 1.0
 SAMPLE_MAX_S = 0.25
-FACTOR, MARGIN_S = 4, 0.005
+FACTOR = 4
+MARGIN_S = 0.005
 """A node lags in a window if its mean latency exceeds FACTOR times that of the others, plus MARGIN_S."""
 STRIKES = 3
 """A node is avoided once it has lagged in this many more windows than not, which one pause cannot cause."""
@@ -44,7 +45,9 @@ class Laggards:
             self._judge(now)
 
     def _judge(self, now: float) -> None:
-        window, self._window, self._window_end = self._window, {}, now + WINDOW_S
+        window = self._window
+        self._window = {}
+        self._window_end = now + WINDOW_S
         means = {name: total / count for name, (total, count) in window.copy().items() if count}
         avoided = {name: verdict for name, verdict in self.avoided.items() if verdict[1] > now}
         for name, mean in means.items():

@@ -20,10 +20,14 @@ class RecentMap(Generic[K, V]):
         self._new[key] = value
         self._room -= cost
         if self._room <= 0:
-            self._old, self._new, self._room = self._new, {}, self._generation_cost
+            self._old = self._new
+            self._new = {}
+            self._room = self._generation_cost
 
     def get(self, key: K) -> V | None:
         return self._new[key] if key in self._new else self._old.get(key)
 
     def clear(self) -> None:
-        self._old, self._new, self._room = {}, {}, self._generation_cost
+        self._old = {}
+        self._new = {}
+        self._room = self._generation_cost

@@ -107,7 +107,9 @@ def _decoded(packed: bytes, decode: Callable[[bytes], T], what: str) -> T:
 def changed(table: Table, command: RoleCommand, now: int) -> Table:
     """Returns the table of roles after applying a command, such as setting a role or revoking a user. Raises
     InvalidRequest."""
-    roles, revoked, latest = dict(table.roles), dict(table.revoked), table.latest
+    roles = dict(table.roles)
+    revoked = dict(table.revoked)
+    latest = table.latest
     if command.what == "set":
         _check(command.name, command.role)
         roles[command.name] = command.role

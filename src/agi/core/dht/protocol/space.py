@@ -53,7 +53,8 @@ SMALL_BYTES = 4096
 larger write counts as moving data."""
 IGNORED_GROWTH_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
-_CHECK_ROOM, _CHECKED_ROOM = pack(CHECK_ROOM), 5 * 1024 * 1024
+_CHECK_ROOM = pack(CHECK_ROOM)
+_CHECKED_ROOM = 5 * 1024 * 1024
 """The command by which a queue asks whether its store is full, and its demand: a little more than the largest job."""
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~?[a-z-]+(?=:))")
@@ -191,7 +192,8 @@ def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> SpaceDe
     """Returns the demand of replacing a stored record with another. Raises StorageCorrupt."""
     if is_deletion(record):
         return FREES_SPACE
-    before, after = state_of(stored), state_of(record)
+    before = state_of(stored)
+    after = state_of(record)
     new = _values(after)
     if is_register(record):  # Reads and the later steps of a transaction write the same values again.
         new = [value for value in new if value not in _values(before)]

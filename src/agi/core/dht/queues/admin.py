@@ -32,7 +32,8 @@ from agi.core.dht.runtime.tasks import all_of
 COUNT_MAX = 10_000
 """Counts of delayed and dead-lettered jobs are capped at this number."""
 READ_JOBS = 500
-SWEEP_WAIT_S, SWEEP_POLL_S = 60.0, 0.1
+SWEEP_WAIT_S = 60.0
+SWEEP_POLL_S = 0.1
 """How long a change of the dead-letter queue waits for the sweep's lease, and how often it asks."""
 RETRY_HORIZON_MS = 3_660_000
 """A retry that is due later than the longest backoff counts as a scheduled job."""
@@ -105,7 +106,8 @@ async def count_stored(steps: QueueSteps, head: QueueHead, prefix: str) -> int:
 
 async def status(steps: QueueSteps, head: QueueHead, count: CountStored = count_stored) -> QueueStatus:
     """Returns the status of a queue or lane that has this head record."""
-    keys, store = steps.keys, steps.store
+    keys = steps.keys
+    store = steps.store
     leases = {keys.worker(taken.worker) for taken in head.taken}
     found = await store.get(sorted(leases)) if leases else {}
     now_ms = store.wall_ms()
@@ -135,7 +137,8 @@ async def status(steps: QueueSteps, head: QueueHead, count: CountStored = count_
 async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
     """Returns whether a job is about to enter the queue: one that a transaction has committed, that is due, or that
     awaits a retry."""
-    keys, store = steps.keys, steps.store
+    keys = steps.keys
+    store = steps.store
     return bool(
         await store.count(keys.outbox, f"{keys.outbox}~", 1)
         or await steps.has_retries(f"{keys.retry}{now_ms + 1:013d}", f"{keys.retry}{now_ms + RETRY_HORIZON_MS:013d}")
@@ -183,17 +186,22 @@ async def _change_dead_letters(
 
     Each page is read and changed under the sweep's lease, so concurrent calls never get the same job (Q20).
     """
-    store, start, end, count = steps.store, steps.keys.dead, f"{steps.keys.dead}~", 0
+    store = steps.store
+    start = steps.keys.dead
+    end = f"{steps.keys.dead}~"
+    count = 0
 
     async def change_page(sweep: int, head: QueueHead) -> None:
         nonlocal start, count
         found = dict(await store.scan(start, end, READ_JOBS))
         if found and (changed := await change(found, head, sweep)) is not None:
-            start, count = max(found) + "\0", count + changed
+            start = max(found) + "\0"
+            count = count + changed
 
     until = store.boottime() + SWEEP_WAIT_S
     while await store.first_key(start, end) is not None:
-        before, answer = start, await steps.change(JobsDue(0, requests_sweep=True))
+        before = start
+        answer = await steps.change(JobsDue(0, requests_sweep=True))
         if answer.sweep:
             await steps.sweep(answer.now_ms, answer.sweep, partial(change_page, answer.sweep))
         elif answer.refused:
@@ -243,7 +251,8 @@ async def retry_dead(steps: QueueSteps) -> int:
 async def _retry_missing(steps: QueueSteps, key: str, reference: StoredJob, name: bytes) -> bool:
     """Requeues the jobs of a chunk that was missing. Returns False, and keeps their record, if it still is."""
     chunk = steps.keys.chunk_key(reference.id[:ID_SIZE])
-    start, level = int.from_bytes(reference.id[ID_SIZE:-1]), reference.id[-1]
+    start = int.from_bytes(reference.id[ID_SIZE:-1])
+    level = reference.id[-1]
     value = (await steps.store.get([chunk]))[chunk]
     if value is None:
         return False
@@ -274,7 +283,8 @@ async def repair(steps: QueueSteps, older_than_s: float = OLD_S) -> tuple[int, i
     if await steps.store.first_key(steps.keys.prefix, steps.keys.prefix[:-1] + ";") is None:  # ";" follows ":".
         return 0, 0  # The queue does not exist, and a command would create it.
     dead = await steps.free_dead(await steps.head())
-    left, until = set(await steps.store.list_keys(steps.keys.outbox)), steps.store.boottime() + 2 * RELAY_GRACE_S
+    left = set(await steps.store.list_keys(steps.keys.outbox))
+    until = steps.store.boottime() + 2 * RELAY_GRACE_S
     while left and steps.store.boottime() < until:
         await steps.relay_abandoned()
         left &= set(await steps.store.list_keys(steps.keys.outbox))
@@ -311,10 +321,12 @@ def is_finished(head: QueueHead, now_ms: int, keep_ms: float) -> bool:
 
 async def retire(steps: QueueSteps, keep_ms: float) -> QueueStatus:
     """Marks a queue without jobs and workers as finished, or removes it after `keep_ms`. Returns its status (Q18)."""
-    keys, store = steps.keys, steps.store
+    keys = steps.keys
+    store = steps.store
     value = (await store.get([keys.head]))[keys.head]  # Read first, so that later commands fail the writes below.
     head = head_of(value)
-    found, now_ms = await status(steps, head), store.wall_ms()
+    found = await status(steps, head)
+    now_ms = store.wall_ms()
     if value is None or head.in_use or is_finished(head, now_ms, keep_ms):
         return found
     if found.delayed or found.dead:
@@ -343,9 +355,11 @@ async def delete(steps: QueueSteps) -> None:
     move, and chunks after the head record that references them, so an interrupted call leaves a valid queue. Workers
     may move jobs meanwhile, so the deletion repeats until a pass finds nothing.
     """
-    keys, store = steps.keys, steps.store
+    keys = steps.keys
+    store = steps.store
     await steps.head()
-    chunks, waiting = list[str](), list[str]()
+    chunks = list[str]()
+    waiting = list[str]()
     for number in range(DELETE_PASSES):
         is_empty = number > 0
         for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):

@@ -13,7 +13,8 @@ from agi.core.dht.types import encode_key, real_number, whole_number
 DELAY_S_MAX = 366 * 86400.0
 RUNNING_MAX = 4096
 """The highest limit on running jobs that `set_limits` accepts."""
-PER_SECOND_MIN, PER_SECOND_MAX = 1 / 86400, 10_000
+PER_SECOND_MIN = 1 / 86400
+PER_SECOND_MAX = 10_000
 
 
 def in_seconds(value: object) -> float | None:
@@ -53,7 +54,8 @@ def idempotency_key_of(value: object) -> str:
 
 
 def limits_of(running: object, per_second: object) -> QueueLimits:
-    count, rate = whole_number(running), real_number(per_second)
+    count = whole_number(running)
+    rate = real_number(per_second)
     if running is not None and (count is None or not 1 <= count <= RUNNING_MAX):
         raise InvalidRequest(f"running must be between 1 and {RUNNING_MAX}, or None; got {running!r:.40}")
     if per_second is not None and (rate is None or not PER_SECOND_MIN <= rate <= PER_SECOND_MAX):

@@ -117,7 +117,8 @@ def matching_dead_letter(entry: Entry, dead: DeadLetters, dumped: Collection[byt
 def result_key_of(record: Entry) -> str | None:
     """Returns the key of a job's result, if that is too large for the job's record."""
     with contextlib.suppress(InvalidRequest):  # Foreign data.
-        keys, result = QueueKeys.of(record.key)[0], record_of(record.value).result
+        keys = QueueKeys.of(record.key)[0]
+        result = record_of(record.value).result
         if keys is not None and result is not None and result.key_suffix:
             return keys.results + result.key_suffix
     return None
@@ -172,7 +173,8 @@ class QueueDump:
             if len(batch) >= AT_ONCE:
                 yield batch
                 batch = []
-        before, lacks = first, ""
+        before = first
+        lacks = ""
         marks = deque([await self._marks()], maxlen=3)
         elusive: set[bytes] | None = None  # The jobs that every round may have missed, once that is known.
         for _ in range(1, ROUNDS):
@@ -184,7 +186,8 @@ class QueueDump:
             batch += [(entry, "") async for entry in self._later_round(head)]
             before = head
             marks.append(await self._marks())
-            (since, old), (_, new) = marks[0], marks[-1]
+            (since, old) = marks[0]
+            (_, new) = marks[-1]
             if len(marks) == marks.maxlen and self._store.boottime() - since < RETRY_MARK_S / 2:  # None has expired.
                 retried = {job for _, job in new - old if job not in self.job_ids}
                 elusive = retried if elusive is None else elusive & retried
@@ -237,7 +240,8 @@ class QueueDump:
 
     async def _marks(self) -> tuple[float, set[tuple[str, bytes]]]:
         """Returns the time, and the key and job id of each retry mark."""
-        began, found = self._store.boottime(), set()
+        began = self._store.boottime()
+        found = set()
         async for entry in self._store.iterate_entries(self._keys.retry):
             with contextlib.suppress(IndexError, ValueError):  # Foreign data.
                 found.add((entry.key, self._keys.job_of_retry(entry.key)))
@@ -278,7 +282,8 @@ class QueueDump:
                     yield None, run.members
                 elif run.id not in self._chunks:
                     wanted.setdefault(run.id, []).append(run)
-            runs, ids = [], list(wanted)
+            runs = []
+            ids = list(wanted)
             self._chunks.update(ids)
             for start in range(0, len(ids), AT_ONCE):
                 names = {self._keys.chunk_key(chunk): chunk for chunk in ids[start : start + AT_ONCE]}
@@ -349,8 +354,12 @@ def _remove_workers(head: QueueHead) -> None:
     head.requeue(head.taken)
     head.swept_keys = None
     head.due_ms = 1 if head.sweeping_until_ms else head.due_ms
-    head.taken, head.waiting, head.woken = [], [], []
-    head.sweeping_until_ms, head.moves, head.moves_until_ms = 0, b"", 0
+    head.taken = []
+    head.waiting = []
+    head.woken = []
+    head.sweeping_until_ms = 0
+    head.moves = b""
+    head.moves_until_ms = 0
 
 
 def _head_of_chunk(key: str) -> str | None:
@@ -399,7 +408,8 @@ def merged(value: bytes | None, dumped: bytes, name: bytes) -> bytes:
 
     `name` is a random id that makes the merge idempotent. Raises InvalidRequest if a value is not a head record.
     """
-    head, other = head_of(value), head_of(dumped)
+    head = head_of(value)
+    other = head_of(dumped)
     if value is not None and name in head.added:
         return value
     _remove_workers(other)

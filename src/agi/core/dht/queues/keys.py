@@ -70,7 +70,8 @@ class QueueKeys:
         except UnicodeEncodeError as error:
             raise InvalidKey(f"queue name must be valid Unicode: {error.reason}") from None
         encode_key(f"{self._root}piece:{bytes(8).hex()}")
-        self.name, self.priority = name, priority
+        self.name = name
+        self.priority = priority
         self.extras = f"{self._root}~"
         self.prefix = f"{self.extras}{priority}:" if priority else self._root
         self.settings = f"{self.extras}settings"

@@ -135,7 +135,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         """Loads the content of a taken job. Returns None if its chunk is missing."""
         if not (found := await self.jobs_of(taken.run)):
             return None
-        job, attempts = job_of(found[0]), taken.tries
+        job = job_of(found[0])
+        attempts = taken.tries
         if taken.crashes:
             crashes = [self.keys.spared(taken.run, crash + 1) for crash in range(min(attempts, SPARED_CRASHES))]
             attempts -= sum(mark is not None for mark in (await self.store.get(crashes)).values())
@@ -143,7 +144,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
 
     async def mark_done(self, job: StoredJob) -> None:
         """Marks a job as done under its idempotency key, so that a duplicate of the job is skipped."""
-        record, name = self.keys.key(job.key), job.id[:ID_SIZE]
+        record = self.keys.key(job.key)
+        name = job.id[:ID_SIZE]
         known = (await self.store.get([record]))[record]
         if known is not None and (known == ADDED or known.startswith((NEW + name, ADDED + name))):
             await self.store.replace(record, known, DONE + name, None)
@@ -243,7 +245,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
 
     async def _is_duplicate(self, job: StoredJob) -> bool:
         """Returns whether a job with an idempotency key is done, or another copy of it was chosen to run (Q11)."""
-        record, name = self.keys.key(job.key), job.id[:ID_SIZE]
+        record = self.keys.key(job.key)
+        name = job.id[:ID_SIZE]
         known = await self._elect(record, (await self.store.get([record]))[record], job.id) or b""
         return known in (DONE, DONE + name) or (known.startswith(ADDED + name) and known != ADDED + job.id)
 

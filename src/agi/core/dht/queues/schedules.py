@@ -42,7 +42,8 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
         if self.cron is not None:
             return _cron_tick_after(self.cron, _zone(self.timezone), now_ms)
         assert self.every is not None
-        every_ms, since_ms = round(1000 * self.every), self.next_tick or now_ms
+        every_ms = round(1000 * self.every)
+        since_ms = self.next_tick or now_ms
         return now_ms + every_ms - (now_ms - since_ms) % every_ms
 
     def encode(self) -> bytes:

@@ -48,7 +48,8 @@ class SlotPool:
             self._pid, self._free, self._limits = os.getpid(), [], WeakValueDictionary()
         if (limit := self._limits.get(head)) is None:
             limit = self._limits[head] = asyncio.Semaphore(SLOTS_MAX)
-        loop, free = asyncio.get_running_loop(), self._free
+        loop = asyncio.get_running_loop()
+        free = self._free
         until = loop.time() + retry_s
         try:
             async with asyncio.timeout(retry_s if retry_s < math.inf else None):

@@ -118,7 +118,9 @@ class StartGate:
     def propose(self, known: Conditions, wanted: Sequence[Place]) -> Proposal:
         """Returns tickets that match this worker's places, and grant as many as possible of the `wanted` ones. A place
         that it has already needs only a start."""
-        tickets, limits, now_ms = replace(known.tickets, offers=dict(known.tickets.offers)), known.limits, known.now_ms
+        tickets = replace(known.tickets, offers=dict(known.tickets.offers))
+        limits = known.limits
+        now_ms = known.now_ms
         tickets.remove(self.dead)
         for start in sorted(self.unused, reverse=True):
             tickets.return_start(*start)
@@ -127,13 +129,16 @@ class StartGate:
         granted: dict[Place, Start | None] = {}
         free = self._free_places(known._replace(tickets=tickets))
         for place in wanted:
-            is_new, previous_ms = place not in self.places, tickets.last_start_ms
+            is_new = place not in self.places
+            previous_ms = tickets.last_start_ms
             at_ms = tickets.next_start_ms(limits, now_ms)
             if (is_new and free <= 0) or at_ms > now_ms + (PREFETCH_MS if is_new else DELAYED_AHEAD_MS):
                 continue
-            granted[place], free = None, free - is_new
+            granted[place] = None
+            free = free - is_new
             if limits.per_second is not None:
-                granted[place], tickets.last_start_ms = Start(at_ms, previous_ms), at_ms
+                granted[place] = Start(at_ms, previous_ms)
+                tickets.last_start_ms = at_ms
         tickets.set_count(self.worker, 0 if limits.running is None else len(self.places.union(granted)))
         if granted or not self.is_candidate or limits.running is None:
             tickets.withdraw(self.worker)
@@ -146,7 +151,8 @@ class StartGate:
         self.unused -= proposal.unused
         self.dead -= proposal.dead
         for place, start in proposal.granted.items():
-            place.start, self.is_candidate = start, False
+            place.start = start
+            self.is_candidate = False
             self.places.add(place)
 
     def _may_pass_on(self, known: Conditions) -> bool:

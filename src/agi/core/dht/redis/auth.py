@@ -55,7 +55,8 @@ class _SharedClient:
     def __init__(
         self, client: DHTClient, connecting: asyncio.Task[None], own: Callable[[], Awaitable[DHTClient]]
     ) -> None:
-        self.client, self.connecting = client, connecting
+        self.client = client
+        self.connecting = connecting
         self.keys = Executor(client, own)
         self.connections = 0
         self.is_retiring = False
@@ -156,7 +157,8 @@ class ConnectionAcceptor:
     linger_s = LINGER_S
 
     def __init__(self, port: Port, admissions: Admissions | None, *, is_local: bool = False) -> None:
-        self._port, self._is_local = port, is_local
+        self._port = port
+        self._is_local = is_local
         self._admissions = admissions
         self._identity = None if admissions is None else admissions.identity
 

@@ -103,7 +103,8 @@ class Handoff:
     """
 
     def __init__(self, node: NodeBase, on_own_loss: Callable[[int], None]) -> None:
-        bytes_max, settings = node.config.bytes_max("dht.hints.bytes_max_mb"), node.config.hints
+        bytes_max = node.config.bytes_max("dht.hints.bytes_max_mb")
+        settings = node.config.hints
         self.hints = Hints(bytes_max, settings.age_max_s * 1000)
         self.stopping = False
         self.replayed_bytes = 0
@@ -325,7 +326,8 @@ class Handoff:
 
     async def _send(self, node: str, batch: list[Hint]) -> None:
         """Replays a batch of hints to the replica that missed them. Returns once it has each record or a newer one."""
-        keys, records = [hint.key for hint in batch], [hint.record for hint in batch]
+        keys = [hint.key for hint in batch]
+        records = [hint.record for hint in batch]
         if node != self._me:
             await self._node.calls.call(node, ReplicaWrite(0, self._epoch, f"hints:{self._me}", HINT, keys, records))
         else:

@@ -63,7 +63,8 @@ class LeftoverCleaner:
         node = self._node
         if not isinstance(node.ring, Ring):
             return
-        owned, placement = self._antientropy.merkle.held, node.known_topology.placement
+        owned = self._antientropy.merkle.held
+        placement = node.known_topology.placement
         damage = None
         for span in outside(owned):
             try:
@@ -116,7 +117,9 @@ class LeftoverCleaner:
             self._dropping = None
 
     async def _drop(self, span: Span, allowed: Callable[[], bool]) -> int:
-        count, merkle, replica = 0, self._antientropy.merkle, self._node.replica
+        count = 0
+        merkle = self._antientropy.merkle
+        replica = self._node.replica
         try:
             async for page in merkle.walk(span):
                 for at in range(0, len(page), step := DROP_KEYS if merkle.pace.demand.busy else len(page)):

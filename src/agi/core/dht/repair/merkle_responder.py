@@ -65,7 +65,8 @@ class MerkleResponder:
             page.occupied = occupied
             return page
         if isinstance(message, TreeFetch):
-            tokens, replica = tokens_of(message), self._node.replica
+            tokens = tokens_of(message)
+            replica = self._node.replica
             promised = list(replica.promises)  # First, because accepting a record removes its promise.
             keys, records, taken = await merkle.records_at(tokens)
             covered = set(tokens[:taken]) if promised else ()

@@ -32,7 +32,8 @@ class RepairProgress:
     def follow(self, report: ExchangeReport, tokens_left: Callable[[], int]) -> None:
         """Follows the next pass of the exchange, once it has found the ranges that differ."""
         self._copied_before += self._report.sent + self._report.received
-        self._report, self._tokens_left = report, tokens_left
+        self._report = report
+        self._tokens_left = tokens_left
         if not self._total:
             self._total = self._left = tokens_left()
 
@@ -43,7 +44,8 @@ class RepairProgress:
         if not self._total or elapsed_s < SHOWN_S:
             return None
         self._left = min(self._left, self._tokens_left())  # Under load, a second pass starts with every range again.
-        done, left = self._total - self._left, self._left + self._later
+        done = self._total - self._left
+        left = self._left + self._later
         return {
             "peer": self._peer,
             "done": round(done / (done + left), 3),

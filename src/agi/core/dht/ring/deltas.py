@@ -65,7 +65,8 @@ class TopologyDeltas:
             earlier = [each for each, old in self._known.items() if old.origin == new.origin and old.order < new.order]
             if not earlier:
                 return b""
-            base, topology = unpack(max(earlier, key=self._known.__getitem__)), unpack(packed)
+            base = unpack(max(earlier, key=self._known.__getitem__))
+            topology = unpack(packed)
             changed = tuple(member for member in topology.members if base.by_id.get(member.node_id) != member)
             removed = sorted(base.by_id.keys() - topology.by_id.keys())
             delta = _Delta(base.digest, topology.digest, replace(topology, members=changed), removed)

@@ -39,7 +39,9 @@ class FailureDomains:
         """Returns the first `count` nodes of the preference list that begins at the point `start`. `owners` has the
         node of each point."""
         firsts: dict[object, int] = {}
-        at, points, distinct = start, len(owners), min(count, self._widest_count)
+        at = start
+        points = len(owners)
+        distinct = min(count, self._widest_count)
         while len(firsts) < distinct:  # The list begins with one node of each of the widest domains.
             owner = owners[at % points]
             firsts.setdefault(self._widest[owner], owner)
@@ -47,7 +49,8 @@ class FailureDomains:
         chosen = list(firsts.values())
         if distinct == count:
             return chosen
-        zones, racks = [self._zones[each] for each in chosen], [self._racks[each] for each in chosen]
+        zones = [self._zones[each] for each in chosen]
+        racks = [self._racks[each] for each in chosen]
         for in_zone, in_rack in self._ranks[distinct:count]:
             at = start
             while (

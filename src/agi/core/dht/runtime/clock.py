@@ -78,8 +78,11 @@ class BoundedClock:
         self.own = own
         self.monotonic = own.monotonic
         self.boottime = own.boottime
-        self._low_ms, self._high_ms, self._latest_ms = -inf, inf, -inf
-        self._kept_low_ms, self._kept_high_ms = -inf, inf
+        self._low_ms = -inf
+        self._high_ms = inf
+        self._latest_ms = -inf
+        self._kept_low_ms = -inf
+        self._kept_high_ms = inf
         self.offset_ms = 0.0
         self._checked_at = own.boottime()
         self._checked_until = self._right_at = -inf
@@ -101,13 +104,16 @@ class BoundedClock:
     def keep(self, low_ms: float, high_ms: float) -> None:
         """Sets the range within which this clock stays while it slews after the system clocks were set back. The range
         derives from the slewed times that the peers use. Both limits are offsets from `boottime` (see `lead_ms`)."""
-        self._kept_low_ms, self._kept_high_ms = low_ms, high_ms
+        self._kept_low_ms = low_ms
+        self._kept_high_ms = high_ms
 
     def hold(self, low_ms: float, high_ms: float, latest_ms: float) -> None:
         """Sets the bounds, derived from the peers' clocks, to which the wall time is clamped. `latest_ms` is the latest
         peer clock while too few peers have reported to decide which clock is right, and otherwise -inf. All values are
         offsets from `boottime` (`lead_ms`)."""
-        self._low_ms, self._high_ms, self._latest_ms = low_ms, high_ms, latest_ms
+        self._low_ms = low_ms
+        self._high_ms = high_ms
+        self._latest_ms = latest_ms
         self.check_again()
 
     def check_again(self) -> None:
@@ -118,7 +124,8 @@ class BoundedClock:
         now = self.boottime()
         if now >= self._checked_until:
             self._checked_until = now + CHECKED_S
-            passed_ms, self._checked_at = (now - self._checked_at) * 1000, now
+            passed_ms = (now - self._checked_at) * 1000
+            self._checked_at = now
             own_ms = self.own.wall_ms() + 0.5 - now * 1000
             right_ms = min(max(own_ms, self._low_ms), self._high_ms)
             self.offset_ms = own_ms - right_ms

@@ -88,7 +88,8 @@ def check_repeated_options(command: click.Command, arguments: Sequence[str], nam
     _, rest, order = command.make_parser(context).parse_args(list(arguments))
     seen: dict[str | None, click.Option] = {}
     for option in (param for param in order if isinstance(param, click.Option)):
-        first, earlier = option.opts[0], seen.get(option.name)
+        first = option.opts[0]
+        earlier = seen.get(option.name)
         seen[option.name] = option
         if earlier is None or option.multiple:
             continue

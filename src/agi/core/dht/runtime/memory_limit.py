@@ -19,7 +19,8 @@ LEAST_BYTES = 4 * MIB
 PLENTY_BYTES = 1024 * MIB
 LARGE_BYTES = 256 * 1024
 """Before a node accepts a request of at least this size, it checks that enough memory is free (`has_room`)."""
-LINK_BYTES, LINKS_MIN = 64 * 1024, 512
+LINK_BYTES = 64 * 1024
+LINKS_MIN = 512
 """An idle TLS link takes about 46 KiB."""
 COPIES = 4
 """The maximum number of in-memory copies of a value during a write."""
@@ -100,9 +101,11 @@ def memory_bytes(root: Path = Path("/"), environ: Mapping[str, str] = os.environ
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         if not controllers:  # cgroup v2. Above `memory.high`, the kernel throttles a process to a standstill.
-            directory, names = root / "sys/fs/cgroup", ["memory.max", "memory.high"]
+            directory = root / "sys/fs/cgroup"
+            names = ["memory.max", "memory.high"]
         elif "memory" in controllers.split(","):
-            directory, names = root / "sys/fs/cgroup/memory", ["memory.limit_in_bytes"]
+            directory = root / "sys/fs/cgroup/memory"
+            names = ["memory.limit_in_bytes"]
         else:
             continue
         inner = PurePosixPath(group.lstrip("/"))
@@ -117,7 +120,8 @@ def memory_bytes(root: Path = Path("/"), environ: Mapping[str, str] = os.environ
 def _job_bytes(environ: Mapping[str, str]) -> Iterator[int]:
     """Yields the Slurm job's memory limits on this host. Many sites do not enforce them with cgroups."""
     for name, counted in JOB_MEMORY.items():
-        amount, count = environ.get(name, ""), environ.get(counted, "") if counted else "1"
+        amount = environ.get(name, "")
+        count = environ.get(counted, "") if counted else "1"
         if amount.isdecimal() and count.isdecimal() and (size := int(amount) * int(count) * MIB):  # 0 means unlimited.
             yield size
 

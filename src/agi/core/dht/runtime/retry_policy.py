@@ -30,7 +30,8 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.runtime.backoff import Backoff
 
-PAUSE_FIRST_S, PAUSE_MAX_S = 0.02, 0.5
+PAUSE_FIRST_S = 0.02
+PAUSE_MAX_S = 0.5
 BUSY_PAUSE_MAX_S = 2.0
 
 
@@ -75,20 +76,25 @@ class RetryPolicy(NamedTuple):
             has_other_node: whether the retry can go to a node that may not have the same problem.
         """
         errors, refusals, waits = failures
-        backoff, reason = Backoff(self.first_pause_s, PAUSE_MAX_S, self.rng), reason_of(error)
+        backoff = Backoff(self.first_pause_s, PAUSE_MAX_S, self.rng)
+        reason = reason_of(error)
         if isinstance(error, OutcomeUnknown):
             if not is_idempotent or (errors := errors + 1) > self.retries_max:
                 return error
-            pause_s, took_s = 0.0 if has_other_node else backoff.after(errors), 0.0
+            pause_s = 0.0 if has_other_node else backoff.after(errors)
+            took_s = 0.0
         elif not error.retryable:
             return error
         elif reason is Reason.NOT_CONNECTED:  # Checking again costs the nodes nothing.
-            pause_s, took_s = backoff.after(0), 0.0
+            pause_s = backoff.after(0)
+            took_s = 0.0
         elif reason is Reason.CALL_EXPIRED:
-            pause_s, waits = backoff.after(waits) if waits else 0.0, waits + 1
+            pause_s = backoff.after(waits) if waits else 0.0
+            waits = waits + 1
         elif isinstance(error, NotReady):
             waits += 1
-            pause_s, took_s = 0.0 if has_other_node else backoff.after(waits), 0.0
+            pause_s = 0.0 if has_other_node else backoff.after(waits)
+            took_s = 0.0
         elif is_busy_refusal(error):
             if errors + (refusals := refusals + 1) > self.refusals_max:
                 return error
@@ -97,7 +103,8 @@ class RetryPolicy(NamedTuple):
             pause_s = Backoff(self.first_pause_s, min(BUSY_PAUSE_MAX_S, spare_s / 2), self.rng).after(refusals)
         else:
             is_link = isinstance(error, TransportError)
-            took_s, errors = 0.0 if is_link else took_s, errors + 1
+            took_s = 0.0 if is_link else took_s
+            errors = errors + 1
             most = min(self.retries_max, self.when_full_max) if isinstance(error, StorageFull) else self.retries_max
             if errors > most and took_s < left_s:
                 return Unavailable(str(error)) if is_link else error

@@ -22,7 +22,8 @@ T = TypeVar("T")
 
 WAKE_S = 0.1
 """How often a waiting main thread wakes up to run the handlers of pending signals."""
-_set_raw_handler, _get_raw_handler = _signal.signal, _signal.getsignal
+_set_raw_handler = _signal.signal
+_get_raw_handler = _signal.getsignal
 _SIGNALS = sorted(signal.valid_signals())
 _this_thread = threading.local()
 system.at_fork(after_in_child=lambda: vars(_this_thread).clear())  # The thread that forks becomes the main one.
@@ -87,7 +88,8 @@ def wrap_handlers() -> None:
     """
     if hasattr(_this_thread, "has_wrapped"):
         return
-    _signal.signal, _signal.getsignal = _set_handler, _get_handler
+    _signal.signal = _set_handler
+    _signal.getsignal = _get_handler
     with contextlib.suppress(ValueError):  # This is not the main thread of the main interpreter.
         for number in _SIGNALS:
             if _needs_wrapper(handler := _get_raw_handler(number)):

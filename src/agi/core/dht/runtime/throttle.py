@@ -21,7 +21,8 @@ class Throttle:
     def allows(self, now: float) -> bool:
         second = int(now)
         if second != self._second:
-            self._second, self._left = second, self._per_second
+            self._second = second
+            self._left = self._per_second
         if self._left:
             self._left -= 1
             return True

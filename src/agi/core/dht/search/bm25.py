@@ -12,10 +12,12 @@ from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.search.analysis import FREQUENCY_MAX, GROUP_MAX, GROUP_SHIFT, HASH_SHIFT, WEAK
 from agi.core.dht.search.columns import Array
 
-K1, B = 1.2, 0.75
+K1 = 1.2
+B = 0.75
 WEAK_WEIGHT = 0.2
 """With it, a word in a text of five times the mean length still outranks a weak term in the shortest."""
-LOW_BITS, FREQUENCY = np.uint64((1 << HASH_SHIFT) - 1), np.uint64(FREQUENCY_MAX)
+LOW_BITS = np.uint64((1 << HASH_SHIFT) - 1)
+FREQUENCY = np.uint64(FREQUENCY_MAX)
 _HEAD = struct.Struct("<dd")
 
 
@@ -58,7 +60,8 @@ class KeywordQuery(NamedTuple):
         """Returns the score of each of the rows with these lengths, which is 0 without a match."""
         damping = K1 * (1 - B) + K1 * B / self.mean_length * lengths[found.rows]
         frequencies = np.maximum(found.frequencies, 1)
-        rows, parts = found.rows, self.idf[found.terms] * (K1 + 1) * frequencies / (frequencies + damping)
+        rows = found.rows
+        parts = self.idf[found.terms] * (K1 + 1) * frequencies / (frequencies + damping)
         if self.words is not None:
             pairs, parts = _best_of_each(rows.astype(np.int64) << 32 | self.words[found.terms], parts)
             rows = pairs >> 32
@@ -107,8 +110,11 @@ def weights_of(terms: bytes, totals: Sequence[bytes]) -> bytes:
     Every weight is positive, so that an item is found even if the statistics lack it.
     """
     summed = np.sum([np.frombuffer(each, "<i8") for each in totals], axis=0)
-    items, length, having = int(summed[0]), int(summed[1]), summed[2:]
-    hashes, is_weak = hashes_of(terms), np.frombuffer(terms, np.uint8)[::8] == 0
+    items = int(summed[0])
+    length = int(summed[1])
+    having = summed[2:]
+    hashes = hashes_of(terms)
+    is_weak = np.frombuffer(terms, np.uint8)[::8] == 0
     having_word = is_weak * having[hashes.searchsorted(hashes ^ np.uint64(WEAK)).clip(max=len(hashes) - 1)]
     counted = np.minimum(items, having + having_word)  # A weak term is never rarer than its word.
     idf = (np.log1p((items - counted + 0.5) / (counted + 0.5)) * np.where(is_weak, WEAK_WEIGHT, 1)).astype("<f4")

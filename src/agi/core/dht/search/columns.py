@@ -45,9 +45,11 @@ SLICE_BYTES = 1 << 20
 SHARED_METADATA_BYTES_MIN = 256
 """Metadata of this size or more is decoded only once for all rows of its item. Smaller metadata is cheaper to decode
 again than to track."""
-ROW_BYTES, VALUE_BYTES = 48, 120
+ROW_BYTES = 48
+VALUE_BYTES = 120
 """Approximate Python overhead per row, and per distinct value of a column."""
-UNREAD, ABSENT = 0, 1
+UNREAD = 0
+ABSENT = 1
 """The reserved codes of a column: the row has not been decoded yet, or lacks the field."""
 
 _NESTED = NESTED.encode()
@@ -83,7 +85,9 @@ class Metadata:
 
     def put(self, rows: Sequence[int], packed: Sequence[bytes]) -> None:
         """Sets the encoded metadata of rows that no running search reads."""
-        held, sizes, previous = self._packed, self._sizes, None
+        held = self._packed
+        sizes = self._sizes
+        previous = None
         held += [b""] * (max(rows) + 1 - len(held))
         sizes += [0] * (len(held) - len(sizes))
         self._bytes -= sum(map(sizes.__getitem__, rows))
@@ -133,7 +137,8 @@ class Metadata:
         for at in range(0, len(unread), SLICE_ROWS):
             if at:
                 await pace.pause()
-            rows, codes = unread[at : at + SLICE_ROWS], []
+            rows = unread[at : at + SLICE_ROWS]
+            codes = []
             for packed in map(self._packed.__getitem__, rows.tolist()):
                 if (code := shared.get(id(packed))) is None:
                     if pace.spent >= SLICE_BYTES:
@@ -240,7 +245,8 @@ class Column:
             self._values, self._kinds, self._numbers = (grown(each, 2 * code) for each in arrays)
         self._bytes += VALUE_BYTES + _size_of(token)
         if kind := kind_of(value):
-            self._values[code], self._kinds[code] = value, kind
+            self._values[code] = value
+            self._kinds[code] = kind
             if kind == ValueKind.NUMBER:
                 self._numbers[code] = value
         elif isinstance(value, list):
@@ -256,7 +262,8 @@ class Column:
             verdicts = await self._verdicts(condition, np.arange(self.distinct), pace)
             found: Array = verdicts.take(codes, mode="clip") & among  # Other rows may have got new codes meanwhile.
             return found
-        found, rows = np.zeros(len(among), bool), np.flatnonzero(among)
+        found = np.zeros(len(among), bool)
+        rows = np.flatnonzero(among)
         codes = codes[rows]
         wanted = np.flatnonzero(np.bincount(codes))  # Each value once, however many rows have it.
         found[rows] = (await self._verdicts(condition, wanted, pace))[codes]
@@ -307,11 +314,14 @@ class Column:
 
 def _slices(texts: Sequence[str]) -> Iterator[tuple[slice, int]]:
     """Splits texts into slices of about SLICE_BYTES characters, and yields each with its size."""
-    ends, start, done = np.fromiter(map(len, texts), np.int64, len(texts)).cumsum(), 0, 0
+    ends = np.fromiter(map(len, texts), np.int64, len(texts)).cumsum()
+    start = 0
+    done = 0
     while start < len(texts):
         last = min(int(ends.searchsorted(done + SLICE_BYTES)), len(texts) - 1)
         yield slice(start, last + 1), int(ends[last]) - done
-        start, done = last + 1, int(ends[last])
+        start = last + 1
+        done = int(ends[last])
 
 
 def _size_of(token: Hashable) -> int:
@@ -319,7 +329,8 @@ def _size_of(token: Hashable) -> int:
     is many times its encoded size."""
     if not isinstance(token, tuple):
         return sys.getsizeof(token)
-    size, left = 0, list[Any]([token])
+    size = 0
+    left = list[Any]([token])
     while left:
         if not isinstance(each := left.pop(), type):
             size += sys.getsizeof(each)

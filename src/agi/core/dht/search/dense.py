@@ -39,7 +39,8 @@ _dots: Callable[[Array, Array], Array] = getattr(np, "vecdot", _einsum_dots)
 
 class DenseVectors:
     def __init__(self, definition: Definition) -> None:
-        self._metric, self._dims = definition.metric, definition.dims
+        self._metric = definition.metric
+        self._dims = definition.dims
         self._block_rows = max(16, BLOCK_BYTES // (4 * definition.dims))
         self._slice_rows = max(4, self._block_rows // SLICES)
         self._blocks = [np.zeros((0, self._dims), np.float32)]
@@ -65,7 +66,8 @@ class DenseVectors:
             self._blocks[number][places[mine]] = vectors[mine]
 
     def _reserve(self, rows: int) -> None:
-        size, first = self._block_rows, self._blocks[0]
+        size = self._block_rows
+        first = self._blocks[0]
         if len(first) < min(rows, size):  # The first block starts small, because most collections stay small.
             larger = np.zeros((2 * rows if rows < self._slice_rows else size, self._dims), np.float32)
             larger[: len(first)] = first
@@ -91,7 +93,8 @@ class DenseVectors:
         if ceiling < inf:
             error = self._error(query, ceiling)
             below = scores <= ceiling + error
-            found, scores = found[below], scores[below]
+            found = found[below]
+            scores = scores[below]
             limit += int(np.count_nonzero(scores >= ceiling - error))
         return self._rank(query, found[scores >= self._threshold(query, scores, limit)], limit)
 
@@ -106,7 +109,9 @@ class DenseVectors:
 
     def _estimate(self, query: Array, limit: int, rows: int, fitting: Array | None) -> tuple[Array, Array]:
         """Returns the eligible rows that may be among the best `limit`, in ascending order, and their estimates."""
-        found, scores, least = [np.zeros(0, int)], [np.zeros(0, np.float32)], -inf
+        found = [np.zeros(0, int)]
+        scores = [np.zeros(0, np.float32)]
+        least = -inf
         for number, start in enumerate(range(0, rows, self._block_rows)):
             block = self._blocks[number][: rows - start]
             eligible = np.ones(len(block), bool) if fitting is None else fitting[start : start + len(block)]
@@ -117,7 +122,8 @@ class DenseVectors:
                 if start + len(block) < rows:  # Later blocks keep only what can compete with these.
                     least = max(least, self._threshold(query, scores[-1], limit))
             else:
-                places, size = np.flatnonzero(eligible), self._slice_rows
+                places = np.flatnonzero(eligible)
+                size = self._slice_rows
                 for at in range(0, len(places), size):
                     scores.append(compared(self._metric, block.take(places[at : at + size], axis=0), query))
             found.append(places + start)
@@ -150,7 +156,8 @@ class DenseVectors:
         return rows[order], scores[order]
 
     def _exact(self, query: Array, rows: Array) -> Array:
-        scores, size = np.empty(len(rows), np.float32), self._slice_rows
+        scores = np.empty(len(rows), np.float32)
+        size = self._slice_rows
         for at in range(0, len(rows), size):
             scores[at : at + size] = _scores(self._metric, self._vectors(rows[at : at + size]), query)
         return scores
@@ -214,7 +221,8 @@ def scores_of(metric: str, query: Array, items: Sequence[Packed]) -> list[float]
         return []
     vectors = matrix_of(b"".join([item.vectors for item in items]), len(query))
     if metric == COSINE:
-        vectors, query = unit(vectors), unit(query[None])[0]
+        vectors = unit(vectors)
+        query = unit(query[None])[0]
     starts = np.cumsum([0, *(item.count for item in items[:-1])])
     best: list[float] = np.maximum.reduceat(_scores(metric, vectors, query), starts).tolist()
     return best

@@ -36,7 +36,8 @@ FEW = 64
 """Vectors are encoded this many at a time, because the process would not release the memory of larger batches."""
 WIDER = 0.1
 """The quantizer's range extends beyond the sample's by this fraction at each end."""
-SPARE, CANDIDATES = 50, 8
+SPARE = 50
+CANDIDATES = 8
 """A reply has at most CANDIDATES * (limit + SPARE) rows, apart from those outside the quantizer's range."""
 SAMPLE_COST = 24
 """Scoring a sampled row costs as much as handling this many rows that pass the threshold."""
@@ -57,7 +58,8 @@ class QuantizedIndex:
         import faiss
 
         self._faiss: Any = faiss
-        self._dims, self._metric = dims, metric
+        self._dims = dims
+        self._metric = metric
         nearness = faiss.METRIC_L2 if metric == EUCLID else faiss.METRIC_INNER_PRODUCT
         centre = faiss.IndexFlat(dims, nearness)
         centre.add(np.zeros((1, dims), np.float32))
@@ -80,7 +82,8 @@ class QuantizedIndex:
         self._reserve(int(rows.max()) + 1)
         tolerated = float(np.linalg.norm(self._steps.astype(float))) / 2 * 1.001
         for at in range(0, len(rows), FEW):
-            some, few = rows[at : at + FEW], vectors[at : at + FEW]
+            some = rows[at : at + FEW]
+            few = vectors[at : at + FEW]
             self._codes[some] = codes = self._index.sq.compute_codes(few)
             exact = few.astype(float)
             errors = np.linalg.norm(exact - self._index.sq.decode(codes), axis=1)
@@ -89,7 +92,9 @@ class QuantizedIndex:
             self._longest = max(self._longest, float(np.linalg.norm(exact, axis=1).max()))
 
     def _reserve(self, rows: int) -> None:
-        index, lists, view = len(self._codes), self._index.invlists, self._faiss.rev_swig_ptr
+        index = len(self._codes)
+        lists = self._index.invlists
+        view = self._faiss.rev_swig_ptr
         if rows > index:
             lists.resize(0, rows)
             view(lists.get_ids(0), rows)[index:] = np.arange(index, rows)
@@ -109,13 +114,15 @@ class QuantizedIndex:
         least = _nth_best(self._sampled(query, limit, eligible), limit) - margin
         found, scores = self._above(query, least)
         kept = np.flatnonzero(eligible[found])
-        found, scores = found[kept], scores[kept]
+        found = found[kept]
+        scores = scores[kept]
         least = max(least, _nth_best(scores, limit) - margin, _nth_best(scores, candidates_max(limit)))
         return np.sort(np.concatenate([found[scores > least], outside])), least + slack
 
     def _sampled(self, query: Array, limit: int, eligible: Array) -> Array:
         """Returns the scores of some eligible rows. The best of all eligible rows score at least as high as theirs."""
-        rows, size = np.flatnonzero(eligible), math.isqrt(limit * len(eligible) // SAMPLE_COST) + limit
+        rows = np.flatnonzero(eligible)
+        size = math.isqrt(limit * len(eligible) // SAMPLE_COST) + limit
         vectors = self._codes.take(rows[:: max(1, len(rows) // size)], axis=0).astype(np.float32)
         vectors *= self._steps  # numpy decodes faster than faiss.
         vectors += self._lowest
@@ -131,7 +138,8 @@ class QuantizedIndex:
 
     def _slack(self, query: Array) -> float:
         """Returns by how much a quantized score can differ from the exact one."""
-        length, longest = float(np.linalg.norm(query.astype(float))), self._longest + self._error
+        length = float(np.linalg.norm(query.astype(float)))
+        longest = self._longest + self._error
         rounding = ROUNDING * (self._dims + 4)
         if self._metric == EUCLID:
             return self._error + rounding * (length + longest) + UNDERFLOW
@@ -168,7 +176,8 @@ def serve(stream: BinaryIO, answer: socket.socket, index: QuantizedIndex, dims: 
 
 
 def main() -> None:
-    dims, metric = int(sys.argv[1]), sys.argv[2]
+    dims = int(sys.argv[1])
+    metric = sys.argv[2]
     with socket.socket(fileno=os.dup(0)) as node, node.makefile("rb") as stream:
         index = QuantizedIndex(dims, metric)
         try:

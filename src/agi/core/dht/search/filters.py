@@ -31,8 +31,13 @@ ORDER: dict[str, Callable[[Any, Any], Any]] = {
     "$lt": operator.lt,
     "$lte": operator.le,
 }
-EQUAL, NOT_EQUAL, AMONG, NOT_AMONG = "$eq", "$ne", "$in", "$nin"
-CONTAINS, CONTAINS_ANY_CASE, EXISTS = "$contains", "$icontains", "$exists"
+EQUAL = "$eq"
+NOT_EQUAL = "$ne"
+AMONG = "$in"
+NOT_AMONG = "$nin"
+CONTAINS = "$contains"
+CONTAINS_ANY_CASE = "$icontains"
+EXISTS = "$exists"
 AND, OR, NOT = LOGICAL = "$and", "$or", "$not"
 EQUALITY_OPERATORS = EQUAL, NOT_EQUAL, AMONG, NOT_AMONG
 BASIC = (*EQUALITY_OPERATORS, *ORDER)
@@ -177,11 +182,13 @@ class Filter:
         return plain, parts
 
     def _condition(self, path: Path, kind: str, given: Any) -> Condition:
-        given, name = [*given] if isinstance(given, set | frozenset) and kind in (AMONG, NOT_AMONG) else given, path[-1]
+        given = [*given] if isinstance(given, set | frozenset) and kind in (AMONG, NOT_AMONG) else given
+        name = path[-1]
         self._conditions += 1
         _check_size(self._conditions, CONDITIONS_MAX, "conditions")
         self._count(from_numpy(given), 0)
-        operand, takes = field_of(given, name), ""
+        operand = field_of(given, name)
+        takes = ""
         if kind in EQUALITY_OPERATORS:
             self.compared[path] = None
         if kind in (AMONG, NOT_AMONG):
@@ -250,7 +257,8 @@ def update_at(fields: dict[str, Any], name: str, new: Any, *, nested: bool = Tru
     *outer, last = name.split(".")
     above = (value_at(fields, tuple(outer[: depth + 1])) for depth in range(len(outer)))
     if not nested or name in fields or any(each is not MISSING and not isinstance(each, dict) for each in above):
-        outer, last = [], name
+        outer = []
+        last = name
     for step in outer:
         if new is MISSING and step not in fields:
             return

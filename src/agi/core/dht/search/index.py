@@ -37,7 +37,8 @@ VERSION = 16
 key."""
 BULK_KEYS = 32
 """From this many records on, numpy decodes them together."""
-AHEAD_SHARE, AHEAD_PAGES = 32, 32
+AHEAD_SHARE = 32
+AHEAD_PAGES = 32
 """How far a listing reads ahead. Finding a page takes a pass over all rows, so a pass also finds the keys of later
 pages, and the cost per item does not grow with the collection. It finds up to 1/AHEAD_SHARE of the rows, but at most
 AHEAD_PAGES pages."""
@@ -118,7 +119,8 @@ class _FreeRows:
 
     def begin_search(self) -> int:
         """Returns the number to pass to `end_search`."""
-        number, self._next = self._next, self._next + 1
+        number = self._next
+        self._next = self._next + 1
         self._searches[number] = None
         return number
 
@@ -231,7 +233,9 @@ class Index:
 
     def _take_in_bulk(self, records: Mapping[bytes, bytes]) -> Mapping[bytes, bytes]:
         """Indexes the plain records that hold a new item with one vector, as most do. Returns the other records."""
-        keys, values, size = [*records], [*records.values()], 4 * self._dims
+        keys = [*records]
+        values = [*records.values()]
+        size = 4 * self._dims
         heads = np.array(values, f"S{_HEADS.itemsize}").view(_HEADS)
         starts = heads["fields_size"].astype(int) + _HEADS.itemsize
         usual = (heads["head"] == single_head(self._item_dims)) & ((heads["flags"] | EXPIRES) == EXPIRES)
@@ -240,9 +244,12 @@ class Index:
         others = dict(compress(records.items(), (~usual).tolist()))
         if others:
             chosen = usual.tolist()
-            keys, values = [*compress(keys, chosen)], [*compress(values, chosen)]
-            heads, starts = heads[usual], starts[usual]
-        offsets, first = starts.tolist(), _HEADS.itemsize
+            keys = [*compress(keys, chosen)]
+            values = [*compress(values, chosen)]
+            heads = heads[usual]
+            starts = starts[usual]
+        offsets = starts.tolist()
+        first = _HEADS.itemsize
         vectors = matrix_of(
             b"".join([each[at : at + size] for each, at in zip(values, offsets, strict=True)]), self._dims
         )
@@ -286,7 +293,8 @@ class Index:
         if len(vectors) > len(items):
             items = [item for item in items for _ in range(len(item[-1]) // (4 * self._dims))]
         keys, versions, expiries, fields, terms, *_ = zip(*items, strict=True)
-        held, rows = self._rows, self._fill(keys, versions, expiries, fields, vectors)
+        held = self._rows
+        rows = self._fill(keys, versions, expiries, fields, vectors)
         if self.postings.size_bytes or any(terms):
             self._add_terms(rows, items)
         for row, key in zip(rows, keys, strict=True):
@@ -298,19 +306,22 @@ class Index:
         return True
 
     def _add_terms(self, rows: list[int], items: list[_Item]) -> None:
-        text_row, previous = 0, None
+        text_row = 0
+        previous = None
         for row, item in zip(rows, items, strict=True):
             if item is previous and item.terms:
                 self.postings.put(row, b"", text_row, None)
             else:
-                text_row, previous = row, item
+                text_row = row
+                previous = item
                 self.postings.put(row, item.terms, row, self._token_of(item.key) if item.is_current else None)
 
     def _fill(
         self, keys: Sequence[bytes], versions: ArrayLike, expiries: ArrayLike, fields: Sequence[bytes], vectors: Array
     ) -> list[int]:
         """Stores each vector in a free row, and returns the rows."""
-        rows, row_keys = self._allocate(len(keys)), self._keys
+        rows = self._allocate(len(keys))
+        row_keys = self._keys
         for row, key in zip(rows, keys, strict=True):
             row_keys[row] = key
         self._fills += 1
@@ -320,7 +331,9 @@ class Index:
             self._ahead = None
         places = np.array(rows)
         self._order.invalidate(places)
-        self._versions[places], self._expires[places], self._used[places] = versions, expiries, True
+        self._versions[places] = versions
+        self._expires[places] = expiries
+        self._used[places] = True
         self.metadata.put(rows, fields)
         self._dense.put(rows, vectors)
         return rows
@@ -360,7 +373,8 @@ class Index:
         """Starts a search over the unexpired rows with start <= key < end. The caller must finish it by calling
         `end`."""
         rows = len(self._keys)
-        fitting, expires = self._used[:rows].copy(), self._expires[:rows]
+        fitting = self._used[:rows].copy()
+        expires = self._expires[:rows]
         if start or end:
             fitting &= self._order.between(start, end)
         if expires.any():
@@ -391,21 +405,27 @@ class Index:
         """Like `compare`, for a keyword search, which with a vector is hybrid."""
         bm25 = postings.scores(query, moment.fitting)
         if vector is None:
-            rows, cosines, error = np.flatnonzero(bm25 > 0), None, 0.0
+            rows = np.flatnonzero(bm25 > 0)
+            cosines = None
+            error = 0.0
         elif query.share == 1:  # The cosines do not count, and would have to be computed for every item that ties.
             rows = np.flatnonzero(moment.fitting)
-            cosines, error = np.zeros(len(rows)), 0.0
+            cosines = np.zeros(len(rows))
+            error = 0.0
         else:
             rows, cosines, error = self._dense.estimate_cosines(vector, moment.rows, moment.fitting)
             error += FUSION_ERROR
-        scores, most = query.final(bm25[rows], cosines), min(limit * self._vectors_max, limit + moment.extra) + 1
+        scores = query.final(bm25[rows], cosines)
+        most = min(limit * self._vectors_max, limit + moment.extra) + 1
         if after is not None:
             is_later = scores <= error - after[0]
-            rows, scores = rows[is_later], scores[is_later]
+            rows = rows[is_later]
+            scores = scores[is_later]
             most += int(np.count_nonzero(scores >= -after[0] - error))
         if most < len(rows):
             is_close = scores >= np.partition(scores, -most)[-most] - 2 * error
-            rows, scores = rows[is_close], scores[is_close]
+            rows = rows[is_close]
+            scores = scores[is_close]
         if vector is not None and error:
             scores = query.final(bm25[rows], self._dense.cosines(vector, rows))
         return _best(moment.order, rows, scores, limit, after)
@@ -434,7 +454,8 @@ class Index:
             self._ahead = None
             if ahead.floor is None:
                 return _page(keys, limit, None)
-        fills, moment = self._fills, self.begin(start, end, now_ms)
+        fills = self._fills
+        moment = self.begin(start, end, now_ms)
         try:
             most = max(limit, min(moment.rows // AHEAD_SHARE, limit * AHEAD_PAGES))
             keys, _, floor = self.first(await self.narrow(moment, where), most)
@@ -459,8 +480,10 @@ class Index:
 
 def _best(order: KeyOrder, rows: Array, scores: Array, limit: int, after: Rank | None) -> Candidates:
     """Ranks rows by score and then by key. Of the rows that tie, it reads only about as many keys as it needs."""
-    places, best = np.argsort(-scores, kind="stable"), dict[bytes, float]()
-    rows, distances = rows[places], -scores[places]
+    places = np.argsort(-scores, kind="stable")
+    best = dict[bytes, float]()
+    rows = rows[places]
+    distances = -scores[places]
     last_distance, last_key = after or (-inf, b"")
     cuts = [0, *(np.flatnonzero(distances[1:] != distances[:-1]) + 1).tolist(), len(rows)] if len(rows) else []
     for first, end in pairwise(cuts):

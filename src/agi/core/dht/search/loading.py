@@ -48,7 +48,8 @@ class ScannedReplica(Protocol):
 
 async def records_under(replica: ScannedReplica, prefix: bytes) -> Pages:
     """Yields all records under a prefix, in no particular order. Some may come twice. Raises StorageError kinds."""
-    start, end = prefix, prefix_end(prefix)
+    start = prefix
+    end = prefix_end(prefix)
     try_tokens = replica.store.token_ordered
     while True:
         page = await _page(partial(replica.scan, start, end, PAGE_KEYS, PAGE_BYTES))
@@ -75,7 +76,8 @@ async def next_records(replica: ScannedReplica, start: bytes, end: bytes) -> tup
 
 async def _in_token_order(replica: ScannedReplica, prefix: bytes, start: bytes) -> Pages:
     """Yields the records under a prefix from `start` on. Stops early once random reads would have been cheaper."""
-    after, saved = None, 0
+    after = None
+    saved = 0
     while saved >= 0:
         read = replica.store.read_tokens(0, TOKENS - 1, PAGE_KEYS, after, PAGE_BYTES, values=True)
         page = await _page(partial(replica.show, read))

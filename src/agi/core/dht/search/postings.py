@@ -78,9 +78,11 @@ class PostingsSnapshot(NamedTuple):
                 continue
             if rows := [row for row in fresh if mask[row]]:
                 yield first, find_directly(terms, np.array(rows), [fresh[row] for row in rows])
-            starts, ends = block.searchsorted(terms), block.searchsorted(last, "right")
+            starts = block.searchsorted(terms)
+            ends = block.searchsorted(last, "right")
             if len(present := np.flatnonzero(starts < ends)):
-                starts, ends = starts[present], ends[present]
+                starts = starts[present]
+                ends = ends[present]
                 entries = np.concatenate([block[a:b] for a, b in zip(starts.tolist(), ends.tolist(), strict=True)])
                 found = Matches(_rows_of(entries), present.repeat(ends - starts), (entries & FREQUENCY).astype(float))
                 is_valid = (mask & ~self.stale[first : first + BLOCK_ROWS])[found.rows]
@@ -111,7 +113,8 @@ class Postings:
             if not terms and text_row >= len(self._now.lengths):
                 return
             self._grow(row + 1 + row // 4)
-        now, fresh = self._now, self._now.fresh[row // BLOCK_ROWS]
+        now = self._now
+        fresh = self._now.fresh[row // BLOCK_ROWS]
         self.term_bytes += _size(terms) - _size(fresh.get(row % BLOCK_ROWS))
         fresh[row % BLOCK_ROWS], now.stale[row], now.lengths[row] = terms, True, length_of(terms)
         now.text_rows[row], now.counted[row], now.tokens[row] = text_row, bool(terms) and token is not None, token or 0
@@ -121,7 +124,8 @@ class Postings:
         while len(blocks) * BLOCK_ROWS < size:
             blocks.append(_EMPTY)
             fresh.append({})
-        known, self._now = len(arrays[0]), PostingsSnapshot(blocks, fresh, *(grown(each, size) for each in arrays))
+        known = len(arrays[0])
+        self._now = PostingsSnapshot(blocks, fresh, *(grown(each, size) for each in arrays))
         self._now.text_rows[known:] = np.arange(known, size)
 
     def snapshot(self) -> PostingsSnapshot:
@@ -136,7 +140,8 @@ class Postings:
                     await self._sort_block(number, fresh)
 
     async def _sort_block(self, number: int, fresh: dict[int, bytes]) -> None:
-        old, taken = self._now.blocks[number], fresh.copy()
+        old = self._now.blocks[number]
+        taken = fresh.copy()
         merge = partial(_merged, old, taken)
         new = await in_thread(merge) if old.nbytes + sum(map(len, taken.values())) > INLINE_BYTES else merge()
         self._now.blocks[number] = new
@@ -156,7 +161,8 @@ def _rows_of(entries: Array) -> Array:
 
 
 def _merged(block: Array, fresh: dict[int, bytes]) -> Array:
-    rows, is_kept = np.fromiter(fresh, np.uint64, len(fresh)), np.ones(BLOCK_ROWS, bool)
+    rows = np.fromiter(fresh, np.uint64, len(fresh))
+    is_kept = np.ones(BLOCK_ROWS, bool)
     is_kept[rows] = False
     counts = np.fromiter(map(len, fresh.values()), int, len(fresh)) // 8
     # A plain put may have set the row's bits.

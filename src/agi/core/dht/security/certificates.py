@@ -56,7 +56,8 @@ def certificate_principal(certificate: x509.Certificate) -> Principal | None:
 def split_identity(packed: bytes, source: str) -> tuple[PemParts, x509.Certificate, list[x509.Certificate]]:
     """Splits a PEM bundle into the private key, its certificate and the trusted CAs. Returns all three as PEM, then the
     parsed certificate and the parsed CAs. Raises ConfigError."""
-    certificates, keys = certificates_in(packed, source), keys_in(packed, source)
+    certificates = certificates_in(packed, source)
+    keys = keys_in(packed, source)
     if not certificates:
         raise ConfigError(f"{source} is not an identity: it holds no certificate")
     if not keys:
@@ -131,7 +132,8 @@ def _issued(leaf: x509.Certificate, authority: x509.Certificate) -> bool:
 
 def validity_error(authority: x509.Certificate) -> str:
     """Returns why a CA is not currently valid, or an empty string if it is."""
-    now, until = datetime.now(UTC), authority.not_valid_after_utc
+    now = datetime.now(UTC)
+    until = authority.not_valid_after_utc
     name = f"the CA {authority.subject.rfc4514_string()}"
     if now > until:
         return f"{name} expired at {iso_time(until.timestamp())}: `agi-dht docs security` says how to replace it"

@@ -76,7 +76,8 @@ def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
     """Returns the key and certificate that were issued for this node in advance, as a PEM bundle. The trusted CAs come
     from the directory's `ca.crt`, because those in the node's own file may be outdated."""
     try:
-        packed, known = read_secret(path), trusted.read_bytes()
+        packed = read_secret(path)
+        known = trusted.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
             f"{trusted.parent} has no certificate for {principal}: run `agi-dht certs node {principal.name}` where "

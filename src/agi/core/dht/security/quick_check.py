@@ -27,7 +27,8 @@ def split_as_issued(packed: bytes) -> PemParts | None:
 def verify_own_certificate(client: ssl.SSLContext, server: ssl.SSLContext) -> dict[str, Any]:
     """Returns the client's certificate as the server has verified it. Neither context may be in use yet. Raises
     ssl.SSLError."""
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     client.check_hostname = False  # The server presents the same certificate, which is not a node's.
     client.verify_mode = ssl.CERT_NONE
     try:

@@ -23,7 +23,8 @@ INCOMPLETE_MARKER = "RESTORING"
 """Marks the staging directory until its store is complete, even if it is renamed."""
 LAUNCHED_NODE_PREFIX = "dht-"
 """The prefix of the ids of launched nodes, which are also the names of their directories."""
-SNAPSHOT_LABEL, STORE_SETTINGS = "SNAPSHOT", "rocksdict-config.json"
+SNAPSHOT_LABEL = "SNAPSHOT"
+STORE_SETTINGS = "rocksdict-config.json"
 MARKER_FILES = frozenset({BACKUP_MARKER, SNAPSHOT_LABEL, STORE_SETTINGS})
 """A directory with one of these files may be a backup, a snapshot or a data directory."""
 DUMP_ADVICE = "If `agi-dht dump` wrote it, use `agi-dht load {path}`"
@@ -76,7 +77,9 @@ class DirectoryFacts:
 
 
 def inspect_directory(directory: str | Path) -> DirectoryFacts:
-    path, real, store = Path(directory), Path(os.path.realpath(directory)), has_store(directory)
+    path = Path(directory)
+    real = Path(os.path.realpath(directory))
+    store = has_store(directory)
     outer = (part.parent for part in (real, real.parent) if part.name in ("files", "snapshots"))
     return DirectoryFacts(
         path,

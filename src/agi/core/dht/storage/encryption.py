@@ -39,7 +39,8 @@ from agi.core.dht.storage.key_file import Key, read_keys
 _log = structlog.get_logger("agi.core.dht.storage.encryption")
 
 MARK = b"\xff"
-HEAD_BYTES, NONCE_BYTES = 4, 12
+HEAD_BYTES = 4
+NONCE_BYTES = 12
 DATA_KEYS_MAX = 1000
 """Each start of a node adds a data encryption key. Above this many, a background pass re-encrypts all records with the
 latest one and drops the others."""
@@ -103,7 +104,8 @@ class RecordCipher:
 
     async def stop(self) -> None:
         """Stops watching the key file. Records can still be encrypted and decrypted."""
-        watching, self._watching = self._watching, None
+        watching = self._watching
+        self._watching = None
         if watching is not None:
             await cancel_all((watching,))
 
@@ -129,7 +131,8 @@ class RecordCipher:
     async def _save(self, store: RecordStore, key: Key) -> None:
         """Stores the data keys, wrapped with this master key."""
         async with self._saving:
-            cipher, held = AESGCM(key.secret), []
+            cipher = AESGCM(key.secret)
+            held = []
             for number, secret in self._secrets.items():
                 nonce = secrets.token_bytes(NONCE_BYTES)
                 held.append(DataKey(number, key.id, nonce + cipher.encrypt(nonce, secret, _bound(number, self.whole))))
@@ -233,7 +236,8 @@ def _state(path: Path) -> object:
 
 
 async def _is_empty(store: RecordStore) -> bool:
-    count, hints = await store.count(), await store.load_hints(b"", 1)
+    count = await store.count()
+    hints = await store.load_hints(b"", 1)
     return count == Count(0, True) and not (hints.hints or hints.damaged or hints.next)
 
 
@@ -245,7 +249,8 @@ def _bound(number: int, whole: bool) -> bytes:
 
 def _unwrap(held: DataKey, key: Key, whole: bool) -> bytes | None:
     """Decrypts a data key. Returns None if it was not wrapped with this master key and `whole` flag."""
-    nonce, wrapped = held.wrapped[:NONCE_BYTES], held.wrapped[NONCE_BYTES:]
+    nonce = held.wrapped[:NONCE_BYTES]
+    wrapped = held.wrapped[NONCE_BYTES:]
     try:
         return AESGCM(key.secret).decrypt(nonce, wrapped, _bound(held.number, whole))
     except (InvalidTag, ValueError):

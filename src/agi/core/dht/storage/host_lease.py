@@ -26,7 +26,9 @@ from agi.core.dht import system
 from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.storage.files import open_shared, share
 
-RENEW_S, VALID_S, SILENT_S = 1.0, 2.0, 8.0
+RENEW_S = 1.0
+VALID_S = 2.0
+SILENT_S = 8.0
 POLL_S = 0.1
 _NAME = re.compile(r"dht\.lease\.(\d+)")
 _pause = threading.Event().wait
@@ -107,7 +109,8 @@ def lease_note(directory: Path) -> str:
     directory, because the wait outlasts the lease file."""
     with contextlib.suppress(OSError):
         if lease := max(_foreign_leases(directory), default=None):
-            name, wait_s = _path(directory, lease.number).name, SILENT_S + VALID_S
+            name = _path(directory, lease.number).name
+            wait_s = SILENT_S + VALID_S
             return f" ({lease.holder} left the lease {name}, which takes {wait_s:g} s to expire)"
     return ""
 
@@ -122,7 +125,8 @@ class HostLease:
         self._directory, self._scope = directory, system.lock_scope(directory)
         holder = f"process {os.getpid()} on {socket.gethostname()}"
         self._content = os.fsencode(f"{self._scope}\n{holder}\n{os.urandom(8).hex()}\n")
-        self._number, self._valid_until = 0, 0.0
+        self._number = 0
+        self._valid_until = 0.0
         self._lost = self._is_unreadable = self._is_closing = False
         self._released = threading.Event()
         self._renewer = threading.Thread(target=self._keep, name="host lease", daemon=True)
@@ -140,7 +144,8 @@ class HostLease:
 
     def _acquire(self) -> set[_Seen]:
         """Creates the lease file, and returns the expired leases of other hosts."""
-        directory, until = self._directory, system.boottime() + 2 * SILENT_S
+        directory = self._directory
+        until = system.boottime() + 2 * SILENT_S
         while True:
             holder, expired = _watch(directory)
             with contextlib.suppress(FileNotFoundError):

@@ -20,13 +20,15 @@ from pathlib import Path
 from agi.core.dht import system
 
 MIB = 1024 * 1024
-SHARE, BYTES_MAX = 3, 256 * MIB
+SHARE = 3
+BYTES_MAX = 256 * MIB
 """The disk space reserved for deletions on a full disk is the data size divided by SHARE, up to BYTES_MAX. RocksDB
 needs that much to compact its newest tables."""
 STEP_BYTES = 8 * MIB
 """That share is rounded down to a multiple of this. It is also the most that a reserve has on top of what emptying the
 store takes, for the WAL of the deletions and for the writes since the last resize."""
-DATA_BYTES_MIN, MARGIN_SHARE = 2 * MIB, 4
+DATA_BYTES_MIN = 2 * MIB
+MARGIN_SHARE = 4
 """A store with less data than DATA_BYTES_MIN reserves nothing. The margin of a larger one is that amount plus the data
 size divided by MARGIN_SHARE, up to STEP_BYTES."""
 LOW_SPACE_BYTES = 128 * MIB
@@ -36,13 +38,15 @@ REMOVAL_SPACE_BYTES_MAX = 384 * MIB
 is enough to compact the tables that piled up while the disk was filling, after which deletions return space as they
 go. A smaller store has no room to compact while most of its bytes are live, and a small record stays live as its
 tombstone."""
-TOMBSTONE_BYTES, KEY_COPIES = 128, 5
+TOMBSTONE_BYTES = 128
+KEY_COPIES = 5
 """What removing a record takes: a tombstone of about this size, and this many copies of the key. A burst of conditional
 deletes logs each key three times and flushes it twice. Once the log is gone, purging needs two more copies."""
 SPARE_BYTES = 8 * MIB
 """After the disk was full, the store accepts new values again once it has room for its reserve and this many bytes
 more, or twice the reserve if that is less."""
-RESUME_SPARE_BYTES, RESUME_SPARE_FILES = 2 * MIB, 16
+RESUME_SPARE_BYTES = 2 * MIB
+RESUME_SPARE_FILES = 16
 """The free bytes and inodes required to reopen after a full disk, in addition to the unflushed part of the WAL."""
 
 
@@ -120,7 +124,8 @@ class Reserve:
         if not self._is_known_solid:  # Checked only once, because some file systems count new blocks late.
             self._remove_if_sparse()
             self._is_known_solid = True
-        size, free = self.size, self.free_bytes()
+        size = self.size
+        free = self.free_bytes()
         target = target_reserve_bytes(data_bytes, emptying_bytes, is_low=size + free < LOW_SPACE_BYTES)
         wanted = next_size(size, target, free, may_shrink=may_shrink)
         if wanted > size:

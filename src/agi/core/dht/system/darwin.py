@@ -39,7 +39,9 @@ boottime_ns = partial(time.clock_gettime_ns, time.CLOCK_MONOTONIC)
 # --- processes
 
 _DAEMONIZED = "AGI_DHT_DAEMONIZED"
-_P_PID, _WNOHANG, _WSTOPPED = 1, 1, 8
+_P_PID = 1
+_WNOHANG = 1
+_WSTOPPED = 8
 _SIGINFO = struct.Struct("12xi4xi80x")
 """The pid and the status in a `siginfo_t`."""
 _PROC_PIDTASKINFO = 4
@@ -166,7 +168,9 @@ SOCKET_PATH_BYTES_MAX = 103
 SYSTEM_PORTS: Mapping[int, str] = dict.fromkeys(
     (5000, 7000), "on a Mac that is usually AirPlay Receiver, which you can turn off in System Settings"
 )
-_SOL_LOCAL, _LOCAL_PEERCRED, _LOCAL_PEERPID = 0, 1, 2
+_SOL_LOCAL = 0
+_LOCAL_PEERCRED = 1
+_LOCAL_PEERPID = 2
 _CREDENTIALS = struct.Struct("4xI68x")
 """The uid in a `struct xucred`."""
 
@@ -222,7 +226,8 @@ class _NamedListener(socket.socket):
     path: Path | None = None
 
     def close(self) -> None:
-        path, self.path = self.path, None
+        path = self.path
+        self.path = None
         if path is not None:
             with contextlib.suppress(OSError):
                 path.unlink()

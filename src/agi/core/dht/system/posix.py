@@ -322,14 +322,16 @@ def raise_file_limit(wanted: int) -> None:
 
 O_PLAIN = os.O_CLOEXEC
 """Belongs in every `os.open`: bytes are not translated, and child processes do not inherit the file."""
-O_NOFOLLOW, O_DIRECTORY = os.O_NOFOLLOW, os.O_DIRECTORY
+O_NOFOLLOW = os.O_NOFOLLOW
+O_DIRECTORY = os.O_DIRECTORY
 HAS_FILE_MODES = True
 """Whether a file's owner and mode determine who can read it."""
 
 DELETES_OPEN_FILES = True
 """Whether emptying a directory also removes the files that a process has open."""
 
-read_at, write_at = os.pread, os.pwrite
+read_at = os.pread
+write_at = os.pwrite
 
 
 def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:

@@ -49,7 +49,8 @@ UNSUPPORTED = {
 ROCKSDB_HINT = " It needs MSVCP140.dll, from the Microsoft Visual C++ Redistributable."
 
 # `monotonic` has steps of 16 ms up to Python 3.12.
-boottime, boottime_ns = real_time.perf_counter, real_time.perf_counter_ns
+boottime = real_time.perf_counter
+boottime_ns = real_time.perf_counter_ns
 
 # --- event loops and signals
 
@@ -142,7 +143,8 @@ def set_alarm(seconds: float) -> float:
 
 # --- the standard streams
 
-_UTF8_CODE_PAGE, _ESCAPE_SEQUENCES = 65001, 4
+_UTF8_CODE_PAGE = 65001
+_ESCAPE_SEQUENCES = 4
 
 
 def prepare_terminal() -> None:
@@ -201,7 +203,8 @@ def _start_python(command: list[str], environment: Mapping[str, str], **options:
     open for as long as the real interpreter runs."""
     base = getattr(sys, "_base_executable", sys.executable)
     if command[0] == sys.executable != base:
-        command, environment = [base, *command[1:]], {**environment, "__PYVENV_LAUNCHER__": sys.executable}
+        command = [base, *command[1:]]
+        environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
     return subprocess.Popen(command, env=environment, **options)
 
 
@@ -230,7 +233,8 @@ def daemonize() -> None:
 
 
 def leave_parent(report: int) -> int:
-    moved, nowhere = os.dup(report), os.open(os.devnull, os.O_WRONLY)
+    moved = os.dup(report)
+    nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, report)
     os.close(nowhere)
     return moved

@@ -16,13 +16,26 @@ from ctypes.wintypes import BOOL, DWORD, HANDLE, LPCWSTR, LPVOID, LPWSTR
 from functools import cache
 from typing import Any
 
-GENERIC_READ, GENERIC_WRITE, WRITE_EXTENDED_ATTRIBUTES = 0x80000000, 0x40000000, 0x10
-SHARE_READ, SHARE_WRITE, SHARE_DELETE, SHARE_ALL = 1, 2, 4, 7
-CREATE_NEW, OPEN_EXISTING, OPEN_ALWAYS = 1, 3, 4
+GENERIC_READ = 0x80000000
+GENERIC_WRITE = 0x40000000
+WRITE_EXTENDED_ATTRIBUTES = 0x10
+SHARE_READ = 1
+SHARE_WRITE = 2
+SHARE_DELETE = 4
+SHARE_ALL = 7
+CREATE_NEW = 1
+OPEN_EXISTING = 3
+OPEN_ALWAYS = 4
 ALLOW_DIRECTORY = 0x02000000
-SHARING_VIOLATION, LOCK_VIOLATION, NO_DATA, PIPE_CONNECTED, PIPE_LISTENING = 32, 33, 232, 535, 536
+SHARING_VIOLATION = 32
+LOCK_VIOLATION = 33
+NO_DATA = 232
+PIPE_CONNECTED = 535
+PIPE_LISTENING = 536
 _INVALID_HANDLE = HANDLE(-1).value
-_TOKEN_QUERY, _TOKEN_USER, _TOKEN_ELEVATION = 8, 1, 20
+_TOKEN_QUERY = 8
+_TOKEN_USER = 1
+_TOKEN_ELEVATION = 20
 
 # Instances of our own, because those in `ctypes.windll` share their prototypes with the application.
 _kernel32 = ctypes.WinDLL("kernel32", use_last_error=True)
@@ -31,7 +44,8 @@ _ws2_32 = ctypes.WinDLL("ws2_32")
 
 
 def _bind(function: Any, result: Any, *arguments: Any) -> Any:
-    function.restype, function.argtypes = result, arguments
+    function.restype = result
+    function.argtypes = arguments
     return function
 
 
@@ -120,7 +134,10 @@ def is_elevated() -> bool:
 
 def is_own(file: int) -> bool:
     """Whether this user owns an open file or pipe. It is false on a file system without owners, such as FAT."""
-    owner, descriptor, file_object, owner_only = LPVOID(), LPVOID(), 1, 1
+    owner = LPVOID()
+    descriptor = LPVOID()
+    file_object = 1
+    owner_only = 1
     handle = msvcrt.get_osfhandle(file)
     if _GetSecurityInfo(handle, file_object, owner_only, byref(owner), None, None, None, byref(descriptor)):
         return False
@@ -178,7 +195,11 @@ def lock_file(file: int, *, shared: bool, wait: bool) -> None:
 def create_pipe(name: str) -> int:
     """Creates a private named pipe for one reader of this machine, and returns its non-blocking write end. Raises
     PermissionError if the name is taken."""
-    outbound, first_instance, no_wait, no_remote_clients, buffer_bytes = 2, 0x80000, 1, 8, 65536
+    outbound = 2
+    first_instance = 0x80000
+    no_wait = 1
+    no_remote_clients = 8
+    buffer_bytes = 65536
     with _private() as security:
         modes = outbound | first_instance, no_wait | no_remote_clients
         return _as_descriptor(_CreateNamedPipe(pipe_path(name), *modes, 1, buffer_bytes, 0, 0, security), name)
@@ -226,7 +247,9 @@ def set_console_code_page(code_page: int) -> None:
 
 def is_hung_up(sock: int) -> bool:
     """Whether the peer has closed or reset a connection. Never raises."""
-    readable, error, hung_up = 0x100, 1, 2
+    readable = 0x100
+    error = 1
+    hung_up = 2
     entry = _PollEntry(sock, readable)
     return bool(_WSAPoll(byref(entry), 1, 0) > 0 and entry.events & (error | hung_up))
 

@@ -27,7 +27,8 @@ O_PLAIN = os.O_BINARY | os.O_NOINHERIT
 O_NOFOLLOW = O_DIRECTORY = 0
 HAS_FILE_MODES = False
 DELETES_OPEN_FILES = False
-_CONFLICT_S, _RETRY_S = 1.0, 0.01
+_CONFLICT_S = 1.0
+_RETRY_S = 0.01
 _JUNCTION = 0xA0000003
 """Its reparse tag. Directories with other tags, such as those of OneDrive, are not links."""
 

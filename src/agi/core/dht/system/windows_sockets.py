@@ -95,7 +95,8 @@ def has_ended(sock: socket.socket) -> bool:
 
 # --- local sockets
 
-_GREETING_S, _GREETINGS_MAX = 5.0, 256
+_GREETING_S = 5.0
+_GREETINGS_MAX = 256
 """How long a connection has to present its secret, and how many may be doing so. Beyond that, the oldest is closed."""
 _SECRET_BYTES = 16
 _ENDPOINT = struct.Struct(f"<IH{_SECRET_BYTES}s{_SECRET_BYTES}s")
@@ -127,7 +128,8 @@ class _LocalListener(socket.socket):
     endpoint: _Endpoint
 
     def close(self) -> None:
-        file, self.file = self.file, None
+        file = self.file
+        self.file = None
         if file is not None:  # First, so that the file never leads to a port that another program could take.
             os.close(file)
         super().close()
@@ -297,7 +299,8 @@ class NamedSocket:
             os.close(self.detach())
 
     def detach(self) -> int:
-        file, self._file = self._file, -1
+        file = self._file
+        self._file = -1
         return file
 
     def settimeout(self, timeout_s: float) -> None:

@@ -159,7 +159,8 @@ def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
             at = bisect_left(times, read.invoked) - 1  # Simultaneous events are unordered.
             if at < 0 or newest[at].value == read.value:
                 continue
-            later, outdated = newest[at], measures[at]
+            later = newest[at]
+            outdated = measures[at]
             if read.value is not None:
                 write = writes.get(read.value)
                 if write is not None and _acknowledged_at(write) < outdated:

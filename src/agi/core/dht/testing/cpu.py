@@ -48,7 +48,8 @@ class Cpu:
         self._waiting: deque[tuple[float, Action]] = deque()
         self._iteration: deque[tuple[float, Action]] = deque()
         self._worked_s = self._sending_s = 0.0
-        self._is_idle, self._has_left_backlog = True, False
+        self._is_idle = True
+        self._has_left_backlog = False
 
     def accept(self, action: Action) -> None:
         """Runs `action` once the process has performed a connection's handshake."""
@@ -72,7 +73,8 @@ class Cpu:
         self._iteration, self._waiting = self._waiting, self._iteration
         for _ in range(min(len(self._backlog), accepts_after(self._worked_s))):
             self._iteration.append((self._costs.handshake_s, self._backlog.popleft()))
-        self._worked_s, self._is_idle = 0.0, not self._iteration
+        self._worked_s = 0.0
+        self._is_idle = not self._iteration
         self._has_left_backlog = bool(self._backlog)
         if self._iteration:
             self._begin_step()
@@ -80,7 +82,8 @@ class Cpu:
     def _begin_step(self) -> None:
         if self._process.state is ProcessState.RUNNING:
             self._process.state = ProcessState.BUSY
-        cost_s, self._sending_s = self._iteration[0][0] + self._sending_s, 0.0
+        cost_s = self._iteration[0][0] + self._sending_s
+        self._sending_s = 0.0
         self._worked_s += cost_s * self._has_left_backlog
         self._loop.at(self._loop.now + cost_s * self._costs.slowdown, self._end_step)
 

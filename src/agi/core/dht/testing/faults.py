@@ -263,7 +263,8 @@ class FaultDriver:
 
     async def run(self) -> None:
         """Injects the plan's faults at their scheduled times, then heals them all and restarts crashed hosts."""
-        plan, started = self._plan, self._sim.now
+        plan = self._plan
+        started = self._sim.now
         touched = dict.fromkeys([*plan.hosts, *(name for fault in plan.faults for name in fault.hosts)])
         skews = {name: self._sim.hosts[name].clock.skew_ms for name in touched}
         self._network.faults = replace(plan.links)

@@ -284,8 +284,10 @@ class OperationHistory:
                 )
         at_ns = self._clock() if at_ns is None else at_ns
         self._advance_time(at_ns)
-        operation.outcome, operation.result = outcome, result
-        operation.returned, operation.returned_ns = self._events, at_ns
+        operation.outcome = outcome
+        operation.result = result
+        operation.returned = self._events
+        operation.returned_ns = at_ns
         self._events += 1
         del self._open[operation.process]
 

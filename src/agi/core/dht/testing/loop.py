@@ -80,7 +80,8 @@ class SimLoop(asyncio.BaseEventLoop):
         """The asyncio tasks that belong to no simulated host, such as those of the test itself."""
         self.processes: list[Process] = []
         """Every process that was started, including dead ones."""
-        self.slow_chance, self.slow_s = 0.0, 0.0
+        self.slow_chance = 0.0
+        self.slow_s = 0.0
         """The probability that an event loop iteration advances the virtual clock, and the maximum advance in seconds.
         If iterations take no time, no message arrives and no sync finishes while a task yields with `sleep(0)`."""
         self._rng = rng
@@ -194,7 +195,8 @@ class SimLoop(asyncio.BaseEventLoop):
     def _run_once(self) -> None:
         """Runs one iteration: jumps to the next timer if nothing is ready, then runs all ready callbacks. asyncio calls
         this until the loop is stopped."""
-        soon, timers = self._soon, self._timers
+        soon = self._soon
+        timers = self._timers
         if not soon:
             while timers and timers[0][2]._cancelled:
                 heappop(timers)[2]._queued = False

@@ -175,7 +175,8 @@ class SimNetwork(MemoryNetwork):
         """Handles a message for a connection that the receiving machine does not know: if the machine is up, it resets
         the connection, as TCP does."""
         assert isinstance(link, _MemoryLink)
-        src, dst = link._transport.host, link.other._transport.host
+        src = link._transport.host
+        dst = link.other._transport.host
         host = self._hosts.get(dst)
         if host is not None and host.alive and (dst, src) not in self._blocked:
             self.at(self.now() + self._delay(), partial(link.ended, LinkClosed(f"{link.peer} reset the link")))
@@ -196,7 +197,9 @@ class SimNetwork(MemoryNetwork):
             for name in pair:  # The link itself answers pings, but not while its process is paused.
                 if name in self._hosts and self._hosts[name].paused:
                     return ()
-        faults, draw, now = self.faults, self._rng.random, self._loop.now
+        faults = self.faults
+        draw = self._rng.random
+        now = self._loop.now
         if faults.loss_chance and draw() < faults.loss_chance:
             self.lost += 1
             return ()
@@ -254,14 +257,16 @@ class SimTransport(MemoryTransport):
         backlog_s = self.network.now() - began
         link = await super().connect(address, _owned(handler), timeout_s)
         assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
-        principals, link.other.backlog_s = self.network.principals, backlog_s
+        principals = self.network.principals
+        link.other.backlog_s = backlog_s
         link.principal, link.other.principal = principals.get(link.other._transport.host), principals.get(self.host)
         await self._yield()
         return link
 
     async def _wait_in_backlog(self, address: str, timeout_s: float) -> None:
         """Waits until a host with a limited CPU has accepted the connection. Raises ConnectFailed."""
-        network, host = self.network, address.rpartition(":")[0]
+        network = self.network
+        host = address.rpartition(":")[0]
         assert isinstance(network, SimNetwork)
         network.dialed[self.host] += 1
         if (cpu := network.cpu_of(host)) is None or not network.can_connect(self.host, host):
@@ -281,7 +286,8 @@ class SimIdentity(Identity):
 
     def __init__(self, principal: Principal) -> None:
         super().__init__(lambda: None, str(principal))
-        self.principal, self.trusted_until = principal, principal.until
+        self.principal = principal
+        self.trusted_until = principal.until
 
 
 def _owned(handler: LinkHandler) -> LinkHandler:

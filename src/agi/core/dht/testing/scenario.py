@@ -96,7 +96,8 @@ _KEYS = (1, 2, 4, 8)
 _KEYS_HOT = (1, 1, 2, 4)
 """The key counts to choose from in tests of clock faults. They are small, because versions only collide on keys that
 are written frequently."""
-WIDE_SHARE, WIDE_KEYS = 0.4, 16
+WIDE_SHARE = 0.4
+WIDE_KEYS = 16
 """Of the scenarios with more nodes than replicas, the fraction WIDE_SHARE uses WIDE_KEYS keys and batches of up to that
 size, so that one batch spans several replica sets."""
 _BLACKOUT_EVERY_S = {Profile.CONSENSUS: 4.0, Profile.POWER: 1.5, Profile.CLOCKS: 1.5, Profile.CHAOS: 5.0}
@@ -378,12 +379,15 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
     rng = random.Random(f"{seed}/churning")
     drawn = rng.choices(list(_TURNS), list(_TURNS.values()))[0]
     turn = turn or (Turn.RENEW if random.Random(f"{seed}/renews").random() < RENEW_SHARE else drawn)
-    shrinks, lags, renews = turn is Turn.SHRINK, turn in (Turn.LAG, Turn.STRAY), turn is Turn.RENEW
+    shrinks = turn is Turn.SHRINK
+    lags = turn in (Turn.LAG, Turn.STRAY)
+    renews = turn is Turn.RENEW
     factor = 5 if shrinks and rng.getrandbits(1) else 3
     count = 5 if factor == 5 or lags else rng.choice((4, 5) if not shrinks else (3, 4))
     count = 3 if renews else count
     nodes = tuple(f"n{number}" for number in range(1, 1 + count + (3 if renews else 1 if shrinks else 2)))
-    first, joiners = nodes[:count], nodes[count:]
+    first = nodes[:count]
+    joiners = nodes[count:]
     safety_s = rng.uniform(8.0, 12.0)
     evicts = turn in (Turn.LOSE, Turn.ALL) and random.Random(f"{seed}/evicts").getrandbits(1) == 0
     mix = replace(
@@ -579,7 +583,8 @@ def _workload(rng: random.Random, profile: Profile, seed: int) -> Workload:
         Operation.DELETE_MANY: 0.3,
         Operation.SCAN: 0.5,
     }
-    clients, workers = rng.randint(1, 3), rng.randint(2, 4)
+    clients = rng.randint(1, 3)
+    workers = rng.randint(2, 4)
     return Workload(
         clients,
         workers,
@@ -665,7 +670,8 @@ def _plan(
         if rng.getrandbits(1):  # Cut the power just before healing, so that nothing restores the lost data.
             faults += targeted.blackout(rng, nodes, safety_s - 0.001, safety_s)
     if profile is Profile.CLOCKS and rng.getrandbits(2):
-        at_s, back_ms = rng.uniform(0.2, 1.0), rng.randint(10_000, targeted.SET_BACK_MS_MAX)
+        at_s = rng.uniform(0.2, 1.0)
+        back_ms = rng.randint(10_000, targeted.SET_BACK_MS_MAX)
         faults += [Fault(at_s, safety_s - at_s, FaultKind.CLOCK_JUMP, (name,), -back_ms) for name in nodes]
     return targeted.with_lock_faults(
         replace(plan, faults=tuple(sorted(faults, key=lambda fault: fault.at_s))), locking, rng

@@ -177,16 +177,22 @@ def _deterministic_gc() -> Iterator[None]:
 @contextmanager
 def _seeded_entropy(seed: int) -> Iterator[None]:
     source = random.Random(f"{seed}/entropy")
-    urandom, private, state = os.urandom, random._urandom, random.getstate()  # type: ignore[attr-defined]  # as below
+    urandom = os.urandom  # type: ignore[attr-defined]  # as below
+    private = random._urandom
+    state = random.getstate()
     os.urandom = random._urandom = source.randbytes  # type: ignore[attr-defined]  # `secrets` uses the latter
-    name, number = socket.gethostname, os.getpid
-    socket.gethostname, os.getpid = lambda: "host", lambda: 1  # Lock holder names include both.
+    name = socket.gethostname
+    number = os.getpid
+    socket.gethostname = lambda: "host"  # Lock holder names include both.
+    os.getpid = lambda: 1
     random.seed(f"{seed}/module")
     try:
         yield
     finally:
-        socket.gethostname, os.getpid = name, number
-        os.urandom, random._urandom = urandom, private  # type: ignore[attr-defined]  # as above
+        socket.gethostname = name
+        os.getpid = number
+        os.urandom = urandom  # type: ignore[attr-defined]  # as above
+        random._urandom = private
         random.setstate(state)
 
 

@@ -10,11 +10,13 @@ from agi.core.dht.testing.faults import Fault, FaultKind, FaultPlan
 from agi.core.dht.testing.workload import Locking
 
 SET_BACK_MS_MAX = 3_600_000
-_STOP_EVERY_S, _SET_EVERY_S = 0.8, 1.5
+_STOP_EVERY_S = 0.8
+_SET_EVERY_S = 1.5
 """Mean time between pauses of a lock contender's host, and between jumps of its clock."""
 READERS = ("reader1", "reader2")
 """The names of the simulated hosts whose clients read through a cache, in scenarios that test client-side caching."""
-SOWER, WATCHERS = "sower", ("watcher0", "watcher1")
+SOWER = "sower"
+WATCHERS = ("watcher0", "watcher1")
 """The host that writes each key once, and the hosts that watch the keys (lab/workloads/watches.py)."""
 
 

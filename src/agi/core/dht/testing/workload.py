@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 PREFIX = "k"
-TIMED, TTL_S = b"t", 30 * 86_400.0
+TIMED = b"t"
+TTL_S = 30 * 86_400.0
 """Values with this prefix were written with a TTL, which every copy of the record must keep.
 
 The TTL is TTL_S, except in the expiry profile. Most clocks may be skewed at the same time, but never by that much.

@@ -22,17 +22,23 @@ from agi.core.dht.runtime.decoders import msgpack_decoder
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.peers import Peers
 
-NOTICE_EVERY_S, NOTICE_LASTS_S, NOTICE_LASTS_S_MAX = 0.25, 0.75, 3.0
+NOTICE_EVERY_S = 0.25
+NOTICE_LASTS_S = 0.75
+NOTICE_LASTS_S_MAX = 3.0
 """A notice lasts at least as long as the delay of replies that it announces, up to the maximum. A node that waits so
 long for the CPU cannot send the next one any sooner."""
 DELAY_S = 0.05
 """A node is busy if work waits this long for other work. The notice then precedes the first client's question."""
 ITERATIONS = 3
 """A handshake or a consensus round takes about this many event loop iterations."""
-BURST, BURST_S, BURST_DELAY_S = 16, 1.0, 0.1
+BURST = 16
+BURST_S = 1.0
+BURST_DELAY_S = 0.1
 """When this many clients connect within this time, a job is starting. Its ranks compete with the node and each other
 for the CPUs, so the node announces this delay before it has measured any."""
-CONGESTED_CLIENTS, CONGESTED_S, CONGESTION_DELAY_S = 4, 0.5, 1.0
+CONGESTED_CLIENTS = 4
+CONGESTED_S = 0.5
+CONGESTION_DELAY_S = 1.0
 """When slow transfers of this many clients overlap within this time, they are probably competing for one link. Packets
 are then lost, and TCP stalls some connections for several retransmission timeouts, so the node announces this delay."""
 

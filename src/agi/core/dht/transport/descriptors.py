@@ -23,7 +23,8 @@ class DescriptorBudget:
     """
 
     def __init__(self, most: int, refusals: Refusals) -> None:
-        self.most, self.used = most, 0
+        self.most = most
+        self.used = 0
         self._refusals = refusals
         self._of_nodes: set[Link] = set()
         self._of_operators: set[Link] = set()

@@ -99,7 +99,8 @@ def _drop_tracebacks(error: BaseException | None, _task: object) -> None:
     objects, not bytes, so it would let gigabytes of requests pile up in such cycles.
     """
     while error is not None:
-        error.__traceback__, error = None, error.__context__
+        error.__traceback__ = None
+        error = error.__context__
 
 
 def set_status(context: aio.ServicerContext[Any, Any], error: DHTError) -> None:

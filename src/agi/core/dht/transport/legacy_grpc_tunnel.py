@@ -93,7 +93,8 @@ class _CallSocket(asyncio.Transport):
             await self._wake.wait()
             self._wake.clear()
             while self._out:
-                data, self._out = b"".join(self._out), []
+                data = b"".join(self._out)
+                self._out = []
                 for at in range(0, len(data), CHUNK_BYTES_MAX):
                     chunk = data[at : at + CHUNK_BYTES_MAX]
                     await self._context.write(Frame(data=chunk))

@@ -278,7 +278,8 @@ class _MemoryLink(Link):
         self._handler = handler
         self.heard_at = self._network.now()
         self._keepalive = Keepalive(transport.ping_interval_s, transport.idle_timeout_s, self.heard_at)
-        self._asks, self.unanswered = not accepted, False  # As in NativeLink.
+        self._asks = not accepted  # As in NativeLink.
+        self.unanswered = False
         self._in_flight_bytes = 0
         self._last_arrival = 0.0
 

@@ -137,7 +137,8 @@ def deliver(send: Callable[[Message], object], reply: Message, **about: str) -> 
 
 def _undeliverable(error: DHTError, **about: str) -> None:
     if _lines.allows(monotonic()):
-        held_back, _lines.suppressed = _lines.suppressed, 0
+        held_back = _lines.suppressed
+        _lines.suppressed = 0
         _log.info("reply_undeliverable", **about, error=str(error), held_back=held_back)
 
 

@@ -33,8 +33,10 @@ from agi.core.dht import system
 
 FORMAT = int.from_bytes(b"DHTtab1\0", sys.byteorder)
 HEAD, RUN, STATE, BEAT, SLOTS, RING, PREFIXES_SIZE, CLOCKS = range(8)
-SERVING, CLOSED = 1, 0
-PREFIXES_AT, PAGE = 64, 4096
+SERVING = 1
+CLOSED = 0
+PREFIXES_AT = 64
+PAGE = 4096
 WAYS = 4
 """The associativity of the shared-memory hash table: a key may occupy any of this many consecutive slots."""
 _WAYS = range(WAYS)
@@ -101,7 +103,9 @@ class TableWriter:
             self._words = memoryview(self._map).cast("Q")
             self._slots = self._words[PAGE // 8 : self._first // 8]
             self._map[PREFIXES_AT : PREFIXES_AT + len(listed)] = listed
-            self._words[RUN], self._words[SLOTS], self._words[RING] = run, self._slots_count, self._first
+            self._words[RUN] = run
+            self._words[SLOTS] = self._slots_count
+            self._words[RING] = self._first
             self._words[PREFIXES_SIZE], self._words[CLOCKS] = len(listed), own_clocks()
             self._words[HEAD] = FORMAT
             made.rename(path)  # Readers see the whole page or no file.
@@ -129,7 +133,8 @@ class TableWriter:
         named = _hash(key)
         rest = _ENTRY.pack(0, expires_ns, len(key), len(value))[8:] + key + value
         self._map[at : at + size] = _WORD.pack(_hash(rest, named)) + rest
-        slots, tag = self._slots, named >> 48
+        slots = self._slots
+        tag = named >> 48
         ways = [(named + way) & (self._slots_count - 1) for way in _WAYS]
         chosen = next((way for way in ways if slots[way] >> 48 == tag or not slots[way]), None)
         if chosen is None:  # Evict the oldest entry.
@@ -177,7 +182,9 @@ class TableReader:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's value, or None on a miss. A miss does not mean that the key is absent."""
-        words, slots, mask = self._words, self._slots, self._mask
+        words = self._words
+        slots = self._slots
+        mask = self._mask
         if words[STATE] != SERVING or monotonic_ns() - words[BEAT] > STALE_NS:
             return None
         named = _hash(key)

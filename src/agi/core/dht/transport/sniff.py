@@ -21,8 +21,10 @@ _HTTP2 = b"PRI * "
 _HTTP2_SETTINGS = b"\x04\x00\x00"
 """The start of a server's HTTP/2 SETTINGS frame, after the length field."""
 _TLS = b"\x16\x03"
-_FRAME_MAGIC, _CONTAINER_MIN = bytes((MAGIC,)), b"\x80"
-_RECORD_HEAD, _MESSAGE_HEAD = 5, 4
+_FRAME_MAGIC = bytes((MAGIC,))
+_CONTAINER_MIN = b"\x80"
+_RECORD_HEAD = 5
+_MESSAGE_HEAD = 4
 _CLIENT_HELLO = 1
 _VERSION_AND_RANDOM = 34
 _ALPN = 16
@@ -61,7 +63,8 @@ def alpn_protocols(start: bytes) -> tuple[bytes, ...] | int:
 
     If the ClientHello is incomplete, returns the number of bytes that are needed before the next attempt.
     """
-    message, at = b"", 0
+    message = b""
+    at = 0
     while True:  # A ClientHello may span several records.
         body = at + _RECORD_HEAD
         end = body + int.from_bytes(start[at + 3 : body]) if len(start) >= body else body
@@ -71,7 +74,8 @@ def alpn_protocols(start: bytes) -> tuple[bytes, ...] | int:
             return end
         if end == body:
             return ()  # Otherwise a client could send empty records forever.
-        message, at = message + start[body:end], end
+        message = message + start[body:end]
+        at = end
         if len(message) >= _MESSAGE_HEAD:
             size = _MESSAGE_HEAD + int.from_bytes(message[1:_MESSAGE_HEAD])
             if message[0] != _CLIENT_HELLO or size > CLIENT_HELLO_BYTES_MAX:

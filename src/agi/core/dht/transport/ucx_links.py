@@ -131,7 +131,8 @@ class UcxTransport(NativeTransport):
     def carry(self, link: UcxLink, theirs: bytes, number: int, frame: bytes) -> None:
         """Starts sending one large message over UCX. `theirs` holds the UCX parameters from the peer's handshake, and
         `number` is the message's sequence number on `link`. Raises UcxUnusable."""
-        token, endpoint = theirs[:_TOKEN_BYTES], self._endpoints.get(theirs[_ADDRESS])
+        token = theirs[:_TOKEN_BYTES]
+        endpoint = self._endpoints.get(theirs[_ADDRESS])
         if endpoint is None:
             raise UcxUnusable("the UCX connection to the peer was lost")
         sending = self._ucx.send(endpoint, token + number.to_bytes(8, "big"), frame)
@@ -315,7 +316,8 @@ class UcxLink(NativeLink):
             yield message
 
     def _await(self, mark: Aside, following: Iterator[Message]) -> None:
-        self._more, self._more_bytes = [], 0
+        self._more = []
+        self._more_bytes = 0
         self._awaited, self._tail = mark.number, chain((mark,), following, self._more)
         self._late = self.loop.call_later(AWAITED_S, self._give_up)
         self.handling_paused = True
@@ -390,7 +392,8 @@ class UcxLink(NativeLink):
         if self._late is not None:
             self._late.cancel()
         self.owner.awaiting.discard(self)
-        address, self._theirs = self.address, b""
+        address = self.address
+        self._theirs = b""
         for offer in self._offers.values():
             self.owner.release(offer)
         self._offers.clear()

@@ -91,7 +91,8 @@ class CacheEntries:
         self.max_stale_s = max_stale_s
         self._bytes_max = bytes_max
         self._bytes = 0
-        self._now, self._boottime = now, boottime
+        self._now = now
+        self._boottime = boottime
         self._entries: OrderedDict[bytes, CachedValue] = OrderedDict()  # A dict is slow to find its oldest entry.
         self._reading: dict[bytes, list[InFlightRead]] = {}
         self._ended: dict[bytes, tuple[float, Stamp, float]] = {}
@@ -121,7 +122,8 @@ class CacheEntries:
 
     def begin(self, key: bytes, epoch: int) -> InFlightRead:
         """Registers the start of a read. The caller must finish it with `end` or `failed`."""
-        boottime, now = self._boottime(), self._now()
+        boottime = self._boottime()
+        now = self._now()
         reading = InFlightRead(key, now, epoch, boottime - now)
         self._reading.setdefault(key, []).append(reading)
         return reading
@@ -143,7 +145,8 @@ class CacheEntries:
             witnesses: the majority of replicas that answered, or None if they are unknown.
             cluster_ms: the time by the nodes' clocks, or 0 if it is unknown.
         """
-        key, stamp = reading.key, NOTHING if record is None else stamp_of(record)
+        key = reading.key
+        stamp = NOTHING if record is None else stamp_of(record)
         outdated = is_newer(reading.newest, stamp)
         ended_at, state, differed_at = self._ended.get(key, (-inf, stamp, -inf))
         if state != stamp:
@@ -164,7 +167,8 @@ class CacheEntries:
             if not cluster_ms:
                 return
             # `cluster_ms` lags by up to a round trip, so count from the start of the read.
-            expires, witnesses = reading.began + (expires_ms_of(record) - cluster_ms) / 1000, None
+            expires = reading.began + (expires_ms_of(record) - cluster_ms) / 1000
+            witnesses = None
         if witnesses is not None and any(witness.renewed_at > reading.began for witness in witnesses):
             witnesses = None
         value = None if record is None else record[HEADER:]
@@ -192,7 +196,8 @@ class CacheEntries:
     def passed(self, span: tuple[bytes, bytes], listed: Iterable[bytes]) -> None:
         """Handles a replica's complete list of its keys in the key range `span`. Invalidates cached keys that are
         missing from it, because they may have been deleted and garbage-collected."""
-        there, (start, end) = set(listed), span
+        there = set(listed)
+        (start, end) = span
         for key in [key for key in (*self._entries, *self._reading) if start <= key < end and key not in there]:
             self.on_change(key, None)
 

@@ -138,20 +138,24 @@ class Backlog:
         self.unacked = {
             number: ([], [span]) if span else (keys, []) for number, (keys, span) in feed.sent.batches.items()
         }
-        self.last, self.epoch = feed.sent.last, epoch
+        self.last = feed.sent.last
+        self.epoch = epoch
 
     def note_sent(self, number: int, keys: list[bytes], span: KeyRange | None) -> None:
         if span is None:
-            keys, spans = [key for key in keys if key in self.keys], []
+            keys = [key for key in keys if key in self.keys]
+            spans = []
             for key in keys:
                 del self.keys[key]
         else:
             low, high = span
-            keys, spans = [], _non_empty_spans((max(start, low), min(end, high)) for start, end in self.spans)
+            keys = []
+            spans = _non_empty_spans((max(start, low), min(end, high)) for start, end in self.spans)
             below = _non_empty_spans((start, min(end, low)) for start, end in self.spans)
             self.spans = below + _non_empty_spans((max(start, high), end) for start, end in self.spans)
         if keys or spans:
-            self.unacked[number], self.last = (keys, spans), number
+            self.unacked[number] = (keys, spans)
+            self.last = number
 
     def note_lost(self, number: int) -> None:
         keys, spans = self.unacked.pop(number, ([], []))
@@ -193,7 +197,9 @@ class SendWindow:
 
     def clear(self) -> dict[int, tuple[list[bytes], KeyRange | None]]:
         """Removes and returns all batches."""
-        batches, self.batches, self.keys = self.batches, {}, 0
+        batches = self.batches
+        self.batches = {}
+        self.keys = 0
         return batches
 
 
@@ -241,7 +247,8 @@ class ClientFeed:
     def rescan(self) -> None:
         """Discards the changed keys and scans the whole range instead. A scan in progress continues and wraps around,
         so that a client that is always behind still reaches the end of the range."""
-        start, end = self.range.start, self.range.end
+        start = self.range.start
+        end = self.range.end
         at = self.ahead[0][0] if self.ahead else start
         self.dirty.clear()
         self.ahead = [(at, end), (start, at)] if at > start else [(start, end)]
@@ -334,7 +341,8 @@ class Feeds:
     def changed(self, keys: Iterable[bytes]) -> None:
         """Queues these just-written keys for every watch that covers them, whether the write came from a client or from
         repair (W1)."""
-        bounds, inner = self._ranges.bounds, self._ranges.inner
+        bounds = self._ranges.bounds
+        inner = self._ranges.inner
         for key in keys:
             span = inner[bisect_right(bounds, key)]
             if span is None:
@@ -379,7 +387,8 @@ class Feeds:
         feed.name = self._rng.getrandbits(48)
         feed.dirty = {}
         feed.sent.clear()
-        feed.asked, feed.backlog = False, None
+        feed.asked = False
+        feed.backlog = None
         self._tell(feed, Followed(feed.key[1], feed.name))
         self._send_changes(feed, self._depart(feed, []), [], [])  # Tells the client where the batch numbers continue.
 
@@ -398,7 +407,8 @@ class Feeds:
     def _send_all(self) -> None:
         """Reads and sends the next batch of changes for each watch that is ready. Watches that need the same keys share
         a read."""
-        awake, self._awake = self._awake, {}
+        awake = self._awake
+        self._awake = {}
         batches: dict[tuple[bytes, ...], list[tuple[ClientFeed, int]]] = {}
         for feed in awake:
             if feed.link is None or feed.reading or feed.full or feed.sent.keys >= self.pace.window:
@@ -477,7 +487,8 @@ class Feeds:
         start, end = feed.ahead[0]
         # These are merged, but a scan does not see them yet.
         feed.dirty.update(dict.fromkeys(key for key in self._replica.unsettled() if start <= key < end))
-        limit, done = self.pace.batch_keys, partial(self._send_page, feed, start, end)
+        limit = self.pace.batch_keys
+        done = partial(self._send_page, feed, start, end)
         if feed.living:
             await self._live_page(start, end, limit, BATCH_BYTES, self._replica.shrunk_ms()).scan(done)
         else:
@@ -528,14 +539,17 @@ class Feeds:
             feed = self._begin(session, request.id, span)
         if feed.link is not link:
             self._forget_link(feed)
-            feed.session, feed.link = session, link
+            feed.session = session
+            feed.link = link
             self._by_link.setdefault(link, {})[feed] = None
             feed.requeue_unacked()
         elif feed.full:
             feed.requeue_unacked()
         feed.full = False
         if request.lists and request.probe != feed.listing:  # The request may be a duplicate.
-            feed.listing, feed.living, feed.backlog = request.probe, request.living, None
+            feed.listing = request.probe
+            feed.living = request.living
+            feed.backlog = None
             if feed.reading:  # The page being read belongs to an earlier scan.
                 feed.lost = True
                 feed.dirty.clear()
@@ -545,7 +559,8 @@ class Feeds:
         self._bound(feed)
         if request.probe:
             if request.probe != feed.probe:  # A client has one probe at a time, and repeats it until it is answered.
-                feed.probe, feed.backlog = request.probe, None
+                feed.probe = request.probe
+                feed.backlog = None
             feed.asked = True
         # Count a page that is being read, although it has no batch number yet.
         link.send(Followed(request.id, feed.name, batch=feed.sent.last + feed.reading, asked_at=request.asked_at))

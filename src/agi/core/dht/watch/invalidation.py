@@ -105,7 +105,8 @@ class ChangeSubscription(Subscription):
 
     def _catch_up(self, name: str, feed: Feed, now: float) -> None:
         """Treats a node's new change feed as up to date, and leaves the changes from before it to the listener."""
-        feed.synced, feed.whole_since = True, feed.renewed_at
+        feed.synced = True
+        feed.whole_since = feed.renewed_at
         self._listener.on_gap()
 
 
@@ -115,5 +116,6 @@ class CacheSubscription(ChangeSubscription):
     _listener: CacheReader
 
     def check_s(self, now: float) -> float:
-        usual_s, cache = super().check_s(now), self._listener
+        usual_s = super().check_s(now)
+        cache = self._listener
         return min(usual_s, cache.kept.max_stale_s / PROBES) if now < cache.used_at + IDLE_S else usual_s

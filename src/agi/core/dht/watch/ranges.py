@@ -71,7 +71,8 @@ class Ranges:
     def add(self, start: bytes, end: bytes) -> Range:
         """Adds a range that is not there yet."""
         fresh = Range(start, end)
-        first, last = self._cut(start), self._cut(end)
+        first = self._cut(start)
+        last = self._cut(end)
         # If another range begins here too, the smaller one is within the larger one.
         outer = self.inner[first]
         while outer is not None and _holds(fresh, outer):
@@ -89,7 +90,8 @@ class Ranges:
         return fresh
 
     def remove(self, gone: Range) -> None:
-        first, last = bisect_right(self.bounds, gone.start), bisect_right(self.bounds, gone.end)
+        first = bisect_right(self.bounds, gone.start)
+        last = bisect_right(self.bounds, gone.end)
         for place in range(first, last):
             inner = self.inner[place]
             if inner is gone:

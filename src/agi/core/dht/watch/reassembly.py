@@ -33,7 +33,10 @@ class Reassembler:
     def __init__(
         self, manager: WatchManager, inbox: Inbox, read: ReadRecords | None, timeout_s: float, *, limited: bool = False
     ) -> None:
-        self._manager, self._inbox, self._read, self._limited = manager, inbox, read, limited
+        self._manager = manager
+        self._inbox = inbox
+        self._read = read
+        self._limited = limited
         self._retry_for_s = timeout_s
         self._queue = Events()
         self._queue.most = inbox.most = manager.intervals.ready_max

@@ -215,7 +215,8 @@ class Feed:
     def renew(self, name: int, now: float) -> None:
         """Starts over with a new stream of changes, identified by `name`, because the node has lost its state for the
         watch."""
-        self.name, self.renewed_at = name, now
+        self.name = name
+        self.renewed_at = now
         self.synced = self.listing = False
         self.probe = 0
         self.answer = self.barrier = None
@@ -277,7 +278,8 @@ class Subscription:
 
     def __init__(self, owner: WatchManager, number: int, start: bytes, end: bytes, timeout_s: float) -> None:
         self.id = number
-        self.start, self.end = start, end
+        self.start = start
+        self.end = end
         self._is_of_key = end == of_key(start)[1]
         self.listeners: dict[RangeListener, None] = {}
         self.reconciler = Reconciler(owner.view.replicas, self._deliver, owner.view.now_ms)
@@ -289,7 +291,8 @@ class Subscription:
         self.reading: set[bytes] = set()
         self.overdue: dict[bytes, float] = {}
         self.starting = StartTimeout(timeout_s, owner.clock.monotonic())
-        self.timeout_s, self.read_timeout_s = timeout_s, READ_TIMEOUT_S
+        self.timeout_s = timeout_s
+        self.read_timeout_s = READ_TIMEOUT_S
         self._owner = owner
         self._until: float | None = None
         """The next value of `delivered_until`, while the reconciler still awaits keys."""
@@ -424,7 +427,8 @@ class Subscription:
         """Sends or resends a probe, which the node answers once it has sent all earlier changes."""
         feed.asked_at = now
         if not feed.probe:
-            feed.probe, feed.probe_at = self._owner.number(), now
+            feed.probe = self._owner.number()
+            feed.probe_at = now
         self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe, not self.begun, now))
 
     def _catch_up(self, name: str, feed: Feed, now: float) -> None:
@@ -438,7 +442,9 @@ class Subscription:
             if others and all(other.synced and other.whole_since <= feed.proven for other in others):
                 if all(other.proven >= feed.renewed_at and self._counts(other) for other in others):
                     feed.proven_epoch = max(other.proven_epoch for other in others)
-                    feed.synced, feed.whole_since, feed.proven = True, feed.renewed_at, feed.renewed_at
+                    feed.synced = True
+                    feed.whole_since = feed.renewed_at
+                    feed.proven = feed.renewed_at
                     self._owner.spared += 1
                     return
                 if now < feed.renewed_at + CONFIRM_WAIT_S:
@@ -448,12 +454,14 @@ class Subscription:
     def _request_listing(self, name: str, feed: Feed, now: float) -> None:
         """Sends or resends a probe that the node answers once it has listed all watched keys."""
         if not feed.listing:
-            feed.listing, feed.probe = True, 0
+            feed.listing = True
+            feed.probe = 0
             self._owner.listings += 1
         self._probe(name, feed, now)
 
     def _confirm(self, name: str, feed: Feed) -> None:
-        feed.due_at, feed.unconfirmed = inf, 0
+        feed.due_at = inf
+        feed.unconfirmed = 0
         self._owner.send(name, Took(self.id, feed.name, feed.received.taken))
 
     # --- delivery progress
@@ -498,10 +506,12 @@ class Subscription:
                 self._until = until
         if self._until is None or self.reconciler.awaited:
             return
-        self.delivered_until, self._next_wanted = self._until, self.wanted
+        self.delivered_until = self._until
+        self._next_wanted = self.wanted
         self._until = None
         self.starting.failing.clear()
-        begins, self.begun = not self.begun, True
+        begins = not self.begun
+        self.begun = True
         for listener in list(self.listeners):
             if begins:
                 listener.complete()
@@ -513,7 +523,8 @@ class Subscription:
         self.starting.check_reads(now)
         if self._all_listeners_full():
             self.starting.failing.clear()  # No reads are retried meanwhile.
-        counted, linked = [name for name, feed in self.feeds.items() if self._counts(feed)], self._linked_nodes()
+        counted = [name for name, feed in self.feeds.items() if self._counts(feed)]
+        linked = self._linked_nodes()
         if self._stopped or self._cover_all_writes(counted):
             self.starting.progress_at = now
         if self._all_listeners_full() or self._cover_all_writes(linked):
@@ -547,21 +558,27 @@ class Subscription:
             feed.barrier = message.batch, message.asked_at
             self._check_barrier(feed)
         if message.probe and message.probe == feed.probe:
-            feed.answer, feed.epoch = message.batch, message.epoch
+            feed.answer = message.batch
+            feed.epoch = message.epoch
             self._check_answer(feed)
         elif not feed.synced and not feed.probe:
             self._catch_up(node.node_id, feed, now)
 
     def _check_barrier(self, feed: Feed) -> None:
         if feed.barrier is not None and feed.received.taken >= feed.barrier[0]:
-            feed.fresh_since, feed.barrier = max(feed.fresh_since, feed.barrier[1]), None
+            feed.fresh_since = max(feed.fresh_since, feed.barrier[1])
+            feed.barrier = None
 
     def _check_answer(self, feed: Feed) -> None:
         if feed.answer is None or feed.received.taken < feed.answer:
             return
-        feed.answer, feed.probe, feed.proven, feed.proven_epoch = None, 0, feed.probe_at, feed.epoch
+        feed.answer = None
+        feed.probe = 0
+        feed.proven = feed.probe_at
+        feed.proven_epoch = feed.epoch
         if not feed.synced:
-            feed.synced, feed.listing = True, False
+            feed.synced = True
+            feed.listing = False
             feed.whole_since = -inf  # The listing covers everything that the node ever merged.
             self.starting.progress_at = self._owner.clock.monotonic()
 
@@ -592,7 +609,8 @@ class Subscription:
         self.settle(now)
 
     def _take_batch(self, name: str, batch: Changes, now: float) -> None:
-        reconciler, sure = self.reconciler, self._owner.view.is_at(batch.epoch)
+        reconciler = self.reconciler
+        sure = self._owner.view.is_at(batch.epoch)
         for key, record in zip(batch.keys, batch.records, strict=True):
             reconciler.report(name, key, record, now, sure=sure)
         if batch.span is not None:
@@ -602,7 +620,8 @@ class Subscription:
 
     def settle(self, now: float) -> None:
         """Starts the quorum reads that are due for unconfirmed or expired keys, and forgets old deletions."""
-        reconciler, owner = self.reconciler, self._owner
+        reconciler = self.reconciler
+        owner = self._owner
         if reconciler.next_expiry_ms < inf:
             now_ms = owner.view.now_ms()
             reconciler.expired(now_ms, now)
@@ -765,7 +784,8 @@ class WatchManager:
         own = Subscription(self, self.number(), subscription.start, subscription.end, subscription.timeout_s)
         own.wanted = subscription.wanted
         self.parted += len(slow)
-        own.reconciler, own.begun = subscription.reconciler.copy(own._deliver), True
+        own.reconciler = subscription.reconciler.copy(own._deliver)
+        own.begun = True
         self._add(own, slow)
 
     def _join(self, subscription: Subscription) -> None:
@@ -866,7 +886,8 @@ class WatchManager:
 
     def _on_verify_reply(self, read: _Read, reply: GetReply) -> None:
         if reply.error is None:
-            now, failed = self.clock.monotonic(), dict(reply.errors or ())
+            now = self.clock.monotonic()
+            failed = dict(reply.errors or ())
             for place, key in enumerate(read.keys):
                 if place not in failed:
                     read.subscription.reconciler.verified(key, read.began, now)
@@ -882,7 +903,9 @@ class WatchManager:
         if read is None:
             return False
         subscription, keys, began, _ = read
-        now, reconciler, overdue = self.clock.monotonic(), subscription.reconciler, subscription.overdue
+        now = self.clock.monotonic()
+        reconciler = subscription.reconciler
+        overdue = subscription.overdue
         subscription.note_read_duration(now - began)
         if not is_late:
             subscription.reading.difference_update(keys)

@@ -111,7 +111,8 @@ class _CompactionRun:
                 await self._step(row, step)
             else:
                 state = await self._session.query(row.node_id, "compact_state")
-                row.bytes_before, self._removed_count_at_start[row.node_id] = state["bytes"], state["removed"]
+                row.bytes_before = state["bytes"]
+                self._removed_count_at_start[row.node_id] = state["removed"]
                 self._note(row, state)
         except DHTError as error:
             is_older = isinstance(error, InvalidRequest) and reason_of(error) is Reason.UNKNOWN_QUERY
@@ -133,5 +134,6 @@ class _CompactionRun:
         row.error = row.error or state["error"] or None
 
     def _note(self, row: _Row, state: dict[str, Any]) -> None:
-        row.keys, row.bytes_after = state["keys"], state["bytes"]
+        row.keys = state["keys"]
+        row.bytes_after = state["bytes"]
         row.removed = max(row.removed, state["removed"] - self._removed_count_at_start[row.node_id])

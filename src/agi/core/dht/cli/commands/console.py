@@ -143,5 +143,6 @@ class ClientBackend:
         from agi.core.dht.ring.topology import Topology
 
         ring = Topology.from_reply(await self._client.topology()).ring_of_all()
-        first, held = ring.ownership(1), ring.ownership(min(ring.factor, len(ring.nodes)))
+        first = ring.ownership(1)
+        held = ring.ownership(min(ring.factor, len(ring.nodes)))
         return {name: (first[name], held[name]) for name in first}

@@ -128,7 +128,8 @@ async def _main_job(
 ) -> dict[str, object]:
     sums, first_s, second_s = await _store_and_kill(cluster, client, files)
     half = len(files) // 2
-    missed, back = len(files) - half, time.monotonic()
+    missed = len(files) - half
+    back = time.monotonic()
     await cluster.start_node(2)
     await cluster.wait_ready()
     output.note(f"n2 is back after {time.monotonic() - back:.1f} s and has missed about {missed} files")

@@ -93,13 +93,15 @@ def section(text: str, anchor: str) -> str | None:
     >>> section("# A\n\n## Two words\n\nx\n\n### Deeper\n\n## C\n", "two-words")
     '## Two words\n\nx\n\n### Deeper\n\n'
     """
-    begin, depth = None, 0
+    begin = None
+    depth = 0
     for found in _HEADING.finditer(text):
         if found[1] is None:
             continue
         if begin is None:
             if re.sub(r"[^\w -]", "", found[2].lower()).replace(" ", "-") == anchor:
-                begin, depth = found.start(), len(found[1])
+                begin = found.start()
+                depth = len(found[1])
         elif len(found[1]) <= depth:
             return text[begin : found.start()]
     return None if begin is None else text[begin:]
@@ -179,7 +181,8 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
     name = _RENAMED_PAGES.get(name, name)
     origin = posixpath.normpath(given).removeprefix("../")
     if name in known and origin != "SECURITY.md":  # That file in the root differs from a page only in case.
-        origin, found = f"docs/{name}.md", known.get(name)
+        origin = f"docs/{name}.md"
+        found = known.get(name)
     else:
         found = _repository_file(origin)
     if found is None:

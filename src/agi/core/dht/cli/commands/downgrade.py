@@ -27,7 +27,10 @@ from agi.core.dht.types import TIMEOUT_S_MAX
 
 Version: TypeAlias = tuple[int, ...]
 
-OLDEST, READS_LINKS, OPENS_FULL_STORE, KNOWS_TERMS_AND_PAUSES = (0, 7, 0), (0, 10, 0), (0, 10, 1), (0, 11, 0)
+OLDEST = (0, 7, 0)
+READS_LINKS = (0, 10, 0)
+OPENS_FULL_STORE = (0, 10, 1)
+KNOWS_TERMS_AND_PAUSES = (0, 11, 0)
 POLL_S = 1.0
 QUERY_S = 10.0
 
@@ -52,7 +55,8 @@ def check_downgrade(version: str, wait: float) -> None:
     target = _parse(version)
     if not wait > 0:
         raise InvalidRequest(f"--timeout must be greater than 0; got {wait:g}")
-    end, clear_polls = time.monotonic() + wait, 0
+    end = time.monotonic() + wait
+    clear_polls = 0
     with connected() as client:
         while True:
             states = runner_of(client)(_ask_all(core_of(unwrap(client)), max(QUERY_S, end - time.monotonic())))

@@ -160,7 +160,11 @@ class _Source:
     """The input of an import, with the options that say how to read it."""
 
     def __init__(self, name: str, prefix: str, glob: str | None, fields: tuple[str, str], encoding: str | None) -> None:
-        self._name, self._prefix, self._glob, self._fields, self._encoding = name, prefix, glob, fields, encoding
+        self._name = name
+        self._prefix = prefix
+        self._glob = glob
+        self._fields = fields
+        self._encoding = encoding
         self._has_row_options = bool(encoding) or fields != ("key", "value")
         self.is_redis = bool(_URL.match(name)) and not os.path.exists(name)  # noqa: PTH110  # Path raises for long names.
 
@@ -183,7 +187,8 @@ class _Source:
             from agi.core.dht.cli.transfer.redis_source import RedisSource  # Rarely needed, so imported lazily.
 
             server = opened.enter_context(contextlib.closing(RedisSource(self._name, output.note)))
-            total, items = server.count, server.items(self._prefix)
+            total = server.count
+            items = server.items(self._prefix)
             if not atomic:
                 server.use_trees_if_supported(connect())
             return items, total
@@ -235,7 +240,8 @@ def _without_process_keys(items: Iterator[LoadItem]) -> Iterator[LoadItem]:
 def _count_files(directory: Path, walk: Callable[[], Iterator[files.FoundFile]]) -> int:
     """Counts the files to load. Warns of backups and data directories among them, and raises InvalidRequest if there is
     nothing else."""
-    count, stores = 0, dict[Path, str]()
+    count = 0
+    stores = dict[Path, str]()
     for found in walk():
         count += 1
         if found.path.name in MARKER_FILES:
@@ -393,7 +399,8 @@ def _store(
     report = LoadReport()
     batch: dict[str, LoadItem] = {}
     heads: dict[str, tuple[QueueKeys, LoadItem]] = {}
-    missing, size = MissingParts(), 0
+    missing = MissingParts()
+    size = 0
 
     def flush() -> None:
         nonlocal size

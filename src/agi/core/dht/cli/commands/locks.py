@@ -22,8 +22,10 @@ from agi.core.dht.types import LOCK_PREFIX, Consistency, lock_key
 if TYPE_CHECKING:
     from agi.core.dht.client.sync.locks import SyncLock
 
-NAME_VARIABLE, TOKEN_VARIABLE = "AGI_DHT_LOCK_NAME", "AGI_DHT_LOCK_TOKEN"
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
+NAME_VARIABLE = "AGI_DHT_LOCK_NAME"
+TOKEN_VARIABLE = "AGI_DHT_LOCK_TOKEN"
+NOT_FOUND = 127
+NOT_EXECUTABLE = 126
 """The exit codes that shells use when a command is not found, and when it is not executable."""
 
 
@@ -107,9 +109,11 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
             with client.lock(name, ttl=ttl, timeout=timeout) as held:
                 code = _run(command, held, lease_s / 10 if grace is None else grace)
         except (LockHeld, LockLost) as error:
-            failure, code = error, error.exit_code
+            failure = error
+            code = error.exit_code
     if output.as_json():
-        token, lost = held.token if held else None, isinstance(failure, LockLost)
+        token = held.token if held else None
+        lost = isinstance(failure, LockLost)
         output.note_document({"name": name, **output.exact("token", token), "exit_code": code, "lost": lost})
     if failure is not None:
         raise failure
@@ -190,7 +194,9 @@ def lock_list(prefix: str) -> None:
         entries = client.iterate_entries(locks + prefix, consistency=Consistency.QUORUM)
         held = ((entry, record) for entry in entries if (record := lock_record_or_none(entry.value)) and record.holder)
         for entry, record in output.listed(held, "no locks are held"):
-            name, token, lease_s = entry.key.removeprefix(locks), record.token or entry.version, record.lease_ms / 1000
+            name = entry.key.removeprefix(locks)
+            token = record.token or entry.version
+            lease_s = record.lease_ms / 1000
             renewed_ms = physical_ms(entry.version)
             if output.as_json():
                 shown = {"holder": record.holder, **output.exact("token", token), "lease_seconds": lease_s}

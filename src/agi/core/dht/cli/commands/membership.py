@@ -243,7 +243,8 @@ def replace(node: str, wait: float, dry_run: bool, host: bool = False) -> None:
             output.line(f"    {shlex.join(command)}")
             return
         output.note(f"waiting for {shlex.join(command)}")
-        end, left = time.monotonic() + wait, wait
+        end = time.monotonic() + wait
+        left = wait
         for member in dead:
             if member["disk_id"] in {each["disk_id"] for each in topology["members"]}:
                 topology = client.wait_replaced(member["node_id"], timeout=left, on_progress=ChangeProgress().show)
@@ -361,7 +362,8 @@ def wait_healthy(wait: float) -> None:
 
     if not wait > 0:
         raise InvalidRequest(f"--timeout must be greater than 0; got {wait:g}")
-    end, show_at = time.monotonic() + wait, time.monotonic() + QUIET_S
+    end = time.monotonic() + wait
+    show_at = time.monotonic() + QUIET_S
 
     def show(lines: list[str]) -> None:
         nonlocal show_at
@@ -388,7 +390,8 @@ def wait_healthy(wait: float) -> None:
 def _await_listed_nodes(client: SyncDHTClient, end: float) -> None:
     """If the cluster has fewer members than replicas, waits until it has as many as --connect lists, because they may
     still be starting. Uses at most half of the time until `end`, so that the rest is left to check their data."""
-    listed, now = len(set(addresses(connection_options().connect, create=True))), time.monotonic()
+    listed = len(set(addresses(connection_options().connect, create=True)))
+    now = time.monotonic()
     until = now + (end - now) / 2
     while listed > 1 and time.monotonic() < until:
         with contextlib.suppress(DHTError):  # The check reports it.
@@ -411,7 +414,8 @@ class ChangeProgress:
         if now < self._next:
             return
         self._next = now + PROGRESS_S
-        known, self._damage = self._damage, state.get("damage", [])
+        known = self._damage
+        self._damage = state.get("damage", [])
         for line in self._damage:
             if line not in known:
                 output.note(line)

@@ -289,7 +289,9 @@ def _schedule_fields(schedule: Schedule) -> dict[str, object]:
 
 
 def _show(jobs: SyncQueue, status: QueueStatus) -> None:
-    limits, schedules, is_paused = jobs.limits(), jobs.schedules(), jobs.is_paused()
+    limits = jobs.limits()
+    schedules = jobs.schedules()
+    is_paused = jobs.is_paused()
     if output.as_json():
         output.document(
             {

@@ -100,7 +100,8 @@ class _Progress:
 
 def _show_losses(rows: list[dict[str, Any]]) -> None:
     for row in rows:
-        name, listed = row["node_id"], 0
+        name = row["node_id"]
+        listed = 0
         for field, what in (("dropped", "dropped"), ("replaced", "replaced with a copy that may be older")):
             for key in row.get(field, ()):
                 output.line(f"{name}: {what}: {key}")

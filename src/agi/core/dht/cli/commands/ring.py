@@ -36,7 +36,8 @@ def ring() -> None:
         topology = client.topology()
     built = Topology.from_reply(topology).ring_of_all()
     replicas = min(topology["factor"], len(built.nodes))
-    primary, held = built.ownership(1), built.ownership(replicas)
+    primary = built.ownership(1)
+    held = built.ownership(replicas)
     points = {node.node_id: Ring([node], built.hash_algorithm, 1).vnode_count for node in built.nodes}
     rows: list[dict[str, Any]] = []
     for member in topology["members"]:

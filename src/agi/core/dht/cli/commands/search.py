@@ -108,7 +108,8 @@ def search(
     action = _action(finding | {"--count": count, "--delete": delete, "--drop": drop, "--update": update is not None})
     defining = dims is not None or options.given_options("--metric") or model or language
     _check_options(collection, action, is_defining=bool(defining), has_changes=fields is not None or bool(remove))
-    conditions, changes = _object(where, "--where"), _object(fields, "--fields")
+    conditions = _object(where, "--where")
+    changes = _object(fields, "--fields")
     near = None if vector is None else _numbers(files.blocking(vector).read())
     request = _Request(action, conditions, under, limit, after, like, near, update or "", changes, remove, keywords)
     with connected() as client:
@@ -182,7 +183,9 @@ class _Request:
             raise InvalidRequest(f"--limit must be positive, and at most {HITS_MAX} in a search; got {self.limit}")
 
     def run(self, collection: str, items: SyncCollection) -> None:
-        action, where, under = self.action, self.where, self.under
+        action = self.action
+        where = self.where
+        under = self.under
         if not action:
             _describe(collection, items.definition)
         elif action == "--update":
@@ -202,7 +205,8 @@ class _Request:
                 _show(item, None)
         else:
             near = self.near if self.like is None else _vector_of(items, self.like)
-            text, weight = self.keywords["text"], self.keywords["keyword_weight"]
+            text = self.keywords["text"]
+            weight = self.keywords["keyword_weight"]
             hits = items.search(near, self.limit, text=text, keyword_weight=weight, where=where, under=under)
             for hit in output.listed(hits, "no items"):
                 _show(hit, hit.score)
@@ -280,7 +284,9 @@ def _list(client: SyncDHTClient) -> None:
 
 
 def _describe(collection: str, definition: Definition) -> None:
-    dims, metric, model = definition.dims, definition.metric, definition.model
+    dims = definition.dims
+    metric = definition.metric
+    model = definition.model
     if output.as_json():
         language = {"language": definition.language} if definition.language else {}
         output.document({"collection": collection, "dims": dims, "metric": metric, "model": model, **language})

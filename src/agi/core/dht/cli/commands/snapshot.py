@@ -130,7 +130,8 @@ def _report(taken: SnapshotSummary, to: Path | None) -> None:
     if to is None:
         output.table(("node", "directory"), sorted(taken["folders"].items()))
     else:
-        size, transferred = output.size_text(taken["bytes"]), output.size_text(taken["transferred"])
+        size = output.size_text(taken["bytes"])
+        transferred = output.size_text(taken["transferred"])
         output.line(f"{size} in {to}, of which {transferred} were new")
     if taken["deleted"]:
         output.line(f"deleted {', '.join(taken['deleted'])}")
@@ -146,7 +147,8 @@ def _list(to: Path | None) -> None:
     else:
         with contextlib.closing(BackupDirectory(to).open()) as backup:
             manifests, damaged = backup.survey()
-        found, errors = [(manifest.info, manifest.size) for manifest in manifests], {}
+        found = [(manifest.info, manifest.size) for manifest in manifests]
+        errors = {}
     rows: list[dict[str, Any]] = [
         {"name": i.name, "taken_ms": i.taken_ms, "nodes": i.nodes, "complete": snapshots.is_complete(i), "bytes": size}
         for i, size in found
@@ -173,7 +175,8 @@ def _delete(name: str, to: Path | None) -> None:
     errors: dict[str, DHTError] = {}
     if to is None:
         with connected() as client:
-            run, core = runner_of(client), core_of(unwrap(client))
+            run = runner_of(client)
+            core = core_of(unwrap(client))
             infos, errors = run(snapshots.list_snapshots(core))
             if all(info.name != name for info in infos):
                 _check_deleted(errors)
@@ -221,7 +224,9 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
         names = directory.names() if name is None else [name]
         if not names:
             raise InvalidRequest(f"{backup} has no complete snapshot")
-        intact, manifests, damaged = set[BackupFile](), [], []
+        intact = set[BackupFile]()
+        manifests = []
+        damaged = []
         for each in names:
             try:
                 manifests.append(directory.manifest(each))
@@ -304,7 +309,8 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
                 restore_directory(opened, into, next(iter(key_files), None), show)
     for node, reason in opened.damaged.items():
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
-    info, count = manifest.info, opened.merge.count
+    info = manifest.info
+    count = opened.merge.count
     text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {count} records"
     output.result({"name": info.name, "taken_ms": info.taken_ms, "records": count}, text)
 
@@ -317,7 +323,8 @@ def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     if opened.encrypted and directory is not None and not has_store(directory):
         raise KeyFileUnusable(f"the snapshot is encrypted, but {directory} would store it as plaintext: use --into")
     with connected(create=True) as client:
-        run, core = runner_of(client), core_of(unwrap(client))
+        run = runner_of(client)
+        core = core_of(unwrap(client))
         if opened.encrypted and (plain := run(snapshots.unencrypted_nodes(core))):
             raise KeyFileUnusable(
                 f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "

@@ -82,7 +82,8 @@ def status() -> None:
     from agi.core.dht.cli.node_queries import survey
     from agi.core.dht.observability.cluster_state import ClusterState
 
-    connect, wait_s = connection_options().connect, request_timeout_s() or FIND_TIMEOUT_S
+    connect = connection_options().connect
+    wait_s = request_timeout_s() or FIND_TIMEOUT_S
     with connect_hint(connect):
         found = survey(addresses(connect), wait_s)
     states = {name: {"error": str(each)} if isinstance(each, DHTError) else each for name, each in found.states.items()}

@@ -19,8 +19,10 @@ from agi.core.dht.observability.cluster_state import headline, summarize_topolog
 if TYPE_CHECKING:
     from agi.core.dht.client import SyncDHTClient
 
-INTERVAL_S_MIN, INTERVAL_S_MAX = 0.5, 3600.0
-REASONS_MAX, NAMES_MAX = 6, 3
+INTERVAL_S_MIN = 0.5
+INTERVAL_S_MAX = 3600.0
+REASONS_MAX = 6
+NAMES_MAX = 3
 KEYS = "s, S: sort by the next or previous column   r: reverse   q: quit"
 COLUMNS = {
     "node": "node_id",
@@ -133,8 +135,10 @@ class _StatsCollector:
 def _follow(client: SyncDHTClient, interval: float, column: int) -> None:
     from agi.core.dht.cli.screen import Screen
 
-    collect, reverse = _StatsCollector(client), False
-    found, due = collect(), time.monotonic() + interval
+    collect = _StatsCollector(client)
+    reverse = False
+    found = collect()
+    due = time.monotonic() + interval
     with Screen() as screen:
         while True:
             size = os.get_terminal_size(sys.stdout.fileno())
@@ -147,11 +151,13 @@ def _follow(client: SyncDHTClient, interval: float, column: int) -> None:
                 if key in "qQ\x04":
                     return
                 if key in "sS":
-                    column, reverse = (column + (1 if key == "s" else -1)) % len(COLUMNS), False
+                    column = (column + (1 if key == "s" else -1)) % len(COLUMNS)
+                    reverse = False
                 elif key == "r":
                     reverse = not reverse
             if time.monotonic() >= due:
-                found, due = collect(), time.monotonic() + interval
+                found = collect()
+                due = time.monotonic() + interval
 
 
 def _page(found: Mapping[str, Any], column: int, reverse: bool, width: int, height: int) -> list[str]:
@@ -223,7 +229,8 @@ def _load(found: Mapping[str, Any]) -> list[str]:
         return ["load and lag unknown"]
     parts = []
     for name in ("read", "write"):
-        median, late = found[f"{name}_p50_ms"], found[f"{name}_p99_ms"]
+        median = found[f"{name}_p50_ms"]
+        late = found[f"{name}_p99_ms"]
         times = "" if median is None else f" (p50 {_number(median)} ms, p99 {_number(late)} ms)"
         keys = found[f"{name}_keys_s"]
         many = f" of {keys:,.0f} keys" if keys > 1.01 * found[f"{name}s_s"] + 1 else ""

@@ -40,7 +40,8 @@ def topology(context: click.Context) -> None:
     from agi.core.dht.cli.node_queries import histories
 
     with connected() as client:
-        found, history = client.topology(), client.history()
+        found = client.topology()
+        history = client.history()
     reachable = [member["address"] for member in found["members"] if member["reachable"]]
     history = histories(reachable, request_timeout_s() or FIND_TIMEOUT_S, history)
     voters = set(found["voters"])

@@ -138,12 +138,14 @@ def _parse(number: int, line: str) -> FieldRow:
 def _objects(values: JsonCursor, columns: FieldNames) -> Iterator[FieldRow | Pair]:
     """Yields the rows of a JSON file that consists of concatenated objects or arrays of objects. If it is a single
     object without key and value fields, yields each of its members as a key and a value."""
-    within, single = False, True
+    within = False
+    single = True
     while sign := values.next():
         line = values.line
         if sign == ("]" if within else "["):
             values.step()
-            within, single = not within, False
+            within = not within
+            single = False
             continue
         if sign != "{":
             values.value()
@@ -210,7 +212,8 @@ def _table(number: int, first: str, text: TextIO, columns: FieldNames) -> Iterat
     spaced = len(header) > 1 and all(name.startswith(" ") for name in header[1:])
     csv.field_size_limit(LINE_MAX)
     reader = csv.reader(_whole_lines(number, text), delimiter=separator, skipinitialspace=spaced, strict=True)
-    line, padded = number, False
+    line = number
+    padded = False
     try:
         for cells in reader:
             if any(cells) and not "".join(cells).isspace():

@@ -122,7 +122,8 @@ class JsonCursor:
         if not more:
             self._ended = True
             return False
-        self._line, self._counted = self.line, 0
+        self._line = self.line
+        self._counted = 0
         self._dropped += self._at
         self._buffer = self._buffer[self._at :] + more
         self._at = 0

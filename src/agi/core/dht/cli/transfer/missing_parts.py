@@ -47,7 +47,8 @@ class MissingParts:
         for item, unseen in self._held.values():
             lacking = 0
             while unseen:
-                found, unseen = get_many(unseen[:LOOKUP_BATCH]), unseen[LOOKUP_BATCH:]
+                found = get_many(unseen[:LOOKUP_BATCH])
+                unseen = unseen[LOOKUP_BATCH:]
                 for part, value in found.items():
                     lacking += value is None
                     unseen += [] if value is None else referenced_parts(LoadItem("", part, value))

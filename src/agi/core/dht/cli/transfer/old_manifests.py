@@ -54,7 +54,8 @@ def without_manifests(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
 
 def _chunks(client: SyncDHTClient, key: str, head: large.LargeHead) -> Iterator[bytes]:
     """Yields a manifest's chunks. Raises InvalidValue if any is missing."""
-    lacking, step = 0, large.CHUNKS_PER_READ * head.chunk_bytes
+    lacking = 0
+    step = large.CHUNKS_PER_READ * head.chunk_bytes
     for start in range(0, head.size, step):
         names = head.chunk_names(key, start, min(head.size, start + step))
         found = client.get_many(names, consistency=Consistency.QUORUM)

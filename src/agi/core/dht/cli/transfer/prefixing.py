@@ -18,7 +18,8 @@ def prefixed_key(prefix: str, key: str, value: bytes) -> str:
     for layout in declared():
         if layout.is_movable and layout.has_part(key, value):
             return layout.prefix + escaped(prefix) + key.removeprefix(layout.prefix)
-    name, size = prefix + key, 0
+    name = prefix + key
+    size = 0
     for layout in declared():
         if layout.describe_if_unmovable is not None and (kind := layout.describe_if_unmovable(value)):
             raise InvalidValue(f"{name!r} is {kind}, which must be loaded without --prefix")

@@ -96,7 +96,8 @@ class Server:
             return self._exchange(commands)
         except ConnectFailed:
             # Servers close idle connections. A restarted server has other cursors, so a scan would miss keys.
-            run_id, self._run_id = self._run_id, None
+            run_id = self._run_id
+            self._run_id = None
             if run_id is None or self.info().get("run_id") != run_id:
                 raise
             return self._exchange(commands)

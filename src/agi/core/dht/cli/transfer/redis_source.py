@@ -38,7 +38,8 @@ SCAN_BATCH = 500
 READ_BYTES = 32 << 20
 """Values are requested in groups of about this size, because the server and this process both buffer the replies."""
 READS_MAX = 5
-_NO_EXPIRY, _NO_KEY = -1, -2
+_NO_EXPIRY = -1
+_NO_KEY = -2
 _KEY = object()
 _READS = {
     "string": ("GET", _KEY),
@@ -96,7 +97,8 @@ class RedisSource:
             self._uses_trees = all(map(supports_trees, formats.values()))
 
     def _survey(self, database: int | None) -> None:
-        first, mode = self._first, self._first.mode()
+        first = self._first
+        mode = self._first.mode()
         if mode == "sentinel":
             raise InvalidRequest(f"{first.name} is a Sentinel, which has no keys: use the address of its primary")
         if mode != "cluster":
@@ -182,7 +184,8 @@ class RedisSource:
                     yield LoadItem(_shown(key), skipped=f"the Redis type {kind.decode()} is not supported")
                 if group_bytes > READ_BYTES:
                     yield from self._copy(server, group, changed)
-                    group, group_bytes = {}, 0
+                    group = {}
+                    group_bytes = 0
             yield from self._copy(server, group, changed)
             if not (keys := changed):
                 return

@@ -44,7 +44,9 @@ def copy_shared_parts(client: SyncDHTClient, items: Iterable[LoadItem]) -> Itera
 
     copied: dict[str, list[str]] = {}  # The parts that have a copy, each with the parts that it references.
     for item in items:
-        key, value, stored = item.key, item.value, [item]
+        key = item.key
+        value = item.value
+        stored = [item]
         for layout, renamed in () if item.error or item.skipped or item.blocks is not None else layouts:
             with contextlib.suppress(DHTError, ValueError):  # An unparsable value is stored as is.
                 if layout.has_part(key, value):

@@ -75,7 +75,8 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
     from agi.core.dht.client.sync.bridge import runner_of, unwrap
     from agi.core.dht.parts import large, reassembly
 
-    inner, run = unwrap(client), runner_of(client)
+    inner = unwrap(client)
+    run = runner_of(client)
     cursor = replace(start_scan(core_of(inner), prefix, **span), wants_manifests=True)
     while not cursor.over:
         for stored in run(next_entries(core_of(inner), cursor)):
@@ -84,7 +85,8 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
             with contextlib.suppress(StorageCorrupt, VersionConflict):  # One value must not hide the keys after it.
                 if stored.value.startswith(large.MARK):
                     reader = ValueReader(inner, stored)
-                    entry, size = replace(stored, value=b""), reader.size
+                    entry = replace(stored, value=b"")
+                    size = reader.size
                     if preview_bytes:
                         entry = replace(stored, value=run(reader.read(0, preview_bytes)))
                 elif stored.value.startswith(reassembly.MANIFESTS):

@@ -35,7 +35,8 @@ def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator
     never changes, and the dead letters of jobs that were retried since the dump."""
     records: list[LoadItem] = []
     for item in _without_dead_letters(items, get_many, lambda each: each.state != "failed"):
-        keys, is_record = _queue_of(item), is_job_record(item)
+        keys = _queue_of(item)
+        is_record = is_job_record(item)
         if records and (not is_record or len(records) == RECORDS_PER_READ):
             yield from _items_not_stored(records, get_many)
             records = []
@@ -55,7 +56,8 @@ def _items_not_stored(items: list[LoadItem], get_many: GetMany) -> list[LoadItem
 
 def _merged_settings(item: LoadItem, stored: bytes | None) -> LoadItem:
     with contextlib.suppress(InvalidRequest):  # Foreign data is imported as it is.
-        own, dumped = settings_of(stored), settings_of(item.value)
+        own = settings_of(stored)
+        dumped = settings_of(item.value)
         if merged := QueueSettings(dumped.limits or own.limits, own.ticks | dumped.ticks).encode():
             return replace(item, value=merged)
     return item
@@ -68,7 +70,8 @@ def with_queue_entries_last(
     until `flush` has stored all other items. Otherwise a worker could take such a job before its record is stored, and
     would discard it (J2). Omits the dead letters of jobs that ended during the dump."""
     with contextlib.ExitStack() as stack:
-        spool, count = None, 0
+        spool = None
+        count = 0
         for item in items:
             if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox, keys.dead)):
                 spool = spool or stack.enter_context(tempfile.TemporaryFile())

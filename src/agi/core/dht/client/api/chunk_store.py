@@ -49,7 +49,8 @@ UPLOAD_LEASE_MS = ABANDONED_MS * 3 // 4
 OUTLIVE_S = 60.0
 """Chunks expire this much later than their manifest, because a reader may have read the manifest just before it
 expired."""
-ATTEMPTS, PAUSE_S = 4, 0.1
+ATTEMPTS = 4
+PAUSE_S = 0.1
 """The number of attempts to write or delete a large value's chunks and bookkeeping keys, and the base of the linear
 backoff between attempts. A write to busy nodes is also retried until its timeout has passed."""
 
@@ -92,7 +93,8 @@ class ChunkStore:
     """
 
     def __init__(self, client: KeyValueClient, timeout: float | None = None) -> None:
-        self._client, self._timeout = client, timeout
+        self._client = client
+        self._timeout = timeout
         self._core = core_of(client)
 
     async def check_condition(self, key: str, terms: WriteTerms) -> None:
@@ -117,7 +119,8 @@ class ChunkStore:
             async with self._core.uploads.reserve_bytes(
                 sum(map(len, chunks.values())), self._core.seconds(self._timeout)
             ):
-                left_s, ttl_seconds = self.left_s(terms), None
+                left_s = self.left_s(terms)
+                ttl_seconds = None
                 if left_s is not None and not terms.chunks_without_ttl:
                     ttl_seconds = min(TTL_MS_MAX / 1000, left_s + OUTLIVE_S)
                 level = terms.level if terms.level is Consistency.ALL else Consistency.QUORUM
@@ -228,20 +231,25 @@ class ChunkStore:
 
         The write is conditional on the version that was read, so that exactly one call deletes each value's chunks.
         """
-        core, own_work, is_blind = self._core, False, False
+        core = self._core
+        own_work = False
+        is_blind = False
         seconds = core.seconds(self._timeout)
-        until, turn = core.clock.monotonic() + seconds, secrets.token_bytes(8) if terms.version is None else b""
+        until = core.clock.monotonic() + seconds
+        turn = secrets.token_bytes(8) if terms.version is None else b""
         try:
             record = await core.read_quorum(key, seconds)
         except AccessDenied:
             if stored is None:
                 raise
             # The user may only write the key, so the nodes collect the old chunks.
-            record, is_blind = None, True
+            record = None
+            is_blind = True
         while True:
             found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
             if stored is None and old is None and terms.version is None and terms.level is not Consistency.ALL:
-                version, chunks = 0, []
+                version = 0
+                chunks = []
                 break
             version = found if terms.version is None else terms.version
             chunks = chunks_of(key, old) if version == found else []
@@ -250,7 +258,8 @@ class ChunkStore:
                 own_work = True
             try:
                 op = self._op(key, stored, terms if is_blind else terms.replace(version=version))
-                op.turn, op.deadline_ms = turn, deadline_ms
+                op.turn = turn
+                op.deadline_ms = deadline_ms
                 version = (await core.execute(op, seconds)).version
                 break
             except DHTError as error:
@@ -309,7 +318,9 @@ class ChunkStore:
 
     async def delete_orphans(self, key: str) -> None:
         """Deletes a key's abandoned work records, and the chunks that neither its manifest nor a running call needs."""
-        client, level, timeout = self._client, Consistency.QUORUM, self._timeout
+        client = self._client
+        level = Consistency.QUORUM
+        timeout = self._timeout
         chunks = [name async for name in client.iterate_keys(chunk_prefix(key), consistency=level, timeout=timeout)]
         work, now_ms = await self._announce_delete(key)
         needed = set()

@@ -22,7 +22,8 @@ PERMISSION_PROBE_ITEM = "\0\0drop"
 
 async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool], timeout: float | None) -> bool:
     """Drops a collection with the `chosen` keys under its prefix, and returns whether it existed."""
-    key, definitions = definition_key(prefix), Definitions(client, timeout)
+    key = definition_key(prefix)
+    definitions = Definitions(client, timeout)
     if await definitions.read([prefix]) == [None]:
         return False
     # Check the permissions first, because marking the definition hides the collection from all users.
@@ -69,7 +70,8 @@ async def _strip_vectors(
 ) -> None:
     """Replaces the search items of a memory type with empty values. Their keys stay, because `MemoryIndex.newest` lists
     memories by these keys."""
-    core, items = core_of(client), dict[str, bytes]()
+    core = core_of(client)
+    items = dict[str, bytes]()
 
     async def strip(key: str) -> None:
         await client.update(key, lambda value: b"" if value == items[key] else value, timeout=timeout, keep_ttl=True)

@@ -61,7 +61,8 @@ class CollectionLease:
             await self._read_definition(timeout, level)
 
     async def _read_definition(self, timeout: float | None, level: Consistency | None = None) -> None:
-        began, client = self._core.clock.monotonic(), self._client
+        began = self._core.clock.monotonic()
+        client = self._client
         key = definition_key(self.prefix)
         stored = await client.get(key, consistency=level, timeout=timeout)
         try:

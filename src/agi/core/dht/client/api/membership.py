@@ -224,7 +224,8 @@ async def wait_healthy(
         async with asyncio.timeout(timeout):
             while True:
                 try:
-                    topology, states = await topology_of(), await status_of()
+                    topology = await topology_of()
+                    states = await status_of()
                     lines = missing(topology, states)
                 except ClientClosed:
                     raise
@@ -391,7 +392,8 @@ class MembershipCalls(CallGroup):
         list is normally empty.
         """
         self._core.live()
-        topology_of, status_of = partial(fetch_topology, self._core), partial(fetch_status, self._core)
+        topology_of = partial(fetch_topology, self._core)
+        status_of = partial(fetch_status, self._core)
         return await wait_healthy(topology_of, status_of, timeout, on_progress)
 
     async def plan(
@@ -440,7 +442,8 @@ class MembershipCalls(CallGroup):
         return {f"{unit}s": names}
 
     async def _request(self, order: dict[str, Any]) -> dict[str, Any]:
-        session, subject = self._core.live(), order.get("node", "")
+        session = self._core.live()
+        subject = order.get("node", "")
         others = [remote.node_id for remote in session.cluster.up if remote.node_id != subject]
         return await request_change(session, others or [subject], order)
 

@@ -413,7 +413,8 @@ class PartsStore:
         found: list[str] = []
         while names:
             known |= await self._fetch([name for name in names if known.get(name) is None], timeout, level)
-            found, names = names + found, _below(known[name] for name in names)
+            found = names + found
+            names = _below(known[name] for name in names)
         return found
 
     async def _reread(

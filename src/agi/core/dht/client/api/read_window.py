@@ -9,7 +9,8 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-FIRST, WIDEST = 2, 32
+FIRST = 2
+WIDEST = 32
 SLOW_S = 1.0
 """A read that takes longer shows that the link is saturated."""
 

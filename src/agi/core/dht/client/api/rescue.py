@@ -44,7 +44,8 @@ class RescuingPartsStore(PartsStore):
         on_unnamed: Callable[[str, str], None],
     ) -> None:
         super().__init__(client)
-        self._on_damaged, self._on_unnamed = on_damaged, on_unnamed
+        self._on_damaged = on_damaged
+        self._on_unnamed = on_unnamed
 
     def _is_damage(self, error: BaseException) -> bool:
         return type(error) in _DAMAGE_ERRORS and bool(self._core.live().cluster.up)
@@ -55,7 +56,8 @@ class RescuingPartsStore(PartsStore):
         except DHTError as error:
             if not self._is_damage(error):
                 raise
-            session, end = self._core.live(), before_reserved(span.high)
+            session = self._core.live()
+            end = before_reserved(span.high)
             try:
                 keys, following, has_gaps = await session.query(
                     min(session.cluster.nodes), "surviving_keys", msgspec.msgpack.encode((span.low, end)), LIST_S
@@ -66,7 +68,8 @@ class RescuingPartsStore(PartsStore):
             self._on_unnamed(span.low.decode(errors="ignore").rstrip("\0"), following.decode(errors="ignore"))
         names = [key.decode() for key in keys]
         found = await self._intact(names, lambda key: self._core.read_entry(key, None, span.timeout_s))
-        span.low, span.over = following, following >= end
+        span.low = following
+        span.over = following >= end
         return [entry for entry in found.values() if entry is not None]
 
     async def _next_key_ranges(self, span: ScanCursor) -> list[ScanCursor]:
@@ -75,7 +78,8 @@ class RescuingPartsStore(PartsStore):
         except DHTError as error:
             if not self._is_damage(error):
                 raise
-        rest, span.over = replace(span), True  # Only `_next_entries` gets past the damage.
+        rest = replace(span)  # Only `_next_entries` gets past the damage.
+        span.over = True
         return [rest]
 
     async def _parts(

@@ -30,7 +30,8 @@ BATCH_RECORDS = 4000
 
 def batches(records: Iterable[tuple[bytes, bytes]]) -> Iterator[dict[bytes, bytes]]:
     """Groups records for `ClusterRestore.send`. An empty cluster needs no tombstones, except for those with a fence."""
-    batch, size = dict[bytes, bytes](), 0
+    batch = dict[bytes, bytes]()
+    size = 0
     for key, record in records:
         if record[FLAGS] & (TOMBSTONE | SHRUNK) and not (is_register(record) and state_of(record).fence):
             continue
@@ -38,7 +39,8 @@ def batches(records: Iterable[tuple[bytes, bytes]]) -> Iterator[dict[bytes, byte
         size += len(key) + len(record)
         if size >= BATCH_BYTES_MAX or len(batch) >= BATCH_RECORDS:
             yield batch
-            batch, size = {}, 0
+            batch = {}
+            size = 0
     if batch:
         yield batch
 
@@ -57,7 +59,8 @@ class ClusterRestore:
         """Makes the cluster refuse other clients. Returns False if an interrupted restore has sent all records. Raises
         FolderUnusable if the cluster has data, and Unavailable unless all nodes reply."""
         reply = await stable_topology(self._core)
-        self._topology, self._digest = Topology.from_reply(reply), reply["digest"]
+        self._topology = Topology.from_reply(reply)
+        self._digest = reply["digest"]
         states = await self._order("check")
         restoring = {state["restoring"] for state in states.values()} - {""}
         if others := restoring - {self._name}:

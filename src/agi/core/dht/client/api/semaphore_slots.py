@@ -35,7 +35,9 @@ class SlotRecords:
 
     def __init__(self, client: KeyValueClient, core: ClientCore, name: str, n: int) -> None:
         self.prefix = lock_key(f"{name}:slot:").decode()
-        self._client, self._core, self._n = client, core, n
+        self._client = client
+        self._core = core
+        self._n = n
         self._key = lock_key(f"{name}:reach").decode()
         self._stored: Entry | None = None
         """The record of the reach, as last read."""
@@ -79,7 +81,8 @@ class SlotRecords:
     def _needs_write(self, slot: int) -> bool:
         if self._stored is None:
             return True
-        reach, age_ms = _reach_of(self._stored), self._core.time.version_ms() - physical_ms(self._stored.version)
+        reach = _reach_of(self._stored)
+        age_ms = self._core.time.version_ms() - physical_ms(self._stored.version)
         return reach > 0 and (reach <= slot or age_ms >= 1000 * REACH_RENEWAL_S)
 
     def _keys(self, start: int, end: int) -> list[str]:

@@ -59,13 +59,16 @@ if TYPE_CHECKING:
 
 STEP_S = 60.0
 LIST_S = 5.0
-GRACE_S, PAUSE_GRACE_S = 2.0, 0.05
+GRACE_S = 2.0
+PAUSE_GRACE_S = 0.05
 """How long a step waits for further nodes once a majority of every replica set has replied."""
 RETRY_AFTER_S = (0.2, 1.0)
 """The delays before the further attempts, for example after a slow disk made the pause expire."""
-RECONNECT_S, RECONNECT_POLL_S = 3.0, 0.05
+RECONNECT_S = 3.0
+RECONNECT_POLL_S = 0.05
 """How long a snapshot waits if the client has no link, as after the restart of a single node."""
-READS_AT_ONCE, CHECKS_AT_ONCE = 8, 2
+READS_AT_ONCE = 8
+CHECKS_AT_ONCE = 2
 """How many nodes' files a backup fetches and verifies at a time, which bounds its memory and open files."""
 
 OnBytes = Callable[[int, int], object]
@@ -100,7 +103,8 @@ class SnapshotCalls(CallGroup):
             max_pause: the longest time for which a node may pause its writes, in seconds.
             on_progress: called during the transfer with (bytes done, total bytes).
         """
-        core, seconds = self._core, real_number(max_pause)
+        core = self._core
+        seconds = real_number(max_pause)
         if seconds is None or not 0.001 <= seconds <= PAUSE_MS_MAX / 1000:
             raise InvalidRequest(f"max_pause must be 0.001 to {PAUSE_MS_MAX // 1000} seconds; got {max_pause!r:.40}")
         if keep is not None and (type(keep) is not int or keep < 1):
@@ -194,7 +198,9 @@ class SnapshotRound:
         """Calls for all nodes at once, and returns the results of those that succeed within `grace_s` of a majority of
         every replica set. Raises as soon as that majority is impossible."""
         tasks = {node: asyncio.ensure_future(call(node)) for node in nodes}
-        pending, results, now = dict(tasks), dict[str, Any](), self._session.clock.monotonic
+        pending = dict(tasks)
+        results = dict[str, Any]()
+        now = self._session.clock.monotonic
         deadline = None
         try:
             while pending and self._sets.have_quorum({*results, *pending}) and (deadline is None or now() < deadline):
@@ -319,7 +325,8 @@ class SnapshotTransfer:
         """Deletes the files that interrupted backups left and this backup cannot reuse, so that they never fill the
         disk."""
         leftovers = await in_thread(self._backup.unreferenced_files)
-        lengths, spared = set(leftovers.values()), set[str]()
+        lengths = set(leftovers.values())
+        spared = set[str]()
 
         async def spare(node: str) -> None:
             alike = {name: size for name, size in sizes[node].items() if size in lengths}
@@ -359,7 +366,9 @@ class SnapshotTransfer:
         check_checkpoint(self._backup, files, unpack(self._taken.info.topology).hash_algorithm)
 
     async def _copy_file(self, node: str, name: str, file: BackupFile) -> None:
-        path, offset, received = self._backup.new_partial(), 0, xxhash.xxh3_128()
+        path = self._backup.new_partial()
+        offset = 0
+        received = xxhash.xxh3_128()
 
         def append(part: bytes) -> None:
             with path.open("ab") as opened:
@@ -417,7 +426,8 @@ async def query_members(
     session: ClientSession, nodes: Collection[str], what: str, key: bytes, timeout_s: float
 ) -> tuple[dict[str, Any], dict[str, DHTError]]:
     """Sends a query to these nodes at once. Returns their replies and their errors."""
-    replies, errors = dict[str, Any](), dict[str, DHTError]()
+    replies = dict[str, Any]()
+    errors = dict[str, DHTError]()
 
     async def ask(node: str) -> None:
         try:

@@ -48,7 +48,8 @@ class CountingSink:
         self._count(len(failed), False)
 
     def _count(self, keys: int, has_succeeded: bool) -> None:
-        left, self._left = self._left, self._left - keys
+        left = self._left
+        self._left = self._left - keys
         if self._left <= 0 < left:
             self._ended(has_succeeded)
 
@@ -79,7 +80,8 @@ class Pacing:
     def takes(self, batch: Batch) -> bool:
         """Queues a read whose expected reply is large, to be sent in parts. Returns whether it did. A retry of such a
         part reuses its share of the in-flight byte limit."""
-        keys, record_bytes = len(batch.keys), self.sizes.mean_bytes
+        keys = len(batch.keys)
+        record_bytes = self.sizes.mean_bytes
         if keys * record_bytes < PACED_BYTES or batch.wants_summaries or isinstance(batch.sink, CountingSink):
             return False
         self._waiting.append(batch)
@@ -115,7 +117,8 @@ class Pacing:
                 expected = count * self.sizes.mean_bytes
                 if self._parts and self.in_flight + expected > WINDOW_BYTES:
                     break
-                batch, self._is_turn_of_renewed = queue.popleft(), queue is self._waiting
+                batch = queue.popleft()
+                self._is_turn_of_renewed = queue is self._waiting
                 if count < len(batch.keys):
                     queue.appendleft(batch.part(range(count, len(batch.keys))))
                     batch = batch.part(range(count))

@@ -22,7 +22,8 @@ from agi.core.dht.runtime.clock import Clock
 def assign_versions(batch: Batch, lease: WriteLease, node: Remote, clock: Clock, rng: random.Random) -> None:
     """Gives a plain put versions from before the end of its lease, if it is unlikely to reach this coordinator in time.
     That is for a lease that has already ended, and for older nodes."""
-    now, may_be_slow = clock.monotonic(), batch.failures.errors or sum(map(len, batch.values)) > BYTES_MAX
+    now = clock.monotonic()
+    may_be_slow = batch.failures.errors or sum(map(len, batch.values)) > BYTES_MAX
     if batch.kind is PUT and (now >= lease.until or (may_be_slow and not batch.needs_node_versions)):
         versions = Versions(rng.getrandbits(64), clock)  # A writer id of its own, because they go back in time.
         batch.stamp = versions.stamp([node], len(batch.keys), batch.options.ttl_ms, min(now, lease.until))

@@ -31,7 +31,8 @@ class LinkWaits:
 
     def hold_back(self, batch: Batch, nodes: Sequence[Remote], avoid: Collection[str], now: float) -> Batch | None:
         """Keeps the parts of a batch that must wait. Returns the rest, which one of `nodes` can coordinate."""
-        cluster, left_s = self._cluster, batch.deadline - now
+        cluster = self._cluster
+        left_s = batch.deadline - now
         if not (cluster.resting or cluster.linking) or not (
             missing := cluster.missing_deciders(batch.keys, nodes, avoid)
         ):

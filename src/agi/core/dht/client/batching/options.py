@@ -47,9 +47,11 @@ class CallOptions(msgspec.Struct, frozen=True):
 
     def _op(self, key: bytes, kind: int, value: bytes) -> Op:
         op = Op(secrets.token_bytes(NAME_BYTES), key, kind, value=value, ttl_ms=self.ttl_ms)
-        op.fence, op.needs_all = fence_of(self.fence), self.level is ALL
+        op.fence = fence_of(self.fence)
+        op.needs_all = self.level is ALL
         if self.version is not None:
-            op.condition, op.version = IF_VERSION if self.version else IF_ABSENT, self.version
+            op.condition = IF_VERSION if self.version else IF_ABSENT
+            op.version = self.version
         return op
 
 

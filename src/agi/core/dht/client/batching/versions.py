@@ -19,7 +19,8 @@ ROUND_TRIP_MS_MAX = 400
 APART_MS = 2500
 """The maximum skew between replicas, and between their versions and wall clocks, at which the client computes a value's
 expiry time itself."""
-TTL_ERROR_MS, TTL_ERROR_SHARE = 50, 0.01
+TTL_ERROR_MS = 50
+TTL_ERROR_SHARE = 0.01
 """It also has to know their wall clocks to within this time, or this share of the TTL."""
 
 
@@ -51,7 +52,8 @@ class Versions:
         shown = sorted([node.version_at(now) for node in nodes])
         if not shown[0]:
             return None
-        first, expires_ms = max(shown[(len(shown) - 1) // 2], self.last + 1, self.sibling.last + 1), 0
+        first = max(shown[(len(shown) - 1) // 2], self.last + 1, self.sibling.last + 1)
+        expires_ms = 0
         if ttl_ms:
             boottime = self._clock.boottime()
             walls = [node.wall.bounds(boottime) for node in nodes]

@@ -23,10 +23,12 @@ class ClockEstimate:
     def observe(self, reading: float, took_s: float, now: float) -> None:
         """Adds a reading that was taken within the last `took_s` seconds. It narrows the interval, so a slow reply does
         no harm. It replaces the interval if they contradict each other, because then a clock has been set."""
-        low, high = reading, reading + took_s + RESOLUTION_S
+        low = reading
+        high = reading + took_s + RESOLUTION_S
         known_low, known_high = self.bounds(now)
         if known_low <= high and low <= known_high:
-            low, high = max(low, known_low), min(high, known_high)
+            low = max(low, known_low)
+            high = min(high, known_high)
         self._known, self.round_trip_s = (low, high, now), min(self.round_trip_s, took_s)
 
     def bounds(self, now: float) -> tuple[float, float]:

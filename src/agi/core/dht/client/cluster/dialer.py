@@ -83,7 +83,8 @@ class Dialer:
         identity = self.wire.identity
         principal = identity.principal.uri_with_expiry if identity is not None else ""
         hello = Hello(PROTOCOL_VERSION, "client", self._name, self._cluster.name, run_id=self._run_id)
-        hello.principal, hello.reads_linked_records = principal, True
+        hello.principal = principal
+        hello.reads_linked_records = True
         hello.takes_large_replies = takes_large_replies
         return hello
 

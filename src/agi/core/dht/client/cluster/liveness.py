@@ -163,7 +163,8 @@ class Liveness:
         if (asked_at := self._questions.get(reply.id)) is None:
             return False
         self._questions = {number: at for number, at in self._questions.items() if at > asked_at}
-        self._known_at, self._answer_s = asked_at, now - asked_at
+        self._known_at = asked_at
+        self._answer_s = now - asked_at
         busy = msgpack_decoder(dict[str, Delays])(reply.body) if reply.error is None else {}
         for name, delays in busy.items():
             if (node := self._cluster.nodes.get(name)) is None or (

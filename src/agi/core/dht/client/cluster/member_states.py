@@ -28,9 +28,11 @@ class MemberStates:
 
     def learn(self, members: Sequence[dict[str, Any]]) -> None:
         """Updates the statuses from a topology reply (node/handlers/queries.py), and reports any changes."""
-        before, self._known = self._known, {}
+        before = self._known
+        self._known = {}
         for member in members:
-            name, status = member["node_id"], MemberStatus.__members__.get(member["status"])
+            name = member["node_id"]
+            status = MemberStatus.__members__.get(member["status"])
             if status is None:
                 continue  # A newer node may send a state that this client does not know.
             self._known[name] = status

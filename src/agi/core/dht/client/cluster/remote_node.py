@@ -42,7 +42,8 @@ class TransferTime:
     def add(self, since: float, now: float) -> float:
         """Adds an interval that ends now, and returns by how much the total has grown."""
         added_s = now - max(since, self._until)
-        self.total_s, self._until = self.total_s + added_s, now
+        self.total_s = self.total_s + added_s
+        self._until = now
         return added_s
 
 
@@ -124,17 +125,21 @@ class Remote:
 
     def replace_links(self, links: list[Link]) -> None:
         """Switches to new links. The old ones stay open for outstanding replies."""
-        self.draining, self.links = self.draining + self.links, links
+        self.draining = self.draining + self.links
+        self.links = links
 
     def take_links(self) -> list[Link]:
         """Removes and returns all links, leaving the node disconnected."""
-        links, self.links, self.draining = self.links + self.draining, [], []
+        links = self.links + self.draining
+        self.links = []
+        self.draining = []
         return links
 
     def set_clocks(self, boottime_us: int, hlc: int, now: float) -> None:
         """Stores a new reading of the node's boot clock and hybrid logical clock. 0 means unknown, because the node may
         have restarted."""
-        self._boottime, self.hlc = (boottime_us, now), hlc
+        self._boottime = (boottime_us, now)
+        self.hlc = hlc
 
     def boottime_us(self, now: float) -> int:
         """Returns a lower bound on the node's boot clock, allowing for drift; 0 if unknown."""

@@ -17,7 +17,8 @@ from agi.core.dht.watch.reconcile import Sets
 
 class ViewForWatches:
     def __init__(self, cluster: ClusterView, time: ClusterTime) -> None:
-        self._cluster, self._time = cluster, time
+        self._cluster = cluster
+        self._time = time
         self._joint: Topology | None = None
 
     @property

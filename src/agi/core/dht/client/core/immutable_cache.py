@@ -54,7 +54,8 @@ class WriteOnceCache:
             value, until = entry
             if not until or self._clock.boottime() < until:
                 return value
-        reader, kept = self._reader, self._cached_prefixes
+        reader = self._reader
+        kept = self._cached_prefixes
         if reader is None or (kept and key.startswith(kept)):  # The in-process cache is faster once filled.
             return None
         shared = reader.get(key)
@@ -102,7 +103,8 @@ class WriteOnceCache:
         except (OSError, ValueError) as error:  # The node is on another host, or access is denied.
             _log.debug("the shared memory of %s cannot be used: %s", node.node_id, error)
             return
-        self._reader, self.node = reader, node
+        self._reader = reader
+        self.node = node
         self.prefixes = (*self._cached_prefixes, *reader.prefixes)
 
     def node_lost(self, node: Remote, others: Iterable[Remote]) -> None:

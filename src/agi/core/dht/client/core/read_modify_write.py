@@ -50,7 +50,8 @@ RESULTS_BYTES_MAX = 2 * VALUE_BYTES_MAX
 """The maximum total size of the values that `update` functions return for one combined write. Each is kept until its
 caller receives it."""
 
-REMEMBERED_BYTES, REMEMBERED_VALUE_BYTES = 4 * 1024 * 1024, 256 * 1024
+REMEMBERED_BYTES = 4 * 1024 * 1024
+REMEMBERED_VALUE_BYTES = 256 * 1024
 """The size limit of the cache of recent values, and of one value in it."""
 
 
@@ -203,7 +204,8 @@ class Updates:
 
     async def _ended(self, update: _Update, seconds: float) -> None:
         """Waits for the update to finish. Raises TimeoutError."""
-        ended, until = update.ended, self.call_clock.now() + seconds
+        ended = update.ended
+        until = self.call_clock.now() + seconds
         try:
             try:
                 async with self.call_clock.timeout(seconds):
@@ -252,7 +254,8 @@ class Updates:
             error = None if result.error is None else from_wire(*result.error)
         except Exception as failure:  # noqa: BLE001  # Re-raised in every caller that shares the write.
             error = failure
-        self._next_until, self._in_flight = -math.inf, None
+        self._next_until = -math.inf
+        self._in_flight = None
         if error is None:
             for update in taken:
                 update.end()
@@ -286,7 +289,8 @@ class Updates:
         try:
             if not timeout:
                 raise TimedOut("timed out before the write was sent; nothing was written")
-            is_next, self._next_until = now < self._next_until, -math.inf
+            is_next = now < self._next_until
+            self._next_until = -math.inf
             found = await self._read(timeout, is_next)
         except Exception as error:  # noqa: BLE001  # Re-raised in every waiting caller.
             for update in present:
@@ -322,7 +326,8 @@ class Updates:
     def _requeue(self, taken: list[_Update], conflict: VersionConflict | None = None) -> None:
         """Puts updates back at the front of the queue."""
         for update in reversed(taken):
-            update.writes, update.conflict = False, conflict or update.conflict
+            update.writes = False
+            update.conflict = conflict or update.conflict
             self._waiting.appendleft(update)
 
 

@@ -25,7 +25,8 @@ from agi.core.dht.watch.subscriptions import WatchManager
 
 _log = logging.getLogger("agi.core.dht.client")
 
-REFRESH_S, REFRESH_MIN_S = 2.0, 0.1
+REFRESH_S = 2.0
+REFRESH_MIN_S = 0.1
 QUERY_TIMEOUT_S = 2.0
 
 
@@ -111,7 +112,8 @@ class TopologyTracker:
 
     def adopt(self, topology: dict[str, Any]) -> None:
         """Applies a topology received from a node."""
-        etag, self._etag = topology.pop("etag", b""), b""
+        etag = topology.pop("etag", b"")
+        self._etag = b""
         self._on_members(topology["members"])
         before = self._cluster.epoch
         self._cluster.adopt(topology)
@@ -147,12 +149,14 @@ class TopologyTracker:
             self._session.dialer.drop_seeds()
 
     async def _poll(self, node: Remote) -> None:
-        report, sent = self._reports.packed_for(node.node_id, self._is_up), self._clock.boottime()
+        report = self._reports.packed_for(node.node_id, self._is_up)
+        sent = self._clock.boottime()
         answer = await self._session.requests.query(
             node.links[0], node.node_id, "topology", report, QUERY_TIMEOUT_S, self._etag
         )
         self._reports.answered(node.node_id, answer.pop("calls_counted", 0))
-        now, boottime = self._clock.monotonic(), self._clock.boottime()
+        now = self._clock.monotonic()
+        boottime = self._clock.boottime()
         node.set_version(answer["hlc"], now - (boottime - sent), now)
         wall_ms = answer.get("kept_ms") or physical_ms(answer["hlc"])  # Older nodes omit it.
         node.wall.observe(wall_ms / 1000, boottime - sent, boottime)

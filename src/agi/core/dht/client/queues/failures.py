@@ -22,7 +22,8 @@ from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.runtime.tasks import resolve
 
-RETRY_S, RETRY_S_MAX = 1.0, 3600.0
+RETRY_S = 1.0
+RETRY_S_MAX = 3600.0
 """The backoff before a failed job is retried, which doubles with each attempt, and its maximum."""
 SIGNAL_WAIT_S = 0.25
 """How long to wait after a job fails, in case a shutdown begins and excuses the failure. A signal that is sent to all

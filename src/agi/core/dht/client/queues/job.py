@@ -47,7 +47,9 @@ class Job(Unsendable):
 
     def __init__(self, consumer: Consumer, delivery: Delivery) -> None:
         job = delivery.job
-        self.id, self.key, self.tries = job.id, job.key, job.tries
+        self.id = job.id
+        self.key = job.key
+        self.tries = job.tries
         self.attempt = job.tries + 1
         self._consumer = consumer
         self._delivery = delivery
@@ -103,7 +105,8 @@ class Job(Unsendable):
 
     def _abandon(self) -> None:
         """Removes a submitted job from `take` that can no longer be completed (J2)."""
-        delivery, worker = self._delivery, self._delivery.worker
+        delivery = self._delivery
+        worker = self._delivery.worker
         if delivery.attempt and delivery.number in worker.manual and not delivery.finish_task and worker.check_lease():
             delivery.abandoned, delivery.finish_task = True, worker.finish(delivery.discard())
 
@@ -129,7 +132,8 @@ class Job(Unsendable):
     async def _end_on_commit(self, tx: Transaction, result: Result) -> None:
         """Writes the job's completion mark or its record, and acknowledges the job after the commit (Q19)."""
         delivery = self._delivery
-        worker, mark = delivery.worker, delivery.steps.keys.done(delivery.job.stored)
+        worker = delivery.worker
+        mark = delivery.steps.keys.done(delivery.job.stored)
         if delivery.attempt is not None and delivery.attempt.cancelled:
             raise delivery.attempt.cancellation()
         self._check_unfinished()
@@ -155,7 +159,8 @@ class Job(Unsendable):
         lease expired.
         """
         failure = error if isinstance(error, DescribedFailure) else DescribedFailure(error, str)
-        text, delay_s = str(failure), seconds_of("delay", delay)
+        text = str(failure)
+        delay_s = seconds_of("delay", delay)
         note_traceback(self._delivery, failure)
         await self._finish(lambda: self._delivery.fail(text, delay_s))
 

@@ -20,7 +20,9 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-SLOTS, SLOT_SIZE, TEXT_OFFSET = 1024, 2048, 64
+SLOTS = 1024
+SLOT_SIZE = 2048
+TEXT_OFFSET = 64
 """Each slot of the table has eight floats, followed by the lease's key. Slot 0 is the header."""
 USED, CONNECT, CONNECTED = range(3)
 """The header's fields: the highest slot in use, whether to connect in advance, and whether that has been tried."""
@@ -30,10 +32,12 @@ renewal, the latest time limit of a job, and when its event loop last checked th
 renewal, and for which worker that was."""
 OVERDUE = 0.45
 """The fraction of the lease after which the keeper renews it. A responsive worker has done so by 0.4."""
-BLOCKED_S, LAST_CHANCE_S = 2.0, 5.0
+BLOCKED_S = 2.0
+LAST_CHANCE_S = 5.0
 """A worker that has checked its lease within BLOCKED_S is probably waiting for a busy cluster, which the keepers of all
 workers would slow down further by connecting. Its keeper connects only LAST_CHANCE_S before the lease ends."""
-POLL_S, POLL_CONNECTED_S = 0.25, 0.05
+POLL_S = 0.25
+POLL_CONNECTED_S = 0.05
 CONNECT_S = 10.0
 IGNORED_SIGNALS = ("SIGINT", "SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGBREAK")
 
@@ -115,7 +119,8 @@ class Keeper:
 
     def run(self) -> None:
         """Runs until the parent exits."""
-        header, parent_runs = self._table.header, watch_parent(self._settings["parent"])
+        header = self._table.header
+        parent_runs = watch_parent(self._settings["parent"])
         while parent_runs():
             if header[CONNECT] and not header[CONNECTED]:
                 self._connect()
@@ -143,8 +148,11 @@ class Keeper:
 
     def _keep(self, slot: int) -> None:
         fields = self._table.fields(slot)
-        serial, lease_s, key = fields[SERIAL], fields[LEASE_S], self._table.key(slot)
-        renewed_at, sent = max(fields[RENEWED_AT], kept_at(fields)), boottime()
+        serial = fields[SERIAL]
+        lease_s = fields[LEASE_S]
+        key = self._table.key(slot)
+        renewed_at = max(fields[RENEWED_AT], kept_at(fields))
+        sent = boottime()
         until = renewed_at + self._settings["valid"] * lease_s
         if not serial or not renewed_at + OVERDUE * lease_s <= sent < min(until, fields[DEADLINE]):
             return
@@ -160,7 +168,8 @@ class Keeper:
         with contextlib.suppress(errors.DHTError):  # The next poll tries again, until the lease has expired.
             self._client.put(key, value, lease_s, consistency="quorum", timeout=min(lease_s / 4, 5.0))
             if boottime() < until and fields[SERIAL] == serial:
-                fields[KEPT_AT], fields[KEPT_SERIAL] = sent, serial
+                fields[KEPT_AT] = sent
+                fields[KEPT_SERIAL] = serial
 
 
 def main() -> None:

@@ -129,7 +129,8 @@ class StoredQueueSettings:
         async def change(tx: Transaction) -> None:
             outcomes.update(dict.fromkeys(names))
             found = await tx.get_many([*map(self._keys.schedule, names), self._keys.settings])
-            settings, due = settings_of(found[self._keys.settings]), []
+            settings = settings_of(found[self._keys.settings])
+            due = []
             ticks = dict(settings.ticks)
             for name in names:
                 if (value := found[self._keys.schedule(name)]) is None:
@@ -181,7 +182,8 @@ class StoredQueueSettings:
         """Returns whether a job is waiting or running. The function of a cancelled job may still be running too."""
         if not job_id or (value := await tx.get(self._keys.record(job_id))) is None:
             return False
-        record, records = record_of(value), JobRecords(self._lanes.plain.store, self._keys)
+        record = record_of(value)
+        records = JobRecords(self._lanes.plain.store, self._keys)
         return record.is_pending or (record.state == "cancelled" and await records.is_in_flight(record))
 
     async def _read(self, tx: Transaction, name: str) -> tuple[Schedule | None, QueueSettings]:

@@ -65,7 +65,8 @@ def _uninstall() -> None:
 
 def _after_fork() -> None:
     """A job's child processes have no workers, and must die at once, as `Pool.terminate` expects."""
-    _process.workers, _process.terminating = {}, False
+    _process.workers = {}
+    _process.terminating = False
     _uninstall()
 
 

@@ -21,7 +21,8 @@ _log = logging.getLogger("agi.core.dht.client")
 
 CANCEL_POLL_S = 2.0
 """How often a worker reads the records of its running jobs, in case it has missed the notice of a cancellation."""
-TICK_RETRY_S, TRANSIENT_RETRY_S = 5.0, 0.25
+TICK_RETRY_S = 5.0
+TRANSIENT_RETRY_S = 0.25
 """How long a worker leaves a schedule alone after its tick has failed, and if that error is transient."""
 TICK_JITTER_S = 0.05
 """Jitter, so that most workers find a tick already handled."""
@@ -84,10 +85,12 @@ class WorkerMaintenance:
                 del self._attempts[attempt]
 
     async def _run(self, worker: QueueWorker) -> None:
-        view, plain = self._view, self._view.lanes.plain
+        view = self._view
+        plain = self._view.lanes.plain
         while True:
             await self._pause(worker)
-            is_noticed, is_due = worker.noticed.is_set(), worker.is_used and bool(self._due())
+            is_noticed = worker.noticed.is_set()
+            is_due = worker.is_used and bool(self._due())
             worker.noticed.clear()
             try:
                 if is_noticed or is_due or view.age_s > 1.5 * POLL_S:  # An idle worker's polls keep the view fresh.

@@ -22,9 +22,11 @@ from agi.core.dht.runtime.tasks import CANCEL_INTERVAL_S, cancel_all, resolve
 
 _log = logging.getLogger("agi.core.dht.client")
 
-CHECK_FIRST_S, CHECK_MAX_S = 0.02, 1.0
+CHECK_FIRST_S = 0.02
+CHECK_MAX_S = 1.0
 """The backoff between checks of whether a queue is drained."""
-CHECK_REST, CHECK_REST_MAX_S = 8, 8.0
+CHECK_REST = 8
+CHECK_REST_MAX_S = 8.0
 """While checks are slow, a worker rests this many times as long as they take, up to a maximum. The checks of many idle
 workers would otherwise keep the nodes from serving the last jobs."""
 WIND_DOWN_S = 1.0
@@ -157,7 +159,8 @@ class WorkLoop:
                 self._return_unfinished_jobs(await self._consumer.idle_workers())
 
     async def _stop_when_drained(self) -> None:
-        backoff, took_s = Backoff(CHECK_FIRST_S, CHECK_MAX_S), 0.0
+        backoff = Backoff(CHECK_FIRST_S, CHECK_MAX_S)
+        took_s = 0.0
         while True:
             while self._active:
                 backoff.reset()
@@ -166,7 +169,8 @@ class WorkLoop:
             if await self._consumer.is_drained() and not self._active:
                 self.stop(WIND_DOWN_S)
                 return
-            before_s, took_s = took_s, self._now() - began  # One slow check is no sign of load.
+            before_s = took_s  # One slow check is no sign of load.
+            took_s = self._now() - began
             await asyncio.sleep(max(backoff.next_s(), min(CHECK_REST * min(before_s, took_s), CHECK_REST_MAX_S)))
 
     def _notify(self) -> None:
@@ -287,7 +291,8 @@ class WorkLoop:
 
     async def _run_job(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Like `_call`, but also records the start and the result of a submitted job, outside of its time limit."""
-        attempt, worker = delivery.attempt, delivery.worker
+        attempt = delivery.attempt
+        worker = delivery.worker
         if attempt is not None and not await attempt.start():
             return "it has an outcome already"
         if not worker.may_run_jobs():
@@ -302,7 +307,9 @@ class WorkLoop:
 
     async def _call(self, delivery: Delivery) -> DescribedFailure | str | None:
         """Calls the function. Returns what it raised, a description of another failure, or None on success."""
-        worker, job, name = delivery.worker, delivery.job, self._consumer.steps.keys.name
+        worker = delivery.worker
+        job = delivery.job
+        name = self._consumer.steps.keys.name
         task = delivery.task = asyncio.ensure_future(self._result(delivery))
         worker.held[delivery.number] = delivery.stop
         self._work_call.started[delivery] = self._now()

@@ -34,14 +34,18 @@ from agi.core.dht.types import Consistency, Entry, encode_key
 
 R = TypeVar("R", Arrival, Release)
 
-KEEP_S, RENEW_S = 900.0, 60.0
+KEEP_S = 900.0
+RENEW_S = 60.0
 """The TTL of a barrier's keys, and how often a waiting rank writes its arrival again."""
-POLL_MIN_S, POLL_MAX_S, POLL_SHARE = 0.001, 0.1, 1 / 4
+POLL_MIN_S = 0.001
+POLL_MAX_S = 0.1
+POLL_SHARE = 1 / 4
 """A parent reads its missing children after this share of its wait so far. A watch for each would cost far more."""
 HEARTBEAT_S = 1.0
 TAKEOVERS_MAX = 3
 """A killed run may overwrite a release once, with a write that was in flight. Only a live one keeps doing so."""
-SEARCH_S, SEARCH_PARENTS = 2.0, 64
+SEARCH_S = 2.0
+SEARCH_PARENTS = 64
 """The limits of the search for missing ranks after a timeout."""
 
 
@@ -50,7 +54,9 @@ class Barrier:
 
     def __init__(self, client: KeyValueClient, name: str, rank: Rank, method: str) -> None:
         self._running: asyncio.Task[object] | None = None
-        self._client, self._name, self._rank = client, name, rank
+        self._client = client
+        self._name = name
+        self._rank = rank
         self._now = core_of(client).clock.monotonic
         self._created_at = self._now()
         self._call = f"{method} with size {rank.size}"
@@ -58,7 +64,8 @@ class Barrier:
         encode_key(self._key(rank.size, "down"))
         self._parent = KeyFollower(client, self._key(parent_of(rank.number), "down"))
         self._parents_challenge = b""
-        self._release, self._version = Release(), 0
+        self._release = Release()
+        self._version = 0
         """What this rank has last written for its children. The version is 0 if they need a new challenge."""
         self._large_arrivals: dict[int, int] = {}
         """The version of each child's last arrival, if that was large."""
@@ -109,7 +116,9 @@ class Barrier:
             is_recent = self._now() < self._created_at + KEEP_S
             larger = self._release.releases_beyond(len(self._children)) if is_recent else []
             await self._publish(Release(tokens=tokens, outcome=outcome, larger=larger))
-        self._token, self._arrivals, self._outcome = b"", None, None
+        self._token = b""
+        self._arrivals = None
+        self._outcome = None
         return outcome
 
     # --- as a parent
@@ -118,8 +127,11 @@ class Barrier:
         """Waits until every child has answered the challenge. If one disagrees, the others get only a moment more."""
         if not self._version:
             await self._challenge_anew()
-        began, arrivals, takeovers = self._now(), dict[int, Arrival](), 0
-        report_at, give_up_at = began + report_s, math.inf
+        began = self._now()
+        arrivals = dict[int, Arrival]()
+        takeovers = 0
+        report_at = began + report_s
+        give_up_at = math.inf
         while True:
             found = await self._read_new_arrivals([each for each in self._children if each not in arrivals])
             fresh = {child: each for child, each in found.items() if _answers(each, self._release)}
@@ -172,7 +184,8 @@ class Barrier:
 
     async def _restore_release(self) -> bool:
         """Replaces a release that has expired or was overwritten. Returns whether it was overwritten."""
-        key, core = self._key(self._rank.number, "down"), core_of(self._client)
+        key = self._key(self._rank.number, "down")
+        core = core_of(self._client)
         stored = await patiently(self._client, lambda timeout: core.read_summary(key, timeout, Consistency.QUORUM))
         if stored is None or stored.version > self._version:
             is_overwritten = stored is not None
@@ -193,14 +206,17 @@ class Barrier:
                 async with asyncio.timeout(max(POLL_MIN_S, write_at - self._now())):
                     release = self._decode(Release, await self._parent.next_value())
                 if release.challenge != self._parents_challenge:
-                    self._parents_challenge, write_at = release.challenge, -math.inf
+                    self._parents_challenge = release.challenge
+                    write_at = -math.inf
                 if (outcome := release.outcome_for(self._token)) is not None:
                     return outcome
 
     # --- after a timeout
 
     async def _timeout_error(self, seconds: float) -> TimedOut:
-        missing, parents, other_call = list[int](), [0], ""
+        missing = list[int]()
+        parents = [0]
+        other_call = ""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SEARCH_S):
                 if self._arrivals is None:  # Ranks that time out later must not blame this one.
@@ -216,7 +232,8 @@ class Barrier:
 
     async def _search(self, parents: list[int], missing: list[int]) -> str:
         """Replaces the last of `parents` with those of its children that are waited for. Returns any disagreement."""
-        parent, (own, size, _) = parents[-1], self._rank
+        parent = parents[-1]
+        (own, size, _) = self._rank
         release = (await self._read(Release, [parent])).get(parent, Release())
         arrivals = await self._read(Arrival, [parent, *children_of(parent, size)])
         parents.pop()
@@ -241,13 +258,15 @@ class Barrier:
 
     async def _write(self, record: Arrival | Release, ttl_s: float | None = None) -> int:
         key = self._key(self._rank.number, "up" if isinstance(record, Arrival) else "down")
-        client, value = self._client, msgspec.msgpack.encode(record)
+        client = self._client
+        value = msgspec.msgpack.encode(record)
         return await patiently(
             client, lambda s: client.put(key, value, ttl_s or KEEP_S, consistency=Consistency.QUORUM, timeout=s)
         )
 
     async def _read(self, kind: type[R], ranks: Iterable[int]) -> dict[int, R]:
-        client, keys = self._client, {self._key(rank, "up" if kind is Arrival else "down"): rank for rank in ranks}
+        client = self._client
+        keys = {self._key(rank, "up" if kind is Arrival else "down"): rank for rank in ranks}
         found = await patiently(client, lambda s: client.get_many(keys, consistency=Consistency.QUORUM, timeout=s))
         return {keys[key]: self._decode(kind, value) for key, value in found.items() if value is not None}
 

@@ -73,8 +73,10 @@ class RankCalls(CallGroup):
 
         `timeout` is in seconds, and the default is 30 minutes. Raises InvalidKey, TimedOut.
         """
-        client, seconds = cast(KeyValueClient, self), _seconds(timeout)
-        follower, problem = KeyFollower(client, key), "could not be read"
+        client = cast(KeyValueClient, self)
+        seconds = _seconds(timeout)
+        follower = KeyFollower(client, key)
+        problem = "could not be read"
         try:
             async with asyncio.timeout(seconds):
                 value = await patiently(client, lambda s: client.get(key, consistency=Consistency.QUORUM, timeout=s))
@@ -91,7 +93,9 @@ class RankCalls(CallGroup):
         if not isinstance(name, str) or not name:
             raise InvalidKey(f"a barrier's name must be a non-empty str; got {name!r:.40}")
         self._core.live()
-        seconds, barriers, which = _seconds(timeout), self._barriers, (name, rank, method)
+        seconds = _seconds(timeout)
+        barriers = self._barriers
+        which = (name, rank, method)
         idle = [each for each in barriers if each != which and not barriers[each].is_unfinished]
         for each in idle:
             # The state of another size or method is outdated once this call has written the same keys.

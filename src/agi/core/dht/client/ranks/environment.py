@@ -39,8 +39,11 @@ def rank_of(rank: object, size: object, environ: Mapping[str, str]) -> Rank:
     job = ""
     if rank is None or size is None:
         found = _from_launcher(environ)
-        rank, size, job = found.number if rank is None else rank, found.size if size is None else size, found.job
-    number, count = whole_number(rank), whole_number(size)
+        rank = found.number if rank is None else rank
+        size = found.size if size is None else size
+        job = found.job
+    number = whole_number(rank)
+    count = whole_number(size)
     if number is None or count is None or not 0 <= number < count:
         raise InvalidRequest(f"rank must be an integer from 0 to size - 1; got rank={rank!r:.40}, size={size!r:.40}")
     return Rank(number, count, environ.get(JOB_VARIABLE) or job)

@@ -32,7 +32,8 @@ class KeyFollower:
     """The successive values of a key."""
 
     def __init__(self, client: KeyValueClient, key: str) -> None:
-        self._client, self._key = client, key
+        self._client = client
+        self._key = key
         self._watch: Watch | None = None
         self._last_value: bytes | None = None
 
@@ -61,6 +62,7 @@ class KeyFollower:
         return value
 
     async def close(self) -> None:
-        watch, self._watch = self._watch, None
+        watch = self._watch
+        self._watch = None
         if watch is not None:
             await watch.close()

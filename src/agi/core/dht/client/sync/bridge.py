@@ -24,7 +24,8 @@ T = TypeVar("T")
 
 CHUNK = 100
 """The number of items that a blocking iterator fetches from the client's thread at a time."""
-STEP_END_POLL_S, STEP_END_S = 0.001, 10.0
+STEP_END_POLL_S = 0.001
+STEP_END_S = 10.0
 HELD_BY_PARENT = "this object cannot be used after a fork: get a new one from the client in this process"
 
 

@@ -104,7 +104,8 @@ class DirectCalls:
         self._sockets = sockets
         self._now = core.clock.monotonic
         self._versions = Versions(xxhash.xxh3_64_intdigest(sockets.name.encode()), core.clock)
-        self._versions.sibling, self._main_puts.versions.sibling = self._main_puts.versions, self._versions
+        self._versions.sibling = self._main_puts.versions
+        self._main_puts.versions.sibling = self._versions
         self._acknowledged: dict[int, ThreadPut] = {}
         """The puts that have returned, and still await the other replicas' replies."""
         self.number = 0
@@ -112,13 +113,16 @@ class DirectCalls:
 
     def get(self, key: bytes) -> Steps[bytes | UseEventLoop | None]:
         """Returns the record of a key, None if there is none, or UseEventLoop."""
-        cluster, level, linked = self._cluster, self._core.level(GET, None), self._sockets.by_node
+        cluster = self._cluster
+        level = self._core.level(GET, None)
+        linked = self._sockets.by_node
         nodes = cluster.readers([key], level) if level <= QUORUM and self._sizes.mean_bytes <= READ_BYTES_MAX else {}
         if not nodes or not nodes.keys() <= linked.keys():
             return AT_ONCE
         is_large = self._sizes.mean_bytes >= LARGE_RECORD_BYTES
         self.number = number = self.number + 1
-        trace, began = f"{self._sockets.name}:{number}", self._now()
+        trace = f"{self._sockets.name}:{number}"
+        began = self._now()
         request = ReplicaRead(number, cluster.epoch, trace, [key])
         for node in nodes:
             try:
@@ -131,7 +135,8 @@ class DirectCalls:
         answers: dict[Remote, bytes | None] = {}
         now_ms = 0
         while len(answers) < len(nodes):
-            heard, now = (yield), self._now()
+            heard = yield
+            now = self._now()
             for node, message in heard:
                 if isinstance(message, ReplicaPutReply):
                     self._take_late(node, message, now)
@@ -162,15 +167,18 @@ class DirectCalls:
 
     def put(self, key: bytes, value: bytes, options: CallOptions) -> Steps[int | ThreadPut]:
         """Returns the value's version, 0 if nothing was sent, or the put if the caller must `finish` it."""
-        now, linked = self._now(), self._sockets.by_node
+        now = self._now()
+        linked = self._sockets.by_node
         nodes = self._cluster.replicas([key], options.level, now) if len(value) <= VALUE_BYTES_MAX else ()
         if not nodes or not all(map(linked.__contains__, nodes)):
             return 0
         if (stamp := self._versions.stamp(nodes, 1, options.ttl_ms, now)) is None:
             return 0
         self.number = number = self.number + 1
-        put, [version] = ThreadPut(key, value, options, stamp, nodes, now), stamp.versions
-        epoch, trace = self._cluster.epoch, f"{self._sockets.name}:{number}"
+        put = ThreadPut(key, value, options, stamp, nodes, now)
+        [version] = stamp.versions
+        epoch = self._cluster.epoch
+        trace = f"{self._sockets.name}:{number}"
         frame = encode(ReplicaPut(number, epoch, trace, version, stamp.writer, [key], [value], stamp.expires_ms))
         for node in nodes:
             try:
@@ -181,7 +189,8 @@ class DirectCalls:
         while put.acks < needed:
             if len(put.replies) == len(nodes):
                 return self._fall_back(put)
-            heard, now = (yield), self._now()
+            heard = yield
+            now = self._now()
             for node, message in heard:
                 if isinstance(message, ReplicaPutReply):
                     put.take(node, message, now) if message.id == number else self._take_late(node, message, now)
@@ -225,5 +234,7 @@ class DirectCalls:
 
     def _hand_over(self, put: ThreadPut, callers: Callers) -> None:
         batch = Batch(PUT, put.options, put.sent + self._core.timeout_s, callers)
-        batch.keys, batch.values, batch.stamp = [put.key], [put.value], put.stamp
+        batch.keys = [put.key]
+        batch.values = [put.value]
+        batch.stamp = put.stamp
         self._main_puts.take_over(batch, put.nodes, put.sent, put.replies)

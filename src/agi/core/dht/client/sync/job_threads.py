@@ -38,7 +38,9 @@ class JobThreads:
         self, function: Callable[[Any], object], queue: Queue, call: CoroutineRunner, codecs: JobCodecs
     ) -> None:
         self._function = function
-        self._queue, self._call, self._codecs = queue, call, codecs
+        self._queue = queue
+        self._call = call
+        self._codecs = codecs
         self._jobs: SimpleQueue[tuple[SyncJob, Future[object]] | None] = SimpleQueue()
         self._threads = self._running = 0
         self._stuck: list[Future[object]] = []

@@ -29,7 +29,10 @@ class SyncJob(SyncWrapper[Job]):
     def __init__(self, job: Job, call: CoroutineRunner, codecs: JobCodecs = NO_CODECS) -> None:
         super().__init__(job, call)
         self._codecs = codecs
-        self.id, self.key, self.tries, self.attempt = job.id, job.key, job.tries, job.attempt
+        self.id = job.id
+        self.key = job.key
+        self.tries = job.tries
+        self.attempt = job.attempt
 
     @cached_property
     def body(self) -> Any:

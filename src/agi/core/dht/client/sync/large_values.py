@@ -29,8 +29,12 @@ class SyncValueReader(ReopenedAfterFork[ValueReader], ValueReaderForwarders):
         self, inner: ValueReader, call: CoroutineRunner, reopen: Callable[[], ValueReader] | None = None
     ) -> None:
         super().__init__(inner, call, reopen)
-        self.key, self.size, self.version = inner.key, inner.size, inner.version
-        self.expires_at, self.created_at, self.updated_at = inner.expires_at, inner.created_at, inner.updated_at
+        self.key = inner.key
+        self.size = inner.size
+        self.version = inner.version
+        self.expires_at = inner.expires_at
+        self.created_at = inner.created_at
+        self.updated_at = inner.updated_at
 
     def write_to(self, file: SupportsWrite[bytes], offset: int = 0, size: int | None = None) -> int:
         """Copies the value, or a range of it, to a binary file object in bounded memory. Returns the number of bytes.

@@ -110,7 +110,8 @@ class SyncSemaphore(ReopenedAfterFork[Semaphore]):
         self, semaphore: Semaphore, call: CoroutineRunner, reopen: Callable[[], Semaphore] | None = None
     ) -> None:
         super().__init__(semaphore, call, reopen)
-        self.name, self.n = semaphore.name, semaphore.n
+        self.name = semaphore.name
+        self.n = semaphore.n
         self._blocks_by_process: dict[int, PermitsByOwner[SyncPermit]] = {}
 
     @property

@@ -54,7 +54,8 @@ class SyncWatch(_Subscription[Watch], Iterator[WatchEvent]):
             if not received:
                 received.append(await inner.next(timeout))
 
-        inner, received = self._inner, self._received.setdefault(os.getpid(), deque())
+        inner = self._inner
+        received = self._received.setdefault(os.getpid(), deque())
         while True:
             self._call(receive())
             with contextlib.suppress(IndexError):  # Another thread has taken it.

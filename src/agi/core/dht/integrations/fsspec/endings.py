@@ -79,7 +79,8 @@ class Drop(NamedTuple):
 
 
 def decide(ending: Ending) -> Action | Drop:
-    event, is_collected = ending.event, ending.event is Event.CLOSE_BY_GC
+    event = ending.event
+    is_collected = ending.event is Event.CLOSE_BY_GC
     if event is Event.ABANDON:
         return _decide_abandoned(ending)
     is_in_doubt = is_collected or ending.is_unwinding

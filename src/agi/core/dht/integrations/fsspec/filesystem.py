@@ -145,7 +145,8 @@ class DHTFileSystem(AsyncFileSystem):
         self._callers: dict[int, WeakKeyDictionary[object, _TransactionState]] = {}
         """By process ID, because a fork keeps the thread object but cannot end the thread's transaction."""
         super().__init__(batch_size=batch_size, **options)
-        addresses, certificate = addresses_of(connect), identity or self._environment[1]
+        addresses = addresses_of(connect)
+        certificate = identity or self._environment[1]
         self._resolved: dict[str, Any] = {}
         """The options that may mean something else in another working directory, or that JSON cannot represent."""
         if any(address.startswith(SCHEME) for address in addresses):
@@ -336,7 +337,8 @@ class DHTFileSystem(AsyncFileSystem):
         await self._remove(await self._expand_path(path, recursive=recursive, maxdepth=maxdepth), recursive=recursive)
 
     async def _remove(self, paths: list[str], *, recursive: bool) -> None:
-        store, names = self._store, [path for path in paths if path]
+        store = self._store
+        names = [path for path in paths if path]
         files = set[str]()
         if recursive and paths[0]:
             try:
@@ -385,7 +387,8 @@ class DHTFileSystem(AsyncFileSystem):
         return pairs
 
     async def _move(self, pairs: list[tuple[str, str]], *, recursive: bool) -> None:
-        store, copied = self._store, dict[str, int]()
+        store = self._store
+        copied = dict[str, int]()
         parents = {source.rpartition("/")[0] for source, _ in pairs}
 
         async def copy_key(source: str, target: str) -> bool:
@@ -455,7 +458,8 @@ class DHTFileSystem(AsyncFileSystem):
         With `_plan`, it only appends the two paths to that list, which shows what `copy` would do.
         """
         _check_keywords("copy", hints)
-        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        source = self._strip_protocol(path1)
+        target = self._strip_protocol(path2)
         if _plan is not None:
             _plan.append((source, target))
             return
@@ -627,7 +631,8 @@ class DHTFileSystem(AsyncFileSystem):
         **hints: Any,
     ) -> ReadingFile | WritingFile:
         _check_keywords("open", hints)
-        path, mode = self._strip_protocol(path), mode.replace("b+", "+b")
+        path = self._strip_protocol(path)
+        mode = mode.replace("b+", "+b")
         if mode not in _MODES:
             raise ValueError(f"mode must be one of {', '.join(_MODES)}; got {mode!r}")
         store = self._store
@@ -677,7 +682,8 @@ def _check_keywords(call: str, given: dict[str, Any], *harmless: str) -> None:
 
 def _refuse_overlaps(pairs: list[tuple[str, str]]) -> None:
     """Raises OSError if a move would overwrite or delete content that it is meant to keep."""
-    sources, taken = {source for source, _ in pairs}, dict[str, str]()
+    sources = {source for source, _ in pairs}
+    taken = dict[str, str]()
     for source, target in pairs:
         if not source or target.startswith(f"{source}/"):
             raise failure(errno.EINVAL, source, "a directory cannot be moved into itself")

@@ -136,7 +136,8 @@ class FileStore(KeepsValues):
     ) -> Entry | None:
         if not path:
             return None
-        key, call = await self._keys.start() + path, self._keys.call_with_retries
+        key = await self._keys.start() + path
+        call = self._keys.call_with_retries
         try:
             return await call(lambda client, limit: read(core_of(client), key, limit))
         except AccessDenied:
@@ -211,7 +212,8 @@ class FileStore(KeepsValues):
 
     async def delete(self, names: list[str]) -> set[str]:
         """Deletes files or markers, and returns those that existed. The nodes free the chunks if they can."""
-        start, existed = await self._keys.start(), set[str]()
+        start = await self._keys.start()
+        existed = set[str]()
         for first in range(0, len(names), KEYS_PER_DELETE):
             batch = names[first : first + KEYS_PER_DELETE]
             some = await self._keys.delete_many([name for name in batch if is_collectable(start + name)], whole=False)
@@ -293,9 +295,11 @@ class FileStore(KeepsValues):
         directories: set[str] = set()
         files: list[dict[str, Any]] = []
         while not cursor.over:
-            before, skipped = len(directories) + len(files), ""
+            before = len(directories) + len(files)
+            skipped = ""
             for entry in await self._keys.call_with_retries(lambda client, _: next_summaries(core_of(client), cursor)):
-                name, skipped = entry.key[len(start) :], ""
+                name = entry.key[len(start) :]
+                skipped = ""
                 if not self._keys.owns_key(entry.key) or normalize_path(name) != name.removesuffix("/"):
                     continue  # No path leads to this key.
                 *parents, last = name[len(under) :].split("/")

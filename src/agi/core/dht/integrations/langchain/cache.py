@@ -183,7 +183,8 @@ class DHTByteStore(KeepsValues, BaseStore[str, bytes]):
     async def _names(self, keys: Sequence[str]) -> list[str]:
         """Returns the storage names of these keys. A key that the cluster would reject is hashed, and the original is
         stored in the value."""
-        start, names = await self._keys.start(), []
+        start = await self._keys.start()
+        names = []
         for key in keys:
             try:
                 encode_key(start + key)

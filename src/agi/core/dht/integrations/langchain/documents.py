@@ -47,12 +47,14 @@ FIELD_CHARS = 1 << 16
 def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: int, terms: bytes = b"") -> bytes:
     """Encodes a document as an item. Raises InvalidRequest, naming the field, for metadata that cannot be stored."""
     fields: dict[str, Field] = {}
-    plain, complete = {}, True
+    plain = {}
+    complete = True
     for name, value in metadata.items():
         try:
             plain[name] = field = field_of(value, name_of(name))
         except InvalidRequest as refusal:
-            plain[name], complete = _as_json(value, refusal), False
+            plain[name] = _as_json(value, refusal)
+            complete = False
             if isinstance(name, str) and isinstance(number := plain[name], int | float) and abs(number) >= 1 << 63:
                 fields[name] = float(max(-sys.float_info.max, min(number, sys.float_info.max)))  # For comparisons.
         else:

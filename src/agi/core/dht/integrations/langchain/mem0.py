@@ -18,7 +18,8 @@ from agi.core.dht.search.analysis import analyzer_of
 from agi.core.dht.search.filters import AMONG, AND, EXISTS, LOGICAL, OPERATORS, ORDER, Filter, value_at
 
 ANY_VALUE = "*"
-PROVIDER_MODULE, ENTITIES_SUFFIX = "mem0.vector_stores.langchain", "_entities"
+PROVIDER_MODULE = "mem0.vector_stores.langchain"
+ENTITIES_SUFFIX = "_entities"
 CONFIG_MODULE = "mem0.configs.vector_stores.langchain"
 TIMESTAMP_FIELD_PREFIX = "\0instant:"
 """In a filter, this prefix selects the point in time that a field denotes, rather than its text."""
@@ -105,7 +106,9 @@ def with_lemmas(language: str, text: str, metadata: Mapping[str, Any]) -> str:
 def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, MetadataTest | None]:
     """Splits a mem0 filter into one for the nodes, and a test for the conditions with a time range, if there are any.
     mem0 stores times as text, which the nodes would compare regardless of time zones."""
-    plain, timed, fields = dict[str, Any](), dict[str, Any](), set[str]()
+    plain = dict[str, Any]()
+    timed = dict[str, Any]()
+    fields = set[str]()
     for name, wanted in (where or {}).items():
         _translate_filter({name: wanted}, found := set[str]())
         (timed if found else plain)[name] = wanted

@@ -137,7 +137,8 @@ class DHTVectorStore(Integration, VectorStore):
     ) -> list[str]:
         """Async version of `add_texts`."""
         refuse_arguments(kwargs, "aadd_texts")
-        texts, embed = [*texts], self._embedding.aembed_documents
+        texts = [*texts]
+        embed = self._embedding.aembed_documents
         vectors = [each for batch in _batches(texts, batch_size) for each in await embed(batch)]
         return await self._run(self._add(texts, metadatas, ids, vectors))
 
@@ -391,9 +392,11 @@ def _diverse(hits: list[Hit], k: int, lambda_mult: float) -> list[Hit]:
 
     if k <= 0 or not hits:
         return []
-    vectors, scores = np.array([hit.vectors[0] for hit in hits], float), np.array([hit.score for hit in hits])
+    vectors = np.array([hit.vectors[0] for hit in hits], float)
+    scores = np.array([hit.score for hit in hits])
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True).clip(np.finfo(float).tiny)
-    chosen, redundancy = [0], np.full(len(hits), -np.inf)
+    chosen = [0]
+    redundancy = np.full(len(hits), -np.inf)
     while len(chosen) < min(k, len(hits)):
         redundancy = np.maximum(redundancy, vectors @ vectors[chosen[-1]])
         gains = lambda_mult * scores - (1 - lambda_mult) * redundancy

@@ -167,7 +167,8 @@ class Steps:
         floor = ""
         if self._keys.ttl_seconds:
             lease, has_parent = await self._lease_for(place, step.parent, needs_parent)
-            step, floor = msgspec.structs.replace(step, lease=lease.id), lease.floor
+            step = msgspec.structs.replace(step, lease=lease.id)
+            floor = lease.floor
             values = values if has_parent else all_values()
         elif (expiring := self._expiring) is None or place.thread in expiring:
             await self._leases.persist(self._thread(place.thread))
@@ -234,7 +235,8 @@ class Steps:
             return lease, has_parent
         floor = "" if adopts else max(await self._ids(place.thread), default="")
         if floor and lease is None and await self.find(place.thread, "", None):
-            floor, adopts = "", True
+            floor = ""
+            adopts = True
         return await self._leases.start(thread, floor, adopts=adopts), False
 
     async def _copy_lease(self, thread: str) -> Lease:
@@ -333,7 +335,8 @@ class Steps:
             place = place._replace(id=(await self._keys.get(self._head(place.thread, place.namespace)) or b"").decode())
         under = self._step(place._replace(id=""))
         target: CheckpointStep | None = None
-        missing, seeds = frozenset(channels), dict[str, str]()
+        missing = frozenset(channels)
+        seeds = dict[str, str]()
         wanted: dict[str, frozenset[str]] = {}
         known: dict[str, bytes] = {}
         id: str | None = place.id
@@ -357,7 +360,8 @@ class Steps:
                     missing = missing.difference(step.held)
             id = step.parent
         writes: list[tuple[StepPlace, list[tuple[Write, Typed]]]] = []
-        ids, under = [*reversed(wanted)], self._writes_name(under)
+        ids = [*reversed(wanted)]
+        under = self._writes_name(under)
         for first in range(0, len(ids), SCAN_LIMIT_MAX):
             stored = await self._keys.get_many([under + id for id in ids[first : first + SCAN_LIMIT_MAX]])
             lists = {
@@ -463,7 +467,9 @@ class Steps:
     async def copy_thread(self, source: str, target: str) -> None:
         """Copies all checkpoints of a LangGraph thread to another thread. The pointers to the newest checkpoints are
         written last, so that they never reference missing data."""
-        old, new, heads = self._thread(source), self._thread(target), {}
+        old = self._thread(source)
+        new = self._thread(target)
+        heads = {}
         shows = await self._unexpired_predicate(source)
         lease: Lease | None = None
         copied: dict[str, str] = {}
@@ -530,7 +536,8 @@ class Steps:
                 if (group := name.rpartition(":")[0]) != last and steps:
                     yield steps
                     steps = {}
-                steps[name], last = step, group
+                steps[name] = step
+                last = group
         if steps:
             yield steps
 
@@ -555,7 +562,8 @@ class Steps:
                 return None if newest is None else newest.encode()
 
             await self._keys.update(head, moved)
-        unused, needed = set[str](), set[str]()
+        unused = set[str]()
+        needed = set[str]()
         for name, step in steps.items():
             (unused if _id(name) in gone else needed).update(self._value_names(step).values())
         unused -= needed

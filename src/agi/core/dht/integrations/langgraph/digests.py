@@ -44,7 +44,8 @@ _UNKNOWN = _Bounds(certain=False, possible=True)
 
 
 def fields_with_digests(value: Mapping[str, Any]) -> dict[str, Field]:
-    fields, digests = fields_of(value), dict[str, Any]()
+    fields = fields_of(value)
+    digests = dict[str, Any]()
     if len(found := [*islice(_digests(value, (), fields), DIGESTS_MAX + 1)]) > DIGESTS_MAX:
         return fields
     for path, digest in found:
@@ -61,17 +62,20 @@ def where_with_digests(wanted: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def certain_of(wanted: Mapping[str, Any]) -> Mapping[str, Any]:
     """Returns a filter for the items whose fields prove that they match."""
-    by_digests, by_copies = _join(AND, [{DIGESTS: True}, _bounds(wanted, ()).certain]), _proven_by_copies(wanted, ())
+    by_digests = _join(AND, [{DIGESTS: True}, _bounds(wanted, ()).certain])
+    by_copies = _proven_by_copies(wanted, ())
     choices = _join(OR, [by_digests, by_copies]), by_digests, by_copies
     return filter_for_nodes(*(each for each in choices if isinstance(each, dict)), NOTHING)
 
 
 def _proven_by_copies(wanted: Any, path: Path) -> Where:
     """Decides the most common conditions without digests, which the items of version 0.11 lack."""
-    field, parts = BETWEEN.join(path), list[Where]()
+    field = BETWEEN.join(path)
+    parts = list[Where]()
     for name, operand in wanted.items() if isinstance(wanted, Mapping) else [(filters.EQUAL, wanted)]:
         values = [*operand] if name == AMONG else [operand]
-        are_numbers, is_equality = all(map(_is_exact_number, values)), name in (filters.EQUAL, AMONG)
+        are_numbers = all(map(_is_exact_number, values))
+        is_equality = name in (filters.EQUAL, AMONG)
         if name in (AND, OR):
             parts.append(_join(name, [_proven_by_copies(each, path) for each in operand]))
         elif is_equality and all(isinstance(each, str) for each in values):
@@ -152,7 +156,8 @@ def _part(name: str, wanted: Any, path: Path) -> _Bounds:
         return _operator(name, from_numpy(wanted), path)
     found = _bounds(wanted, (*path, name))
     if "." in name:
-        is_literal, nested = _exists((*path, name)), _bounds(wanted, (*path, *name.split(".")))
+        is_literal = _exists((*path, name))
+        nested = _bounds(wanted, (*path, *name.split(".")))
         found = _combine(OR, [_combine(AND, [is_literal, found]), _combine(AND, [_negate(is_literal), nested])])
     return _combine(AND, [_is_dict(path), found])
 
@@ -164,7 +169,8 @@ def _operator(name: str, operand: Any, path: Path) -> _Bounds:
         found = _equals_any(path, [*operand] if name in (AMONG, filters.NOT_AMONG) else [operand])
         return found if name in (filters.EQUAL, AMONG) else _negate(found)
     parts = [_has_any(path, [_digest(operand, "in")])] if name == filters.CONTAINS else []
-    field, is_copied = BETWEEN.join(path), not any(each.startswith((NUMBER, "$")) for each in path)
+    field = BETWEEN.join(path)
+    is_copied = not any(each.startswith((NUMBER, "$")) for each in path)
     if name in ORDER and (number := number_of(operand)) is not None:
         # Numbers that differ may round to the same float, so the digest decides at the bound.
         near = _Bounds(*({NUMBER + field: {name[:3] + end: number}} for end in ("", "e"))) if is_copied else _UNKNOWN

@@ -23,7 +23,8 @@ from agi.core.dht.search.filters import AND, LOGICAL, MISSING, NOT, OPERATORS, O
 
 TEXT_CHARS = 128
 """Longer strings are not copied to the metadata."""
-NUMBER, BETWEEN = "#", "\0"
+NUMBER = "#"
+BETWEEN = "\0"
 
 Predicate: TypeAlias = Callable[[Any], bool]
 

@@ -24,7 +24,8 @@ _serializer = JsonPlusSerializer()
 
 def packed(namespace: tuple[str, ...], key: str, value: dict[str, Any], minutes: float | None) -> bytes:
     """Encodes an item with its namespace, key and TTL. Raises TypeError if the value is not serializable."""
-    word, text = MARK, None
+    word = MARK
+    text = None
     while text is None:
         text = _marked(value, word)
         word += "" if text else "+"

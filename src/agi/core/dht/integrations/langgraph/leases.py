@@ -35,10 +35,14 @@ from agi.core.dht.types import Entry
 
 log = logging.getLogger("agi.core.dht.integrations")
 
-DUE, VISIBLE, INTACT, STORED = 0.3, 1.35, 1.43, 1.5
+DUE = 0.3
+VISIBLE = 1.35
+INTACT = 1.43
+STORED = 1.5
 SKIP_RENEWAL_TTL_FACTOR = 1.47
 """A renewal skips keys that have this many TTLs left, so it continues where an interrupted renewal stopped."""
-URGENT, URGENT_S = 0.05, 600.0
+URGENT = 0.05
+URGENT_S = 600.0
 """Saving a checkpoint waits for the renewal if the lease ends within URGENT TTLs or URGENT_S, whichever is shorter."""
 UNFINISHED_RENEWALS_MAX = 2
 """Saving also waits once this many renewals were left unfinished, for example because the process is always killed."""
@@ -169,7 +173,8 @@ class Leases:
             log.warning("failed to renew the TTL of the thread %.80r; a later checkpoint retries: %s", thread, error)
 
     async def _renew(self, keys: OwnKeys, thread: str, lease: Lease) -> None:
-        ttl_s, began = self._ttl_s, keys.elapsed_s()
+        ttl_s = self._ttl_s
+        began = keys.elapsed_s()
         markers = {thread + marker for marker in LEASE_KEY_SUFFIXES}
 
         def own(value: bytes | None) -> _RenewalState:

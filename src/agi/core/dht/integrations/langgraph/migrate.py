@@ -42,11 +42,13 @@ def copy_threads(source: BaseCheckpointSaver[str], target: DHTSaver, thread_id: 
 
 
 def _serialized(found: CheckpointTuple, target: DHTSaver) -> Copy:
-    dumps, config = target.serde.dumps_typed, found.config["configurable"]
+    dumps = target.serde.dumps_typed
+    config = found.config["configurable"]
     place = StepPlace(str(config["thread_id"]), config.get("checkpoint_ns", ""), found.checkpoint["id"])
     checkpoint = dict(found.checkpoint)
     values = {channel: dumps(value) for channel, value in checkpoint.pop("channel_values").items()}
-    writes, counts = [], Counter[str]()
+    writes = []
+    counts = Counter[str]()
     for position, (task, channel, value) in enumerate(found.pending_writes or ()):
         # Savers sort writes by their task's path but do not return it. The position keeps that order.
         writes.append(Write(task, WRITES_IDX_MAP.get(channel, counts[task]), channel, f"{position:08}", dumps(value)))
@@ -58,14 +60,16 @@ def _serialized(found: CheckpointTuple, target: DHTSaver) -> Copy:
 def _store(target: DHTSaver, copies: Iterable[Copy]) -> int:
     """Stores checkpoints, which come newest first, and returns their number. The heads are written last, so that a
     graph never resumes from a checkpoint whose history is incomplete."""
-    steps, wait = target._steps, target._wait
+    steps = target._steps
+    wait = target._wait
     digests: dict[tuple[str, str, str, Version], bytes] = {}
     heads: dict[tuple[str, str], StepPlace] = {}
     batch: list[tuple[StepPlace, CheckpointStep, dict[str, Typed], list[Write]]] = []
     count = size = 0
     for copy in copies:
         thread, namespace, _ = place = copy.place
-        stored, new = {}, {}
+        stored = {}
+        new = {}
         for channel, value in copy.values.items():
             digest = hashlib.sha256(b"%b\0%b" % (value[0].encode(), value[1])).digest()
             version = copy.versions.get(channel, "")
@@ -84,7 +88,8 @@ def _store(target: DHTSaver, copies: Iterable[Copy]) -> int:
         size += sum(len(value[1]) for value in (*new.values(), *(write.value for write in copy.writes)) if value)
         if len(batch) == BATCH_CHECKPOINTS or size > BATCH_BYTES:
             wait(steps.put_copies(batch))
-            batch, size = [], 0
+            batch = []
+            size = 0
     wait(steps.put_copies(batch))
     for head in sorted(heads.values(), reverse=True):  # Subgraphs come before their parents.
         wait(steps.publish(head))

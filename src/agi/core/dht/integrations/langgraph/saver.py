@@ -202,7 +202,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> tuple[CheckpointStep, dict[str, Typed], Callable[[], dict[str, Typed]], bool]:
-        versions, values = checkpoint["channel_versions"], checkpoint["channel_values"]
+        versions = checkpoint["channel_versions"]
+        values = checkpoint["channel_values"]
         step = CheckpointStep(
             thread=place.thread,
             namespace=place.namespace,
@@ -228,7 +229,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         ]
 
     def _to_checkpoint_tuple(self, found: Found, config: RunnableConfig | None) -> CheckpointTuple:
-        place, step = found.place, found.step
+        place = found.place
+        step = found.step
         checkpoint = self._deserialize(step.checkpoint, "the checkpoint", place)
         checkpoint["channel_values"] = {
             channel: self._deserialize(value, f"channel {channel!r}", place) for channel, value in found.values.items()
@@ -280,7 +282,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
 
         thread = namespace = checkpoint = None
         if config is not None:
-            thread, checkpoint = _thread(config["configurable"]["thread_id"]), _checkpoint_id(config)
+            thread = _thread(config["configurable"]["thread_id"])
+            checkpoint = _checkpoint_id(config)
             namespace = config["configurable"].get("checkpoint_ns")
         return self._steps.iterate(thread, namespace, checkpoint, _checkpoint_id(before), limit, fits)
 
@@ -296,7 +299,8 @@ class DHTSaver(KeepsValues, PostgresCalls, BaseCheckpointSaver[str]):
         name = max(steps)
         metadata = self.serde.loads_typed(steps[name].metadata)
         written = self.serde.loads_typed(steps[name].checkpoint)["channel_versions"]
-        missing, kept = written.keys() & metadata.get("counters_since_delta_snapshot", ()), set()
+        missing = written.keys() & metadata.get("counters_since_delta_snapshot", ())
+        kept = set()
         while step := steps.get(name):
             kept.add(name)
             missing -= step.held.keys()

@@ -38,7 +38,8 @@ class Tables:
 
     def __init__(self, connection: Any, name: str) -> None:
         self._connection = connection
-        columns, writes = self._columns("checkpoints"), self._columns(self._writes_table)
+        columns = self._columns("checkpoints")
+        writes = self._columns(self._writes_table)
         if not {"thread_id", "checkpoint_ns", "checkpoint"} <= columns or not writes:
             raise InvalidRequest(f"{name} has no LangGraph checkpoint tables")
         if "checkpoint_id" not in columns:
@@ -82,7 +83,8 @@ class Tables:
 class _SqliteTables(Tables):
     """SqliteSaver serializes a checkpoint together with its channel values."""
 
-    _writes_table, _value_column = "writes", "value"
+    _writes_table = "writes"
+    _value_column = "value"
 
     def _columns(self, table: str) -> set[str]:
         return {name for (name,) in self._rows("SELECT name FROM pragma_table_info(?)", table)}
@@ -98,7 +100,8 @@ class _SqliteTables(Tables):
 class _PostgresTables(Tables):
     """PostgresSaver stores a checkpoint as JSON with its primitive values, and other values as blobs."""
 
-    _writes_table, _value_column = "checkpoint_writes", "blob"
+    _writes_table = "checkpoint_writes"
+    _value_column = "blob"
 
     def _rows(self, query: str, *arguments: object) -> Sequence[Any]:
         return super()._rows(query.replace("?", "%s"), *arguments)
@@ -221,7 +224,8 @@ def _open_postgres(url: str) -> Iterator[Tables]:
         )
     try:
         with psycopg.connect(**{"connect_timeout": CONNECT_TIMEOUT_S, **options}) as connection:
-            connection.read_only, connection.isolation_level = True, psycopg.IsolationLevel.REPEATABLE_READ
+            connection.read_only = True
+            connection.isolation_level = psycopg.IsolationLevel.REPEATABLE_READ
             yield _PostgresTables(connection, f"the database {connection.info.dbname}")
     except psycopg.Error as error:
         raise ConnectFailed(f"cannot read from Postgres: {' '.join(str(error).split())}") from None

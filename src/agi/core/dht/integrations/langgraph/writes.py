@@ -28,7 +28,8 @@ LIST_BYTES = 64 * 1024
 """The size limit of the key that holds a checkpoint's pending writes. Beyond it, values larger than TINY_BYTES are
 stored under their own keys."""
 TINY_BYTES = 256
-FIRST_PAGE_WRITES, PAGE_WRITES = 1000, 64
+FIRST_PAGE_WRITES = 1000
+PAGE_WRITES = 64
 """A list is moved to a page when it has more writes than this. The first page is larger because older versions cannot
 read pages."""
 PAGE_LINK_CHANNEL = "agi.dht.writes"
@@ -110,7 +111,8 @@ class WriteLists:
     async def _move_to_page(self, key: str, value: bytes) -> None:
         """Shortens a list of writes: stores `value`, an earlier state of the list, under a key of its own (a page), and
         replaces those writes in the list with a link to the page."""
-        page, moved = _encode((PAGE_LINK_CHANNEL, value)), opened(value)
+        page = _encode((PAGE_LINK_CHANNEL, value))
+        moved = opened(value)
         link = Write(PAGE_LINK_CHANNEL, 0, PAGE_LINK_CHANNEL, "", None, hashlib.sha256(page).hexdigest())
         await self._keys.put_many({f"{key}:{link.hash}": page})
 
@@ -146,7 +148,8 @@ class WriteLists:
 
     async def _offload_large(self, key: str, writes: list[Write]) -> list[Write]:
         """Stores large values under their own keys, and returns the entries for the list."""
-        items, left = {}, []
+        items = {}
+        left = []
         for write in writes:
             if _is_large(write):
                 value = _encode(write.value)

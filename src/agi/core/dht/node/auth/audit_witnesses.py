@@ -45,7 +45,8 @@ class AuditWitnesses:
 
     async def publish_loop(self) -> None:
         """Periodically sends the audit log's latest hash to the nodes that keep a copy of it, until cancelled."""
-        signed, certificate = 0, 0
+        signed = 0
+        certificate = 0
         unwitnessed: SignedHead | None = None
         while True:
             await asyncio.sleep(HEADS_S)
@@ -55,7 +56,8 @@ class AuditWitnesses:
             if synced and (min(synced, self._auditor.last_event) > signed or current != certificate):
                 try:
                     unwitnessed = self.signed_head()
-                    signed, certificate = synced, current
+                    signed = synced
+                    certificate = current
                 except StorageError as error:  # The disk is full, so the log cannot grow until space is freed.
                     _log.warning("audit_head_not_written", error=str(error))
             if unwitnessed is not None and await self.tell(unwitnessed):
@@ -73,7 +75,8 @@ class AuditWitnesses:
 
     async def tell(self, head: SignedHead) -> int:
         """Sends a chain head to the nodes that keep a copy of it, and returns how many recorded it."""
-        packed, kept = pack_head(head), 0
+        packed = pack_head(head)
+        kept = 0
         others = list(self._node.peers.usable)
         self._node.rng.shuffle(others)
         for name in others:

@@ -63,7 +63,8 @@ def authorize(node: ClusterNode, message: messages.Message, call: ServiceCall) -
     if call.permissions is not None and (denials := refused(call.permissions, message)):
         node.deny(caller_address(call.context.peer()), call.who, message)
         assert node.guard is not None
-        denial, batch = node.guard.denial(call.who, call.permissions), getattr(call, "batch", None)
+        denial = node.guard.denial(call.who, call.permissions)
+        batch = getattr(call, "batch", None)
         if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
             raise denial
         batch.refuse(denials, denial.to_wire())
@@ -73,7 +74,8 @@ async def run_while_allowed(
     node: ClusterNode, guard: Guard, message: messages.Message, call: ServiceCall, run: Callable[[], Awaitable[Any]]
 ) -> Any:
     """Runs a call, and interrupts it if its caller loses the permission (W13)."""
-    scope, reasons = asyncio.timeout(None), list[DHTError]()
+    scope = asyncio.timeout(None)
+    reasons = list[DHTError]()
 
     def end(error: DHTError) -> None:
         reasons.append(error)

@@ -39,9 +39,11 @@ async def topology(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Ge
 
 
 async def locate(gateway: Gateway, message: Query, call: ServiceCall) -> pb.LocateResponse:
-    node, key = gateway.node, message.key
+    node = gateway.node
+    key = message.key
     node.ready_coordinator()
-    ring, topology = node.ring, node.topology
+    ring = node.ring
+    topology = node.topology
     assert ring is not None and topology is not None
     replicas = ring.preference(key, topology.replica_count)
     return pb.LocateResponse(token=ring.token(key), node_ids=replicas, epoch=topology.epoch)
@@ -50,7 +52,8 @@ async def locate(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Loca
 async def status(gateway: Gateway, message: Query, call: ServiceCall) -> pb.StatusResponse:
     node = gateway.node
     store = await node.store_stats()
-    reason, topology = node.waiting_for, node.topology
+    reason = node.waiting_for
+    topology = node.topology
     return pb.StatusResponse(
         node_id=node.node_id,
         cluster=node.config.cluster.name,

@@ -128,7 +128,9 @@ class Gateway:
             raise Unavailable("the call's deadline has passed; nothing was written")
         left_ms = self.node.config.network.timeout_ms if left_s is None else min(left_s * 1000, TIMEOUT_MS_MAX)
         call = ServiceCall(request, self.next_number(), left_ms, trace_of(context), self.node.config.replication)
-        call.context, call.downloads, call.uploads = context, self._downloads, self._uploads
+        call.context = context
+        call.downloads = self._downloads
+        call.uploads = self._uploads
         guard = self.node.guard
         if guard is not None:
             call.who = caller_of(context)
@@ -218,7 +220,8 @@ class Gateway:
             self.node.metrics.retries_deduplicated += 1
             return claim.receipt.replay()
         call.budget_s -= (call.timeout_ms - claim.left_ms) / 1000
-        call.claim, call.timeout_ms = claim, claim.left_ms
+        call.claim = claim
+        call.timeout_ms = claim.left_ms
         if claim.resumed:
             call.stage = Stage.WRITTEN
         try:

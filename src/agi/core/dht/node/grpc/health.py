@@ -67,7 +67,8 @@ class Health(HealthServicer):
 
     def close(self) -> None:
         """Switches permanently to NOT_SERVING, notifies all watchers and ends their calls."""
-        self._closed, self._serving = True, False
+        self._closed = True
+        self._serving = False
         self._wake()
 
     def _wake(self) -> None:
@@ -101,7 +102,9 @@ class Health(HealthServicer):
             self.refresh()
             sent = None
             while True:
-                changed, closed, status = self._changed, self._closed, self._status(request.service)
+                changed = self._changed
+                closed = self._closed
+                status = self._status(request.service)
                 if status != sent:
                     await context.write(HealthCheckResponse(status=status))
                     sent = status

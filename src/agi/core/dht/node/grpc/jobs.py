@@ -52,12 +52,17 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
     Unavailable, OutcomeUnknown."""
     request: pb.SubmitJobRequest = call.request
     gateway.node.ready_coordinator()
-    record, store = _new_record(request), NodeQueueStore(gateway.node, call.timeout_ms / 1000)
-    lanes, job_id = Lanes(QueueSteps(store, QueueKeys(request.queue), DEFAULT_JOB_ATTEMPTS)), job_id_of(record.entry)
+    record = _new_record(request)
+    store = NodeQueueStore(gateway.node, call.timeout_ms / 1000)
+    lanes = Lanes(QueueSteps(store, QueueKeys(request.queue), DEFAULT_JOB_ATTEMPTS))
+    job_id = job_id_of(record.entry)
     await lanes.open(record.priority)
-    lane, response = lanes.lane(record.priority), pb.SubmitJobResponse(id=job_id)
+    lane = lanes.lane(record.priority)
+    response = pb.SubmitJobResponse(id=job_id)
     entry = OutboxEntry([StoredJob(record.entry, request.body, added_ms=store.wall_ms())], request.delay_ms / 1000)
-    key, outbox_key, added_at = encode_key(lane.keys.record(job_id)), lane.outbox_key(), store.boottime()
+    key = encode_key(lane.keys.record(job_id))
+    outbox_key = lane.outbox_key()
+    added_at = store.boottime()
     ops = [
         Op(b"", key, LOOK, version=0),  # The record must be absent.
         Op(b"", key, PUT, value=record.encode()),
@@ -76,7 +81,8 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
 
 
 def _new_record(request: pb.SubmitJobRequest) -> JobRecord:
-    priority, keep_ms = priority_of(request.priority or "normal"), request.result_ttl_ms or DAY_MS
+    priority = priority_of(request.priority or "normal")
+    keep_ms = request.result_ttl_ms or DAY_MS
     if request.delay_ms > DURATION_MS_MAX:
         raise InvalidTTL(f"delay_ms must be at most {DURATION_MS_MAX}; got {request.delay_ms}")
     if not 1000 <= keep_ms <= DURATION_MS_MAX:
@@ -90,7 +96,8 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
     is too large, Overloaded, Unavailable."""
     request: pb.GetJobRequest = call.request
     gateway.node.ready_coordinator()
-    keys, wait_s = QueueKeys(request.queue), min(request.wait_ms, call.timeout_ms) / 1000
+    keys = QueueKeys(request.queue)
+    wait_s = min(request.wait_ms, call.timeout_ms) / 1000
     records = JobRecords(NodeQueueStore(gateway.node, call.timeout_ms / 1000), keys)
     until = asyncio.get_running_loop().time() + wait_s
     try:
@@ -122,8 +129,11 @@ async def _follow(
     gateway: Gateway, call: ServiceCall, records: JobRecords, record: JobRecord, until: float
 ) -> JobRecord:
     """Returns a job's record once the job has an outcome, or as it last was when the time is up."""
-    watches, changes, now = gateway.node.relayed_watches, Events(), asyncio.get_running_loop().time
-    job_id, changes.most = job_id_of(record.entry), watches.watch_manager.intervals.ready_max
+    watches = gateway.node.relayed_watches
+    changes = Events()
+    now = asyncio.get_running_loop().time
+    job_id = job_id_of(record.entry)
+    changes.most = watches.watch_manager.intervals.ready_max
     watches.open(*of_key(records.key_of(job_id).encode()), changes, call.budget_s, exempt=True)
     try:
         while record.is_pending and now() < until:

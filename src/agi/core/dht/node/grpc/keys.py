@@ -76,9 +76,12 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
         records = reply.records
     found = dict(zip(batch.places, records, strict=True))
     results = []
-    size, cut, read = 0, False, parts_reader(gateway.node, call)
+    size = 0
+    cut = False
+    read = parts_reader(gateway.node, call)
     for place in range(batch.size):
-        detail, record = batch.details.get(place), found.get(place)
+        detail = batch.details.get(place)
+        record = found.get(place)
         if record is not None and not cut and record.startswith(MANIFESTS, HEADER):
             try:
                 record = await reassemble_record(read, call.request.keys[place], record, limited=True)
@@ -112,12 +115,14 @@ def _omit_repeated_messages(response: pb.BatchGetResponse) -> None:
 
 
 async def batch_put(gateway: Gateway, message: messages.Put, call: ServiceCall) -> pb.BatchPutResponse:
-    result, written = pb.BatchPutResponse.Result, await _write_batch(gateway, message, call)
+    result = pb.BatchPutResponse.Result
+    written = await _write_batch(gateway, message, call)
     return pb.BatchPutResponse(results=[result(error=e) if e else result(version=v) for v, e in written])
 
 
 async def batch_delete(gateway: Gateway, message: messages.Delete, call: ServiceCall) -> pb.BatchDeleteResponse:
-    result, written = pb.BatchDeleteResponse.Result, await _write_batch(gateway, message, call)
+    result = pb.BatchDeleteResponse.Result
+    written = await _write_batch(gateway, message, call)
     return pb.BatchDeleteResponse(results=[result(error=e) if e else result(existed=bool(v)) for v, e in written])
 
 
@@ -136,14 +141,16 @@ async def _write_batch(
 
 
 async def scan(gateway: Gateway, message: messages.Scan, call: ServiceCall) -> pb.ScanResponse:
-    (low, high), reverse = range_of(call.request), message.reverse
+    (low, high) = range_of(call.request)
+    reverse = message.reverse
     message.end = before_reserved(message.end)
     page: messages.ScanReply = await gateway.request(gateway.node.ready_coordinator().scan, message, call)
     omitted: set[bytes] = set()
     if not call.request.keys_only:
         omitted = await reassemble_page(parts_reader(gateway.node, call), page, limited=True)
     response = pb.ScanResponse(reverse=reverse)
-    size, following = 0, page.next
+    size = 0
+    following = page.next
     for key, record in zip(page.keys, page.records, strict=True):
         size += ENTRY_BYTES + len(key) + (HEADER if call.request.keys_only else len(record))
         if size > REPLY_BYTES_MAX and response.entries:

@@ -107,7 +107,8 @@ class _NodeLockStore:
     def __init__(self, node: ClusterNode, trace: str) -> None:
         self.clock: Clock = node.clock
         self.is_unsure = False
-        self._node, self._trace = node, trace
+        self._node = node
+        self._trace = trace
         self._seen: ObservedLock | None = None
         self._avoided: dict[str, float] = {}
         self._queued_at = ""
@@ -127,7 +128,8 @@ class _NodeLockStore:
         condition = IF_VERSION if version else IF_ABSENT
         op = Op(secrets.token_bytes(NAME_BYTES), key.encode(), PUT, condition, value, version, ttl_ms=ttl_ms)
         op.trace = self._trace
-        was_unsure, self.is_unsure = self.is_unsure, True
+        was_unsure = self.is_unsure
+        self.is_unsure = True
         try:
             if (name := self._coordinator(op.key)) == self._node.node_id:
                 result = await self._node.ready_coordinator().proposer.operate(op, timeout)
@@ -169,7 +171,8 @@ class _NodeLockStore:
                 peer.send(encode(request))
 
     def _coordinator(self, key: bytes) -> str:
-        node, now = self._node, self.clock.monotonic()
+        node = self._node
+        now = self.clock.monotonic()
         for name in node.known_topology.deciders(key):
             if name == node.node_id or (name in node.peers.usable and self._avoided.get(name, now) <= now):
                 return name
@@ -245,9 +248,11 @@ class LockCall:
 
     def __init__(self, node: ClusterNode, call: ServiceCall) -> None:
         node.ready_coordinator()
-        self._call, self._clock = call, node.clock
+        self._call = call
+        self._clock = node.clock
         self._store = _NodeLockStore(node, call.trace)
-        self._name, self._holder = call.request.lock, call.request.holder
+        self._name = call.request.lock
+        self._holder = call.request.holder
         self._key = lock_key(self._name).decode()
         self._began = node.clock.boottime()
 
@@ -255,13 +260,15 @@ class LockCall:
         """Acquires the lock, waiting for up to `wait_ms`. Raises LockHeld, or LockLost if an earlier attempt acquired
         the lock but has just lost it."""
         request: pb.AcquireLockRequest = self._call.request
-        wait_s, within_s = request.wait_ms / 1000, self._call.budget_s
+        wait_s = request.wait_ms / 1000
+        within_s = self._call.budget_s
         if (left_s := self._call.context.time_remaining()) is None:
             within_s += wait_s
         else:
             within_s = max(within_s, left_s - LAST_ATTEMPT_MARGIN_S)  # `budget_s` is at most an hour.
             wait_s = min(wait_s, max(within_s / 2, within_s - LAST_ATTEMPT_MARGIN_S))
-        lease_ms, until = request.lease_ms or DEFAULT_LEASE_MS, self._clock.monotonic() + wait_s
+        lease_ms = request.lease_ms or DEFAULT_LEASE_MS
+        until = self._clock.monotonic() + wait_s
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
         try:
             async with self._within_timeout(within_s):
@@ -299,7 +306,8 @@ class LockCall:
     async def _renew_lease(self) -> pb.LockLease:
         """Renews the lease. This is safe even after it has expired, as long as no other client has taken the lock."""
         while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
-            lease_ms, sent = seen.record.lease_ms, self._clock.boottime()
+            lease_ms = seen.record.lease_ms
+            sent = self._clock.boottime()
             value = pack_lock(LockRecord(self._holder, lease_ms, seen.token))
             async with _reread_on_conflict(seen):
                 await self._store.write_record(self._key, value, 0, seen.version, self._step_s)

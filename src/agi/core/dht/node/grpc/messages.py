@@ -291,13 +291,15 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
     if isinstance(request, pb.GetRequest):
         op.kind = LOOK
     elif isinstance(request, pb.IncrementRequest):
-        op.kind, op.delta = ADD, request.delta
+        op.kind = ADD
+        op.delta = request.delta
     elif isinstance(request, pb.TouchRequest):
         op.kind = TOUCH
     elif isinstance(request, pb.PutRequest | pb.DeleteRequest):
         op.needs_all = level_of(request.consistency) == Consistency.ALL
         if request.HasField("if_version"):
-            op.condition, op.version = IF_VERSION, request.if_version
+            op.condition = IF_VERSION
+            op.version = request.if_version
         if isinstance(request, pb.PutRequest):
             op.kind, op.value = PUT, check_value(request.value)
             if request.if_absent and op.condition == IF_VERSION:
@@ -382,7 +384,8 @@ _CURSOR_CHECK_BYTES = 8
 
 def range_of(request: pb.ScanRequest) -> tuple[bytes, bytes]:
     """Returns the start and end key of the range that a scan request selects. An empty end means unbounded."""
-    low, high = b"", b""
+    low = b""
+    high = b""
     if request.prefix:
         low = encode_key(request.prefix)
         high = low + b"\xff"  # Sorts after every key with the prefix, because this byte never occurs in UTF-8.
@@ -404,10 +407,13 @@ def cursor_of(following: bytes, low: bytes, high: bytes, *, reverse: bool) -> by
 def remaining_range(request: pb.ScanRequest) -> tuple[bytes, bytes]:
     """Returns the start and end key of the part of a scan that remains after its cursor, if it has one. Raises
     InvalidRequest if the cursor belongs to another scan."""
-    (low, high), cursor, reverse = range_of(request), request.cursor, request.reverse
+    (low, high) = range_of(request)
+    cursor = request.cursor
+    reverse = request.reverse
     if not cursor:
         return low, high
-    check, following = cursor[:_CURSOR_CHECK_BYTES], cursor[_CURSOR_CHECK_BYTES:]
+    check = cursor[:_CURSOR_CHECK_BYTES]
+    following = cursor[_CURSOR_CHECK_BYTES:]
     if len(following) > KEY_BYTES_MAX + 1 or check != _cursor_check(following, low, high, reverse):
         raise InvalidRequest("the cursor belongs to another scan: all other fields must match those of the first page")
     if not reverse:  # A caller can forge the checksum, so a cursor must never widen the range.

@@ -170,7 +170,9 @@ class Claim:
     async def apply(self, ops: list[Op], run: Callable[[list[Op]], Awaitable[list[OpResult]]]) -> list[OpResult]:
         """Runs operations and returns their results. Each takes effect at most once across all attempts."""
         for place, op in enumerate(ops):
-            op.name, op.since, op.retry = self.name(place), self.receipt.since, self.resumed
+            op.name = self.name(place)
+            op.since = self.receipt.since
+            op.retry = self.resumed
         results = await self._wait_out_first_attempt(ops, run) if self.resumed else {}
         if left := [op for op in ops if op.name not in results]:
             results.update(zip([op.name for op in left], await run(left), strict=True))
@@ -182,7 +184,8 @@ class Claim:
         A retry may list other keys, so operation ids would not help. Instead, each delete is conditional on a version
         that the key had while this attempt still had the claim. So it cannot delete a value written after a retry.
         """
-        proposer, removed = self._node.ready_coordinator().proposer, 0
+        proposer = self._node.ready_coordinator().proposer
+        removed = 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
         needs_all = self._node.config.replication.write_consistency == Consistency.ALL
         while versions:
@@ -213,7 +216,8 @@ class Claim:
         operation can only take effect above that version. So `op.since` is raised to that version, which keeps other
         writes during the wait from hiding the operation's outcome.
         """
-        node, results = self._node, dict[bytes, OpResult]()
+        node = self._node
+        results = dict[bytes, OpResult]()
         age_ms = node.clock.wall_ms() - physical_ms(self.receipt.since) - node.config.versions.max_clock_skew_ms
         until = node.clock.boottime() + MOVE_AFTER_S - max(0, age_ms) / 1000
         while ops and node.clock.boottime() < until:
@@ -231,7 +235,8 @@ class Claim:
         return results
 
     async def _store(self, receipt: Receipt, ttl_ms: int) -> int:
-        condition, value = IF_VERSION if self.version else IF_ABSENT, msgspec.msgpack.encode(receipt)
+        condition = IF_VERSION if self.version else IF_ABSENT
+        value = msgspec.msgpack.encode(receipt)
         op = Op(secrets.token_bytes(NAME_BYTES), self.key, PUT, condition, value, self.version, ttl_ms=ttl_ms)
         return (await self._operate(op)).version
 

@@ -28,7 +28,8 @@ from agi.core.dht.watch.ranges import of_key, of_prefix
 
 
 def get(request: pb.GetRequest, call: ServiceCall) -> messages.Get | messages.Update:
-    keys, level = [encode_key(request.key)], level_of(request.consistency) or call.levels.read_consistency
+    keys = [encode_key(request.key)]
+    level = level_of(request.consistency) or call.levels.read_consistency
     if request.HasField("fence"):
         return update(request, call)
     return messages.Get(call.number, level, call.timeout_ms, keys)
@@ -42,15 +43,18 @@ def get_stream(request: pb.GetStreamRequest, call: ServiceCall) -> messages.Get 
 
 
 def put(request: pb.PutRequest, call: ServiceCall) -> messages.Put | messages.Update:
-    keys, values = [encode_key(request.key)], [check_value(request.value)]
-    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    keys = [encode_key(request.key)]
+    values = [check_value(request.value)]
+    level = level_of(request.consistency) or call.levels.write_consistency
+    ttl_ms = ttl_ms_of(request.ttl_ms)
     if is_conditional(request):
         return update(request, call)
     return messages.Put(0, level, call.timeout_ms, keys, values, ttl_ms)
 
 
 def delete(request: pb.DeleteRequest, call: ServiceCall) -> messages.Delete | messages.Update:
-    keys, level = [encode_key(request.key)], level_of(request.consistency) or call.levels.write_consistency
+    keys = [encode_key(request.key)]
+    level = level_of(request.consistency) or call.levels.write_consistency
     return update(request, call) if is_conditional(request) else messages.Delete(0, level, call.timeout_ms, keys)
 
 
@@ -59,12 +63,14 @@ def update(request: Conditional | pb.GetRequest, call: ServiceCall) -> messages.
 
 
 def batch_get(request: pb.BatchGetRequest, call: ServiceCall) -> messages.Get:
-    level, call.batch = level_of(request.consistency) or call.levels.read_consistency, CheckedKeys(request.keys)
+    level = level_of(request.consistency) or call.levels.read_consistency
+    call.batch = CheckedKeys(request.keys)
     return messages.Get(call.number, level, call.timeout_ms, call.batch.keys)
 
 
 def batch_put(request: pb.BatchPutRequest, call: ServiceCall) -> messages.Put:
-    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    level = level_of(request.consistency) or call.levels.write_consistency
+    ttl_ms = ttl_ms_of(request.ttl_ms)
     batch = call.batch = CheckedKeys(
         [entry.key for entry in request.entries], [entry.value for entry in request.entries]
     )
@@ -72,7 +78,8 @@ def batch_put(request: pb.BatchPutRequest, call: ServiceCall) -> messages.Put:
 
 
 def batch_delete(request: pb.BatchDeleteRequest, call: ServiceCall) -> messages.Delete:
-    level, call.batch = level_of(request.consistency) or call.levels.write_consistency, CheckedKeys(request.keys)
+    level = level_of(request.consistency) or call.levels.write_consistency
+    call.batch = CheckedKeys(request.keys)
     return messages.Delete(0, level, call.timeout_ms, call.batch.keys)
 
 
@@ -80,7 +87,8 @@ def scan(request: pb.ScanRequest, call: ServiceCall) -> messages.Scan:
     """Converts a gRPC scan request to the native message. It reads values even with `keys_only`, because the response
     includes their timestamps and versions."""
     low, high = remaining_range(request)
-    level, limit = level_of(request.consistency) or call.levels.read_consistency, request.limit or SCAN_LIMIT_MAX
+    level = level_of(request.consistency) or call.levels.read_consistency
+    limit = request.limit or SCAN_LIMIT_MAX
     return messages.Scan(call.number, level, call.timeout_ms, low, high, limit, reverse=request.reverse)
 
 
@@ -99,7 +107,8 @@ def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get
 
 def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:
     encode_key(request.collection)
-    level, ttl_ms = level_of(request.consistency) or call.levels.write_consistency, ttl_ms_of(request.ttl_ms)
+    level = level_of(request.consistency) or call.levels.write_consistency
+    ttl_ms = ttl_ms_of(request.ttl_ms)
     batch = call.batch = CheckedKeys([request.collection + item.key for item in request.items])
     return messages.Put(0, level, call.timeout_ms, batch.keys, [], ttl_ms)
 
@@ -140,7 +149,8 @@ def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
     fence = fence_of(request.fence) if request.HasField("fence") else None
     ops = [messages.Op(b"", encode_key(each.key), LOOK, version=each.version, fence=fence) for each in request.reads]
     for each in request.writes:
-        key, kind = encode_key(each.key), PUT if each.HasField("value") else REMOVE
+        key = encode_key(each.key)
+        kind = PUT if each.HasField("value") else REMOVE
         if key.startswith(LOCK_PREFIX):
             raise InvalidRequest("a transaction cannot write lock keys, because that would block lease renewals")
         ttl_ms = ttl_ms_of(each.ttl_ms)

@@ -51,14 +51,16 @@ class Definitions(DefinitionStore):
         self._request = gateway.request
 
     async def read(self, prefixes: Sequence[str]) -> list[bytes | None]:
-        call, keys = self._call, [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
+        call = self._call
+        keys = [DEFINITIONS + encode_key(prefix) for prefix in prefixes]
         message = Get(call.number, Consistency.QUORUM, call.timeout_ms, keys)
         reply: GetReply = await self._request(self._coordinator.get, message, call)
         raise_first(reply.errors)
         return [record and record[HEADER:] for record in reply.records]
 
     async def scan(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
-        call, start = self._call, DEFINITIONS + encode_key(prefix)
+        call = self._call
+        start = DEFINITIONS + encode_key(prefix)
         end = prefix_end(start)
         while start:
             message = Scan(call.number, Consistency.QUORUM, call.timeout_ms, start, end, SCAN_LIMIT_MAX)
@@ -123,7 +125,8 @@ async def put_items(gateway: Gateway, message: Put, call: ServiceCall) -> pb.Bat
     _check_nodes(gateway.node, definition)
 
     def pack(item: pb.PutItemsRequest.Item) -> bytes:
-        fields, vectors = _object(item.fields, "fields"), _vectors(item.vector, definition)
+        fields = _object(item.fields, "fields")
+        vectors = _vectors(item.vector, definition)
         terms = encode_text(definition, item.text or None)
         return pack_item(fields, vectors, definition.dims, check_value(item.value), terms)
 
@@ -152,7 +155,8 @@ async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.Se
 async def _search_once_loaded(gateway: Gateway, message: Nearest, call: ServiceCall) -> NearestReply:
     """Runs a search. If the call has no deadline, waits for nodes that are still loading the collection."""
     message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
-    until, loading = now() + LOADING_S, False
+    until = now() + LOADING_S
+    loading = False
     while now() < until:
         try:
             answer = await gateway.find(message, call)
@@ -181,7 +185,8 @@ async def count_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> 
 
 
 async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.DeleteItemsResponse:
-    level, deleted = call.levels.write_consistency, 0
+    level = call.levels.write_consistency
+    deleted = 0
     authorize_delete(gateway.node, message, call)
     async for page in _matching_pages(gateway, message, call):
         keys = page.keys
@@ -221,7 +226,8 @@ async def _matching_pages(gateway: Gateway, message: Nearest, call: ServiceCall)
 
 async def _set_definition(gateway: Gateway, message: Nearest, call: ServiceCall) -> Definition:
     found = await Definitions(gateway, call).open(call.request.collection, None)
-    message.dims, message.metric = found.dims, found.metric
+    message.dims = found.dims
+    message.metric = found.metric
     _check_nodes(gateway.node, found)
     return found
 
@@ -236,7 +242,8 @@ def _hits(answer: NearestReply, collection: bytes) -> list[pb.SearchResponse.Hit
         assert item is not None
         record = record_of(packed, keys_only=True)
         record.value = item.value
-        name, large = key[len(collection) :].decode(errors="replace"), manifest is not None and bool(manifest.id)
+        name = key[len(collection) :].decode(errors="replace")
+        large = manifest is not None and bool(manifest.id)
         hit = pb.SearchResponse.Hit(key=name, score=score, fields=to_json(item.fields), record=record, large=large)
         size += hit.ByteSize()
         if hits and size > REPLY_BYTES_MAX:
@@ -248,8 +255,10 @@ def _hits(answer: NearestReply, collection: bytes) -> list[pb.SearchResponse.Hit
 def nearest_of(request: Filtered, call: ServiceCall, level: int, limit: int = HITS_MAX) -> Nearest:
     """Converts a request with a filter to the native message, still without the collection's definition and the query
     vector. Raises InvalidRequest."""
-    collection, start = encode_key(request.collection), encode_key(request.collection + request.under)
-    end, where = prefix_end(start), Filter(_object(request.where, "where")).packed
+    collection = encode_key(request.collection)
+    start = encode_key(request.collection + request.under)
+    end = prefix_end(start)
+    where = Filter(_object(request.where, "where")).packed
     return Nearest(
         call.number,
         level,
@@ -269,7 +278,8 @@ def nearest_of(request: Filtered, call: ServiceCall, level: int, limit: int = HI
 
 def _vectors(numbers: Iterable[float], definition: Definition) -> bytes:
     """Encodes one vector, or several that were concatenated. Raises InvalidRequest."""
-    given, dims = list(numbers), definition.dims
+    given = list(numbers)
+    dims = definition.dims
     if not dims:
         return encode_vectors(definition, given or None)
     if not given or len(given) % dims:

@@ -120,8 +120,11 @@ class Service:
             busy = Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}")
             await _fail(context, busy, request)
         operation = "" if isinstance(request, DecodeError) else row.counted
-        calls, began, parent = self._node.client_calls, self._node.clock.monotonic(), parent_of(context)
-        own, failure = None if parent is None else Parent.new(parent.trace_id), ""
+        calls = self._node.client_calls
+        began = self._node.clock.monotonic()
+        parent = parent_of(context)
+        own = None if parent is None else Parent.new(parent.trace_id)
+        failure = ""
         call = None
         try:
             self._gateway.in_flight += 1

@@ -101,7 +101,8 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
         return
     head = head or LargeHead(len(record) - HEADER, CHUNK_BYTES, small=record[HEADER:])
     await _send(call, pb.GetStreamResponse(found=True, record=record_of(record, keys_only=True), size=head.size))
-    at, end = request.offset, head.size
+    at = request.offset
+    end = head.size
     if request.HasField("length"):
         end = min(end, at + request.length)
     while at < end:
@@ -182,7 +183,9 @@ class Upload:
     """
 
     def __init__(self, node: ClusterNode, call: ServiceCall, op: Op) -> None:
-        self._node, self._call, self._op = node, call, op
+        self._node = node
+        self._call = call
+        self._op = op
         self._key: str = call.request.key
         self._step_s = call.timeout_ms / 1000
         self._store = NodeQueueStore(node, self._step_s)
@@ -224,9 +227,12 @@ class Upload:
 
     async def _receive(self) -> bytes:
         """Stores the chunks, and puts the manifest or a small value into `op`. Returns the request's digest."""
-        op, group = self._op, GROUP * CHUNK_BYTES
-        rest, op.value = bytearray(op.value), b""
-        terms, content = msgspec.msgpack.encode(op), xxhash.xxh3_128(rest)
+        op = self._op
+        group = GROUP * CHUNK_BYTES
+        rest = bytearray(op.value)
+        op.value = b""
+        terms = msgspec.msgpack.encode(op)
+        content = xxhash.xxh3_128(rest)
         while (message := await receive(self._call.context, "data", "size")).HasField("data"):
             if self._head.id and self._node.clock.boottime() >= self._renew_at:
                 await self._renew_work_record()
@@ -279,12 +285,14 @@ class Upload:
     async def _renew_work_record(self) -> int:
         """Renews, if due, the work record that protects the upload's chunks from garbage collection. Returns the
         record's version. Raises Unavailable if the record is gone."""
-        record, now = await _record(self._node, self._call, self._work), self._node.clock.boottime()
+        record = await _record(self._node, self._call, self._work)
+        now = self._node.clock.boottime()
         if record is not None and now < self._renew_at:
             return hlc_of(record)
         if record is not None:
             op = Op(secrets.token_bytes(NAME_BYTES), self._work.encode(), PUT, IF_VERSION, record[HEADER:])
-            op.version, self._renew_at = hlc_of(record), now + WORK_RENEWAL_S
+            op.version = hlc_of(record)
+            self._renew_at = now + WORK_RENEWAL_S
             with contextlib.suppress(VersionConflict):
                 return decided(await self._node.ready_coordinator().proposer.operate(op, self._step_s)).version
         raise Unavailable("the upload took so long that its chunks were garbage-collected: retry it")

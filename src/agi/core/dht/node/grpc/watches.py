@@ -18,7 +18,8 @@ default message limit of 4 MiB and break the stream each time it is reopened. Th
 async def watch(gateway: Gateway, native: messages.Follow, call: ServiceCall) -> None:
     """Streams changes until the caller cancels. Watches have their own limit and do not count towards CALLS_MAX."""
     gateway.node.ready_coordinator()
-    events, watches = Events(), gateway.node.relayed_watches
+    events = Events()
+    watches = gateway.node.relayed_watches
     listener = Reassembler(watches.watch_manager, events, parts_reader(gateway.node, call), call.budget_s, limited=True)
     value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
     gateway.in_flight -= 1

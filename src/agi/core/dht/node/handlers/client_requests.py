@@ -94,10 +94,13 @@ class ClientRequests:
         parent = Parent.found_in(request.trace) if request.trace else None
         if parent is None:
             return trace, reply
-        own, clock, began = Parent.new(parent.trace_id), self._node.clock, self._node.clock.monotonic()
+        own = Parent.new(parent.trace_id)
+        clock = self._node.clock
+        began = self._node.clock.monotonic()
 
         def answer(message: Message) -> object:
-            took_s, failure = clock.monotonic() - began, failure_in(message)
+            took_s = clock.monotonic() - began
+            failure = failure_in(message)
             self._node.spans.ended(parent, f"coordinate {name}", took_s, keys_in(request), own.span_id, error=failure)
             return reply(message)
 
@@ -132,7 +135,8 @@ class ClientRequests:
     def write(self, session: PeerSession, link: Link, request: Put | Delete | Update) -> None:
         """Starts a client's write. A retry of a write that may already have started is never refused: the coordinator
         reports its outcome without running it again."""
-        coordinator, name = self._node.coordinator, (session.author, request.id)
+        coordinator = self._node.coordinator
+        name = (session.author, request.id)
         refused = session.refuses_write(request.id, self._node.serving)
         if coordinator is None:
             raise self._node.not_ready()

@@ -49,7 +49,9 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
         for part in ring.partitions_of(node.node_id)
         if next((name for name in part.replicas if name not in down), "") == node.node_id
     ]
-    width, seen, keys = sum(part.width for part in mine), 0, 0
+    width = sum(part.width for part in mine)
+    seen = 0
+    keys = 0
     found: dict[bytes, list[int]] = {}
     now_ms = node.clock.wall_ms()
     for part in mine:
@@ -57,7 +59,8 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
             break
         seen += part.width
         for first, last in part.ranges():
-            after, complete = None, False
+            after = None
+            complete = False
             while not complete:
                 page = await node.store.list_tokens(first, last, PAGE_KEYS, after)
                 for key, header, size in page.items:

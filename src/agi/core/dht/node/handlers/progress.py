@@ -39,9 +39,11 @@ from agi.core.dht.transport.sessions import PeerSession
 from agi.core.dht.types import Consistency
 
 NOTICE_EVERY_TICKS = 2
-HUNG_DISK_S, HUNG_DISK_SYNCS = 1.0, 4
+HUNG_DISK_S = 1.0
+HUNG_DISK_SYNCS = 4
 """A disk hangs if a sync takes longer than HUNG_DISK_S, and HUNG_DISK_SYNCS times as long as the last one."""
-PATIENCE, PATIENCE_MAX_S = 1 / 8, 4.0
+PATIENCE = 1 / 8
+PATIENCE_MAX_S = 4.0
 """A request counts as served for this share of its timeout, up to the maximum, although its replicas are silent."""
 CROWD = 64
 """A busy node sends no notices to more clients than this. They learn from its peers that it is busy."""

@@ -24,8 +24,10 @@ from agi.core.dht.transport.sessions import PeerSession
 
 _log = structlog.get_logger("agi.core.dht.node.handlers.pubsub")
 
-WINDOW_BYTES, BUFFERED_MAX = 1 << 20, 32 << 20
-CONFIRM_S, IGNORED_S = 3.0, 30.0
+WINDOW_BYTES = 1 << 20
+BUFFERED_MAX = 32 << 20
+CONFIRM_S = 3.0
+IGNORED_S = 30.0
 """Publishers wait CONFIRM_S for a peer. If it takes longer, they do not wait for it again for IGNORED_S."""
 HELD_REPLIES_MAX = 4096
 """The most replies that are held back. Each connection to the Redis port waits for one at most."""
@@ -37,11 +39,13 @@ class SidecarPipeWriter:
     flow control."""
 
     def __init__(self, pipe: asyncio.StreamWriter, frame: Callable[[bytes], bytes]) -> None:
-        self.pipe, self._frame = pipe, frame
+        self.pipe = pipe
+        self._frame = frame
         self._is_dropping = False
 
     def __call__(self, heard: bytes) -> None:
-        was_dropping, self._is_dropping = self._is_dropping, self.pipe.transport.get_write_buffer_size() > BUFFERED_MAX
+        was_dropping = self._is_dropping
+        self._is_dropping = self.pipe.transport.get_write_buffer_size() > BUFFERED_MAX
         if not self._is_dropping:
             self.pipe.write(self._frame(heard))
         elif not was_dropping:
@@ -93,7 +97,8 @@ class PubSubRelay:
             _log.debug("messages_not_confirmed", peer=name, reason=error.message)
         self._awaited.discard(name)
         if not self._awaited:
-            held, self._held = self._held, []
+            held = self._held
+            self._held = []
             for session, link, number in held:
                 session.answer(link, QueryReply(number, _NOTHING))
 

@@ -100,7 +100,9 @@ class Queries:
         self._queues = queues
         self._pubsub = PubSubRelay(node)
         self.in_flight = 0
-        self._etag, self._etag_of, self._etag_until = b"", node.topology, 0.0
+        self._etag = b""
+        self._etag_of = node.topology
+        self._etag_until = 0.0
 
     def request(self, session: PeerSession, link: Link, request: Query) -> None:
         """Handles a query from a client or a peer."""
@@ -175,7 +177,8 @@ class Queries:
 
     def _poll(self, session: PeerSession, request: Query) -> dict[str, object]:
         """Answers a client's topology query, with only the clocks if the client has the rest."""
-        node, now = self._node, self._node.clock.monotonic()
+        node = self._node
+        now = self._node.clock.monotonic()
         counted = {"calls_counted": self._count(session, request.key)} if request.key else {}
         if request.etag is None:
             return {**self.topology(), **counted}
@@ -183,7 +186,8 @@ class Queries:
             whole = self.topology()
             alike_everywhere = {**whole, "hlc": 0, "kept_ms": 0, "counts_calls": ""}
             self._etag = xxhash.xxh3_64_digest(msgspec.msgpack.encode(alike_everywhere))
-            self._etag_of, self._etag_until = node.topology, now + ETAG_S
+            self._etag_of = node.topology
+            self._etag_until = now + ETAG_S
             if request.etag != self._etag:
                 return {**whole, **counted, "etag": self._etag}
         boottime_us = int(node.clock.boottime() * 1e6)
@@ -208,7 +212,8 @@ class Queries:
     async def answer(self, what: str, key: bytes) -> bytes:
         """Runs the administrative query named `what`, such as "status", and returns its result as MessagePack. `key` is
         the query's argument. Raises InvalidRequest for an unknown query."""
-        node, number = self._node, int.from_bytes(key[:8], "big")
+        node = self._node
+        number = int.from_bytes(key[:8], "big")
         if what != "status" and node.topology is None:
             raise node.not_ready()
         if what == ORDER:
@@ -362,7 +367,8 @@ class Queries:
 
     def _fast_transports(self) -> FastTransports:
         """Returns the state and traffic of shared memory and UCX, if they are configured."""
-        table, traffic = self._node.table, self._node.traffic
+        table = self._node.table
+        traffic = self._node.traffic
         found: FastTransports = {}
         if table is not None:
             found["shared_memory"] = {"open": table.is_open, "values": table.published}

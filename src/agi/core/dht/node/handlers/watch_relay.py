@@ -63,7 +63,8 @@ class _PolledEvents(Events):
         super().__init__()
         self._manager = manager
         self._expiries: dict[str, int] = {}
-        self.at, self.most = 0.0, manager.intervals.ready_max
+        self.at = 0.0
+        self.most = manager.intervals.ready_max
 
     def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
         """Records a change and tracks the key's expiry time, without which an expiry would later look like
@@ -140,7 +141,8 @@ class RelayedWatches:
                 del self._asked[number]
 
     async def _tick(self) -> None:
-        clock, looked_at = self._node.clock, 0.0
+        clock = self._node.clock
+        looked_at = 0.0
         connected_at = clock.monotonic()
         while len(self.watch_manager):
             now = clock.monotonic()
@@ -168,7 +170,8 @@ class RelayedWatches:
 
     def take_own(self, message: Message) -> None:
         """Handles a watch message (a subscription, an acknowledgement or changes) that this node sent to itself."""
-        own, feeds = self._own, self._node.feeds
+        own = self._own
+        feeds = self._node.feeds
         if isinstance(message, Follow):
             feeds.follow(own, own, message)
         elif isinstance(message, Took):

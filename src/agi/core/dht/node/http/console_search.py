@@ -20,7 +20,8 @@ from agi.core.dht.protocol.wire.search_messages import Nearest
 from agi.core.dht.search.queries import set_query
 from agi.core.dht.types import Consistency
 
-HITS, EXCERPT_CHARACTERS = 20, 200
+HITS = 20
+EXCERPT_CHARACTERS = 200
 READ_BYTES = 128 << 10
 """How much of a value is decoded. Longer JSON is shown as it is stored."""
 TIMEOUT_MS = 5000
@@ -28,7 +29,8 @@ TIMEOUT_MS = 5000
 
 async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[str, Any]]:
     """Returns the best items of a collection, each with the start of its value. Raises DHTError."""
-    key, level = DEFINITIONS + prefix, Consistency.QUORUM
+    key = DEFINITIONS + prefix
+    level = Consistency.QUORUM
     if not (page := await source.scan(Scan(0, level, TIMEOUT_MS, key, key + b"\0", 1))).records:
         raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
     found = definition_of(page.records[0][HEADER:])

@@ -138,7 +138,8 @@ class NodeSource:
         return Lanes(QueueSteps(NodeQueueStore(self._node, RETRY_S), QueueKeys(queue), 1))
 
     def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
-        node, write = self._node, Update(0, 0, [Op(b"", QueueKeys(queue).prefix.encode(), QUEUE)])
+        node = self._node
+        write = Update(0, 0, [Op(b"", QueueKeys(queue).prefix.encode(), QUEUE)])
         if (
             node.guard is not None
             and (allowed := node.guard.permissions_of(who)) is not None
@@ -149,7 +150,8 @@ class NodeSource:
         self._audit(WRITES, peer, who, "queue", [queue, what])
 
     async def shares(self) -> dict[str, tuple[float, float]]:
-        ring, topology = self._node.ring, self._node.topology
+        ring = self._node.ring
+        topology = self._node.topology
         if ring is None or topology is None:
             raise self._node.not_ready()
         if len(topology.members) > SHARES_MAX:

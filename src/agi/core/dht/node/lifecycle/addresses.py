@@ -52,9 +52,11 @@ async def own_addresses(config: Config) -> list[str]:
 
     The first is the one to advertise. It is a loopback address only if all peers are on this machine.
     """
-    names, loop = Resolver(), asyncio.get_running_loop()
+    names = Resolver()
+    loop = asyncio.get_running_loop()
     started = loop.time()
-    logged_at, said = float("-inf"), ""
+    logged_at = float("-inf")
+    said = ""
     peers = dict.fromkeys(parse_address(peer)[0] for peer in config.remote_peers)
     while True:
         answers = await all_of(_source_address(names, peer) for peer in peers)
@@ -68,7 +70,8 @@ async def own_addresses(config: Config) -> list[str]:
                 _log.warning("address_guessed", address=own, reason=missing)
                 return [own]
         if missing != said or loop.time() - logged_at > LOG_INTERVAL_S:
-            said, logged_at = missing, loop.time()
+            said = missing
+            logged_at = loop.time()
             _log.warning("waiting_for_address", reason=missing, advice="correct the name in --peers if it is wrong")
         await asyncio.sleep(RETRY_S)
 

@@ -44,7 +44,9 @@ async def stay_out(config: Config, port: int) -> None:
         return
     reason = f"this node was decommissioned: delete {file} to let it rejoin its cluster"
     identity = certificate_of(config, config.node.id or config.store_name(port), "localhost")
-    server, ports, hosts = decommissioned_server(reason, identity), Ports(config), await listen_hosts(config)
+    server = decommissioned_server(reason, identity)
+    ports = Ports(config)
+    hosts = await listen_hosts(config)
     if config.listens_towards_peers:
         hosts += [host for host in await own_addresses(config) if host not in hosts]
     try:

@@ -48,7 +48,8 @@ async def leave_on_request(
 
 def _order(node: ClusterNode, together: range) -> MemberCommand:
     """Returns the command for the whole host if all of its members are leaving, and otherwise for this node alone."""
-    host, port = host_of(node.address), parse_address(node.address)[1]
+    host = host_of(node.address)
+    port = parse_address(node.address)[1]
     mates = by_host(node.known_topology.members).get(host, [])
     if len(mates) > 1 and all(parse_address(mate.address)[1] - port in together for mate in mates):
         return MemberCommand("leave", host=host)

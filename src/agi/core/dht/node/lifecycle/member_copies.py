@@ -24,7 +24,8 @@ from agi.core.dht.transport.handshake import NullLinkHandler, greet
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import PROTOCOL_VERSION, parse_address
 
-CONNECT_S, CLOSED_S = 1.0, 0.1
+CONNECT_S = 1.0
+CLOSED_S = 0.1
 """How long a node may take to accept a connection, and how long a proxy may take to close it if its node is down."""
 _RETIRED_DIRECTORY = re.compile(r"(.*\.)?removed-\d+", re.DOTALL)
 _RESTORE_ADVICE = (

@@ -39,7 +39,8 @@ SETUP_ERRORS = frozenset(
 
 def check_per_host(config: Config) -> None:
     """Raises ConfigError if the settings cannot be divided among `node.per_host` nodes."""
-    count, option = config.node.per_host, config.typed("dht.node.per_host")
+    count = config.node.per_host
+    option = config.typed("dht.node.per_host")
     if count == 1:
         return
     system.require("dht.node.per_host")
@@ -71,7 +72,9 @@ async def _first_address(config: Config) -> tuple[str, int]:
 
 async def config_of(config: Config, index: int) -> Config:
     """Returns the settings of the host's node with this index. Waits until the host's address is known."""
-    node, network, storage = config.node, config.network, config.storage
+    node = config.node
+    network = config.network
+    storage = config.storage
 
     def port(first: int | None) -> int | None:
         return first and first + index

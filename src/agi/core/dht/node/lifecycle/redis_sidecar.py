@@ -25,7 +25,8 @@ from agi.core.dht.runtime.backoff import Backoff
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.redis_sidecar")
 
 MODULE = "agi.core.dht.redis.port"
-PAUSE_S, PAUSE_S_MAX = 0.2, 10.0
+PAUSE_S = 0.2
+PAUSE_S_MAX = 10.0
 """The initial and maximum restart backoff, which doubles after each exit."""
 STEADY_S = 60.0
 """If the Redis sidecar process ran this long before it exited, the delay before its restart returns to the minimum."""
@@ -72,7 +73,8 @@ class RedisSidecar:
     """Runs a node's Redis sidecar process on these bound sockets."""
 
     def __init__(self, node: ClusterNode, sockets: Sequence[socket.socket]) -> None:
-        self._node, self._sockets = node, sockets
+        self._node = node
+        self._sockets = sockets
         self._running: tuple[asyncio.StreamWriter, asyncio.Task[int]] | None = None
         """The stdin of the process, and the task that waits for its exit."""
         self._is_draining = False
@@ -115,7 +117,8 @@ class RedisSidecar:
 
     async def _run_once(self) -> int:
         """Runs the sidecar once and returns its exit code."""
-        node, settings = self._node, self._node.config.observability
+        node = self._node
+        settings = self._node.config.observability
         descriptors = [sock.fileno() for sock in self._sockets]
         # The sidecar must not inherit the identity of the user who started the node.
         environment = {name: value for name, value in os.environ.items() if not name.startswith("AGI_DHT_")}

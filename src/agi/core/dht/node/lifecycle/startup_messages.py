@@ -62,7 +62,8 @@ async def print_status(node_of: Callable[[], ClusterNode | None]) -> None:
 async def _print_status(node_of: Callable[[], ClusterNode | None]) -> None:
     writer = Writer(sys.stdout.fileno())
     printed = seen = Situation("")
-    polls, greeted = 0, False
+    polls = 0
+    greeted = False
     while True:
         node = node_of()
         if node is not None and not node.stopping:
@@ -71,7 +72,8 @@ async def _print_status(node_of: Callable[[], ClusterNode | None]) -> None:
             seen = now
             if now != printed and (now.whole or polls >= STABLE_POLLS):
                 printed = now
-                first, greeted = now.ready and not greeted, greeted or now.ready
+                first = now.ready and not greeted
+                greeted = greeted or now.ready
                 writer.put(f"{_wrap(f'{now.text} {_connection_hint(node)}' if first else now.text)}\n".encode())
         await asyncio.sleep(POLL_S)
 

@@ -26,7 +26,8 @@ def taking_over(directory: str) -> Iterator[None]:
         with contextlib.suppress(OSError):  # Opening the store reports it.
             Path(directory).mkdir(parents=True, exist_ok=True)
             right.enter_context(starting(directory, WAIT_S))
-            holder, wish = holder_of(directory), Path(directory, WANTED)
+            holder = holder_of(directory)
+            wish = Path(directory, WANTED)
             if holder and "address" not in holder and in_use(Path(directory)):
                 _log.info("takes_over", folder=directory, host=holder.get("host"), process=holder.get("pid"))
                 wish.touch()

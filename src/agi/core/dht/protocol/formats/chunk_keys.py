@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 
-WORK_PREFIX, CHUNK_PREFIX = "large:work:", "large:piece:"
+WORK_PREFIX = "large:work:"
+CHUNK_PREFIX = "large:piece:"
 
 _NAME = rb"[0-9a-f]{32}:[0-9a-f]{16}~([^:]+)"
 _PART = re.compile(rb"%b%b:[0-9]{8,}|%b%b" % (CHUNK_PREFIX.encode(), _NAME, WORK_PREFIX.encode(), _NAME))

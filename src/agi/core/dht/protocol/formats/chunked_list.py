@@ -15,16 +15,19 @@ from collections.abc import Callable, Container, Iterable
 
 import msgspec
 
-MEMBERS, PIECE = 0, 1
+MEMBERS = 0
+PIECE = 1
 """Where a segment of a list stores its elements: inline in the list's head record (MEMBERS), or in a separate chunk
 record (PIECE). From level 2 up, the chunk is an index of segments one level lower."""
-INLINE_MEMBERS, INLINE_BYTES = 128, 16 * 1024
+INLINE_MEMBERS = 128
+INLINE_BYTES = 16 * 1024
 """Once a list's head record holds this many elements or bytes inline, they move to a separate chunk record."""
 FOLD = 32
 """How many adjacent segments move from a list's head record into one index chunk when the head has too many."""
 ENDS = 8
 """How many segments at each end of a list never move into an index chunk, because they will be needed soon."""
-_ARRAY_16, _ARRAY_32 = b"\xdc", b"\xdd"
+_ARRAY_16 = b"\xdc"
+_ARRAY_32 = b"\xdd"
 
 
 class Segment(msgspec.Struct, array_like=True):
@@ -119,10 +122,13 @@ def put_in_place(runs: list[Segment], old: list[Segment], new: Segment) -> bool:
         return False
     was = old[0]
     for place, run in enumerate(runs):
-        low, high = max(run.start, was.start), min(run.start + run.count, was.start + was.count)
+        low = max(run.start, was.start)
+        high = min(run.start + run.count, was.start + was.count)
         if run.level != MEMBERS or run.id != was.id or low >= high:
             continue
-        first, begin, count = low - run.start, low - was.start, high - low
+        first = low - run.start
+        begin = low - was.start
+        count = high - low
         before = Segment(first, MEMBERS, run.id, run.start, run.members[:first])
         after = Segment(run.count - first - count, MEMBERS, run.id, high, run.members[first + count :])
         parts = [before, Segment(count, PIECE, new.id, begin), after]

@@ -71,7 +71,8 @@ class Gaps:
     def reset(self, gaps: Iterable[Gap] = ()) -> None:
         """Replaces the cached ranges with `gaps`, which must be sorted. Scans that are already running will add nothing
         to the cache when they end, because their findings may be stale."""
-        self._gaps, self._walks = list(gaps), []
+        self._gaps = list(gaps)
+        self._walks = []
         self._lows = [gap.low for gap in self._gaps]
         self.awake = bool(self._gaps)
 
@@ -108,7 +109,8 @@ class Gaps:
         """Caches a range of dead keys, replacing any that it overlaps."""
         if gap.low >= gap.high:
             return
-        gaps, lows = self._gaps, self._lows
+        gaps = self._gaps
+        lows = self._lows
         # Overlapping ranges are dropped whole, because the counts and checksums of their remainders are unknown.
         first = bisect_right(lows, gap.low)
         last = bisect_left(lows, gap.high)
@@ -141,7 +143,8 @@ class Gaps:
         self._split(records)
 
     def _split(self, records: Mapping[bytes, bytes]) -> None:
-        lows, gaps = self._lows, self._gaps
+        lows = self._lows
+        gaps = self._gaps
         if not lows or not records or min(records) >= gaps[-1].high or max(records) < lows[0]:
             return  # The whole batch lies outside the cached ranges.
         for key, record in records.items():
@@ -167,7 +170,8 @@ def joined(left: Gap, right: Gap) -> list[Gap]:
     keys = left.keys + right.keys
     if left.high != right.low or keys > KEYS_MAX:
         return [left, right]
-    registers, expires_ms = left.registers + right.registers, max(left.expires_ms, right.expires_ms)
+    registers = left.registers + right.registers
+    expires_ms = max(left.expires_ms, right.expires_ms)
     return [
         Gap(left.low, right.high, keys, registers, expires_ms, max(left.registers_expire_ms, right.registers_expire_ms))
     ]

@@ -159,7 +159,8 @@ class Watermarks:
         # A watermark can only begin to fall where an old range starts, or where a new one starts or ends.
         tokens = [first for first, _, _ in (*old.spans, *self.spans)] + [last + 1 for _, last, _ in self.spans]
         for token in tokens:
-            before, after = old.at(token), self.at(token)
+            before = old.at(token)
+            after = self.at(token)
             if any(map(lt, after, before)):
                 violated("G1", f"the watermarks of token {token} must not fall below {before}; got {after}")
 

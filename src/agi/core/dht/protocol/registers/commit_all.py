@@ -63,7 +63,9 @@ def parse(op: Op) -> OneRoundTransaction:
             continue
         value, ttl_ms, expires_ms = new
         write = Op(op.name, key, COMMIT, IF_VERSION if version else IF_ABSENT, value or b"", version, ttl_ms=ttl_ms)
-        write.expires_ms, write.fence, write.since = expires_ms, op.fence, op.since
+        write.expires_ms = expires_ms
+        write.fence = op.fence
+        write.since = op.since
         write.tx = TransactionStep(op.name, since=op.tx.since, deletes=value is None)
         validate(write)
         transaction.writes[key] = write
@@ -91,7 +93,8 @@ def decide(
         return COMMITTED, {}
     written: dict[bytes, State] = {}
     for key, version in transaction.versions.items():
-        state, write = states[key], transaction.writes.get(key)
+        state = states[key]
+        write = transaction.writes.get(key)
         if write is None:
             if (objection := _check_read(version, state, now_ms)) is not None:
                 return objection, {}

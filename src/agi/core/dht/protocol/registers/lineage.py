@@ -60,7 +60,8 @@ class Lineage:
         known. Of the added entries, it has only the oldest and the operation's own. `floor` is as in `outcome`."""
         if len(state.done) < WINDOW:
             return state
-        oldest, own = abs(state.done[0].version), list[Done]()
+        oldest = abs(state.done[0].version)
+        own = list[Done]()
         while oldest > max(since, op.since) and not own and (origin := self._origins.get(ballot + op.key)):
             try:
                 earlier, displaced = _decode(origin)
@@ -69,7 +70,8 @@ class Lineage:
             if earlier >= ballot:
                 break
             own = [entry for entry in displaced if entry.name == op.name]
-            ballot, oldest = earlier, abs(displaced[0].version) if displaced else oldest
+            ballot = earlier
+            oldest = abs(displaced[0].version) if displaced else oldest
             if not earlier:
                 oldest = min(oldest, floor)
                 break

@@ -35,7 +35,9 @@ from agi.core.dht.protocol.registers.consensus import (
     Undo,
 )
 
-NO_TRACE, HAS_LINK, HAS_COMMIT_RECORD = 0, 1, 2
+NO_TRACE = 0
+HAS_LINK = 1
+HAS_COMMIT_RECORD = 2
 """The results of a PROBE."""
 KINDS_ALLOWED_IN_DOUBT = frozenset((PROBE, RESOLVE, FORGET))
 """The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""

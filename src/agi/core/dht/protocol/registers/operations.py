@@ -68,7 +68,8 @@ def apply(
     if op.tx is not None:
         return apply_step(op, op.tx, state, now_ms, tick, lives_from_ms, floor)
 
-    result_record, fence = None, state.fence
+    result_record = None
+    fence = state.fence
     try:
         if _is_past_deadline(op, now_ms):
             raise past_deadline_error()

@@ -53,7 +53,8 @@ def record_slot(table: bytes, slot: Slot, now_ms: int) -> bytes:
 def without_idle_slots(table: bytes, now_ms: int) -> bytes:
     """Returns the table without the slots unused for IDLE_S. A time far in the future counts as idle too, because it
     comes from a clock that was ahead."""
-    at, now_s = 0, now_ms // 1000 % _TIMESTAMP_MODULUS_S
+    at = 0
+    now_s = now_ms // 1000 % _TIMESTAMP_MODULUS_S
     while at + _ENTRY.size <= len(table) and abs(now_s - _ENTRY.unpack_from(table, at)[2]) > IDLE_S:
         at += _ENTRY.size
     return table[at:]

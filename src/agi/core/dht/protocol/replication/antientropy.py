@@ -264,7 +264,8 @@ class Exchange:
     def listed(self, entries: list[ListedRecord], up_to: int | None) -> Effect:
         """Takes the local records that the caller was asked to read (`List`), and returns the request that sends their
         digests to the peer. `up_to` is the last token read, or None if all requested token ranges were read."""
-        nodes, spans = self._listing, self._spans
+        nodes = self._listing
+        spans = self._spans
         if up_to is not None:
             at = _containing(spans, up_to)
             self._leaves.extendleft(reversed(nodes[at + 1 :]))
@@ -289,8 +290,11 @@ class Exchange:
     # --- from the root down
 
     def _on_root(self, reply: TreeRootReply) -> Effect:
-        trees, positions, report = self._trees.trees, self._positions, self.report
-        ours, theirs = _bits(self._unknown, len(positions)), _bits(reply.unknown, len(positions))
+        trees = self._trees.trees
+        positions = self._positions
+        report = self.report
+        ours = _bits(self._unknown, len(positions))
+        theirs = _bits(reply.unknown, len(positions))
         both = [i for i in range(len(positions)) if not ours[i] and not theirs[i]]
         report.ranges, report.unknown = len(both), len(positions) - len(both)
         differing: list[int] = []
@@ -329,7 +333,9 @@ class Exchange:
         )  # fmt: skip
 
     def _on_nodes(self, reply: TreeNodesReply) -> Effect:
-        asked, self._asked, salt = self._asked, [], self._salt
+        asked = self._asked
+        self._asked = []
+        salt = self._salt
         sums = memoryview(reply.sums)
         at = 0
         for (node, below), used in zip(asked, reply.shifts, strict=True):
@@ -390,7 +396,10 @@ class Exchange:
         return self._trees.trees[self._positions[i]].span(shift, index)
 
     def _on_records(self, reply: TreeRecordsReply) -> Effect:
-        nodes, spans, young, report = self._listing, self._spans, self._young, self.report
+        nodes = self._listing
+        spans = self._spans
+        young = self._young
+        report = self.report
         if not 1 <= reply.nodes <= len(nodes):
             raise ValueError(f"the peer must compare 1 to {len(nodes)} Merkle tree nodes; it reports {reply.nodes}")
         last = nodes[reply.nodes - 1]
@@ -412,7 +421,8 @@ class Exchange:
             if entry.token > up_to:
                 continue  # It will be listed again.
             self._saw(entry.token)
-            ours, theirs = hlc_of(entry.header), extra.pop(entry.token, 0)
+            ours = hlc_of(entry.header)
+            theirs = extra.pop(entry.token, 0)
             if young(max(ours, theirs)):
                 report.young += 1
                 continue

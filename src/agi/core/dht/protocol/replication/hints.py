@@ -181,7 +181,10 @@ class Hints:
     ) -> None:
         """Adds hints for records that a node missed."""
         queue = self._queue_of(node, disk)
-        held, unsaved, tag, number = queue.hints, self._unsaved, queue.tag, self._number
+        held = queue.hints
+        unsaved = self._unsaved
+        tag = queue.tag
+        number = self._number
         for key, record in zip(keys, records, strict=True):
             before = held.get(key)
             if before is not None:

@@ -244,7 +244,8 @@ class MerkleTrees:
         spans = list(ranges)
         shift = max(0, sum(last - first + 1 for first, last in spans).bit_length() - LEAVES.bit_length())
         self.trees = [before.get(bounds) or Tree(*bounds, shift) for bounds in spans]
-        self._met_all, self._mark = False, _ABOVE_ALL
+        self._met_all = False
+        self._mark = _ABOVE_ALL
         self._lasts = [tree.last for tree in self.trees]
         self.abort(range(len(self.trees)))
 
@@ -311,8 +312,11 @@ class MerkleTrees:
     def fold(self, keys: Sequence[bytes], headers: Sequence[bytes | None], unsettled: Collection[bytes]) -> None:
         """Updates the trees' hashes for keys that have changed. `headers` are the keys' current records in the store.
         `unsettled` keys have writes in flight, so they are left for a later call."""
-        pending, trees, lasts = self.pending, self.trees, self._lasts
-        first, last = 0, -1
+        pending = self.pending
+        trees = self.trees
+        lasts = self._lasts
+        first = 0
+        last = -1
         self._meet(max(filter(None, headers), default=b""))
         for key, header, token in zip(keys, headers, self._tokens(keys), strict=True):
             old = pending.get(key)
@@ -324,7 +328,8 @@ class MerkleTrees:
                     del pending[key]
                     continue
                 tree = trees[at]
-                first, last = tree.first, tree.last
+                first = tree.first
+                last = tree.last
             if not tree.known and tree.building is None:
                 if key not in unsettled:
                     del pending[key]
@@ -336,7 +341,8 @@ class MerkleTrees:
                     new = contribution(key, header) if flags & EXPIRES else new
                     self.cleanup.note(token, header)
             if tree.building is not None:  # The key stays pending for the new tree.
-                old, tree.building.in_old[key] = tree.building.in_old.get(key, 0), new
+                old = tree.building.in_old.get(key, 0)
+                tree.building.in_old[key] = new
             elif key in unsettled:
                 pending[key] = new  # The tree counts the stored record, which will change.
             else:
@@ -358,10 +364,12 @@ class MerkleTrees:
     def lose(self) -> None:
         """Discards all trees."""
         self.lost += 1
-        self._met_all, self._mark = False, _ABOVE_ALL
+        self._met_all = False
+        self._mark = _ABOVE_ALL
         self.pending.clear()
         for tree in self.trees:
-            tree.known, tree.building = False, None
+            tree.known = False
+            tree.building = None
 
     # --- building
 
@@ -382,7 +390,8 @@ class MerkleTrees:
         """Starts building the Merkle trees at these positions, sized for the expected key density. `unsettled` lists
         all keys in the store with writes in flight, because the scan may miss their next records. Takes time linear in
         the number of pending keys."""
-        pending, chosen = self.pending, set(positions)
+        pending = self.pending
+        chosen = set(positions)
         for key in unsettled:
             pending.setdefault(key, 0)
         for position in chosen:
@@ -392,19 +401,24 @@ class MerkleTrees:
         # The new tree counts a key only as the scan sees it, and the scan may not see a pending key at all.
         for key, token in zip(list(pending), self._tokens(pending), strict=True):
             if (at := self.at(token)) in chosen and (sums := self.trees[at].building):
-                sums.in_old[key], pending[key] = pending[key], 0
+                sums.in_old[key] = pending[key]
+                pending[key] = 0
         self._building = True
 
     def page(self, items: Collection[tuple[bytes, bytes]]) -> None:
         """Adds a page of scanned records, or their headers, to the trees being built."""
-        pending, trees = self.pending, self.trees
-        first, last = 0, -1
+        pending = self.pending
+        trees = self.trees
+        first = 0
+        last = -1
         sums: _Sums | None = None
         for (key, header), token in zip(items, self._tokens(map(itemgetter(0), items)), strict=True):
             if not first <= token <= last:
                 if (at := self.at(token)) < 0:
                     continue
-                first, last, sums = trees[at].first, trees[at].last, trees[at].building
+                first = trees[at].first
+                last = trees[at].last
+                sums = trees[at].building
             if sums is None:
                 continue
             flags, counts = _FLAGS_AND_CHECKSUM(header)
@@ -433,7 +447,10 @@ class MerkleTrees:
         for position in positions:
             tree = self.trees[position]
             if tree.building is not None:
-                tree.sums, tree.building, tree.known, tree.strikes = tree.building, None, True, 0
+                tree.sums = tree.building
+                tree.building = None
+                tree.known = True
+                tree.strikes = 0
                 keys += tree.sums.in_old
                 tree.sums.in_old.clear()
         self._building = any(tree.building for tree in self.trees)
@@ -442,7 +459,8 @@ class MerkleTrees:
 
     def _check_mark(self) -> None:
         if not self._met_all and not self.unknown:
-            self._met_all, self._mark = True, self._newest
+            self._met_all = True
+            self._mark = self._newest
 
     def abort(self, positions: Iterable[int]) -> None:
         """Discards the partly built Merkle trees at these indexes, after a scan of the store failed. Their previous
@@ -450,7 +468,8 @@ class MerkleTrees:
         for position in positions:
             tree = self.trees[position]
             if tree.building is not None:
-                tree.building, tree.known = None, False
+                tree.building = None
+                tree.known = False
         self._building = any(tree.building for tree in self.trees)
 
     def forget(self, position: int) -> None:
@@ -480,7 +499,8 @@ class MerkleTrees:
         if any(sum(sums.leaves) & MASK != sums.total for sums in restored):
             return False  # The directory has moved to a machine with another byte order.
         for tree, sums in zip(trees, restored, strict=True):
-            tree.sums, tree.known = sums, True
+            tree.sums = sums
+            tree.known = True
         self._newest, self.cleanup = state.newest, CleanupIndex(state.cells)
         self._check_mark()
         return True

@@ -244,7 +244,8 @@ class JointWriteQuorum(WriteQuorum):
         for _, half in self._halves:
             answered = half.acks if reached else half.replicas - half.failures
             if answered < half.needed:
-                error.needed, error.answered = half.needed, answered
+                error.needed = half.needed
+                error.answered = answered
                 break
         return error
 
@@ -437,7 +438,8 @@ class JointReadQuorum(ReadQuorum):
         for half in self._halves:
             answered = half.among(reached)
             if answered < half.needed:
-                error.needed, error.answered = half.needed, answered
+                error.needed = half.needed
+                error.answered = answered
                 break
         return error
 

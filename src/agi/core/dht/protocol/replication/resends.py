@@ -50,11 +50,14 @@ class RecentWrites:
     ) -> list[tuple[int, int]]:
         """Returns those of a batch's unstored records that need a higher version, each with the version to exceed.
         A rewrite is above all writes that ended before its call began, so it may lose to any other (V2)."""
-        last_of_key, left = dict(zip(keys, records, strict=True)), []
+        last_of_key = dict(zip(keys, records, strict=True))
+        left = []
         for index, newer in superseded:
-            key, header = keys[index], headers[index]
+            key = keys[index]
+            header = headers[index]
             if header is not None:
-                write, newer = last_of_key[key][:_ID_BYTES], max(newer, hlc_of(header))
+                write = last_of_key[key][:_ID_BYTES]
+                newer = max(newer, hlc_of(header))
                 was_stored = header.startswith(write) or self._replaced.get(hash(key + write))
                 if was_stored or (is_rewrite and newer < REGISTERED and hlc_of(header) > hlc_of(records[index])):
                     continue
@@ -71,7 +74,8 @@ class RecentWrites:
     ) -> list[int]:
         """Returns the indexes of the keys that had a value when a delete first arrived. `live` have one now. A key's
         only replica also notes the result in the tombstones `to_store`. Others cannot, as theirs must be identical."""
-        has_value, found = set(live), []
+        has_value = set(live)
+        found = []
         for index, (key, tombstone, header) in enumerate(zip(keys, tombstones, headers, strict=True)):
             write = tombstone[:_ID_BYTES]
             if (existed := self._deleted.get(name := hash(key + write))) is None:

@@ -77,7 +77,9 @@ class BroadcastQueue:
             else:
                 continue
             break
-        tiers, tier_of, limit = self._tiers, self._tier_of, self.limit(members)
+        tiers = self._tiers
+        tier_of = self._tier_of
+        limit = self.limit(members)
         if len(tiers) < limit:
             tiers.extend({} for _ in range(limit - len(tiers)))
         for claim in reversed(taken):  # Reversed, to preserve the claims' order by age.

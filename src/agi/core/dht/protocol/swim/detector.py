@@ -246,7 +246,8 @@ class Membership(Dissemination):
         self._seq = seq = self._seq + 1
         self._rounds[seq] = _Round(target, target in self.gone)
         self._probing[target] = seq
-        scale, pace = self.awareness.scale, self._pace
+        scale = self.awareness.scale
+        pace = self._pace
         self._agenda.after(scale(pace.heartbeat_s), self._round_over, seq)
         if target in self.unlinked:
             self._ask_helpers(seq)

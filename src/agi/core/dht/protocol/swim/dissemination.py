@@ -231,7 +231,8 @@ class Dissemination(abc.ABC):
         return True
 
     def _adopt(self, claim: Claim) -> None:
-        node, status = claim.node, claim.status
+        node = claim.node
+        status = claim.status
         boot = self.view.get(node).boot
         was = self.view.put(claim)
         self._pass_on(claim)
@@ -250,7 +251,8 @@ class Dissemination(abc.ABC):
     # --- suspicions
 
     def _suspect(self, claim: Claim) -> None:
-        pace, members = self._pace, len(self.view.roster)
+        pace = self._pace
+        members = len(self.view.roster)
         least_s, longest_s = (
             (pace.suspicion_s,) * 2
             if pace.suspicion_s

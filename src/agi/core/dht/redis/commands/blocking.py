@@ -24,7 +24,9 @@ from agi.core.dht.redis.model.values import Stream, kind_stored
 from agi.core.dht.redis.resp.replies import NO_LIST, WRONG_TYPE, RedisError, Replies, error_of
 from agi.core.dht.runtime.backoff import Backoff
 
-FIRST_POLL_S, POLL_S, WATCHED_POLL_S = 0.005, 0.25, 60.0
+FIRST_POLL_S = 0.005
+POLL_S = 0.25
+WATCHED_POLL_S = 60.0
 Take: TypeAlias = Callable[[list[bytes]], Awaitable[Any]]
 """A function that tries once to pop or read from the given keys without blocking. It returns the reply, or NO_LIST (a
 null array) if all are empty."""
@@ -47,9 +49,12 @@ def _ignoring_other_types(waiter: Waiter | None) -> Iterator[None]:
 async def _try_pop(waiters: Waiters, waiter: Waiter, take: Take, keys: list[bytes]) -> Any:
     """Tries to pop with `take`. If a key was pushed to while this client was busy (`Waiter.late`), also wakes the
     clients that are queued behind it on that key."""
-    late, waiter.late = waiter.late, set()
+    late = waiter.late
+    waiter.late = set()
     waiters.wake_waiters_behind(waiter, late - waiter.slow)
-    taken, waiter.checking, waiter.found_nothing = None, True, True
+    taken = None
+    waiter.checking = True
+    waiter.found_nothing = True
     try:
         with _ignoring_other_types(waiter):
             taken = await take(keys)
@@ -78,7 +83,8 @@ async def _wait(session: Session, keys: tuple[bytes, ...], wait: bytes, take: Ta
     until = time.monotonic() + seconds if seconds else float("inf")
     backoff = Backoff(FIRST_POLL_S, POLL_S, factor=1.5)
     pause_s = backoff.next_s()
-    waiters, session.unblocked = session.port.waiters, b""
+    waiters = session.port.waiters
+    session.unblocked = b""
     try:
         with waiters.enqueue(names, () if shared else set(names) - {names[0]}) as session.waits:
             waiter = session.waits

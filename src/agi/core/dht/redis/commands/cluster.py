@@ -36,7 +36,8 @@ async def cluster(session: Session, what: bytes, *words: bytes) -> Any:
         case b"NODES":
             lines = []
             for at, place in enumerate(places):
-                where, flags = f"{place.host}:{place.port}@{place.port}", "myself,master" if place == own else "master"
+                where = f"{place.host}:{place.port}@{place.port}"
+                flags = "myself,master" if place == own else "master"
                 share = f"{bounds[at]}-{bounds[at + 1] - 1}"
                 lines.append(f"{_id_of(place).decode()} {where} {flags} - 0 0 {at + 1} connected {share}\n")
             return Verbatim("".join(lines).encode())
@@ -57,7 +58,8 @@ async def readonly(session: Session) -> Any:
 async def sentinel(session: Session, what: bytes, *words: bytes) -> Any:
     """Handles SENTINEL. Each node's Redis port reports itself as the master. A port that cannot reach the cluster
     reports the master as down, so that the client asks the next sentinel."""
-    own, is_down = session.port.places.own, session.port.places.is_down
+    own = session.port.places.own
+    is_down = session.port.places.is_down
 
     def master(name: bytes) -> dict[bytes, bytes]:
         return {

@@ -34,13 +34,15 @@ async def _get(keys: Executor, name: str, words: list[bytes]) -> Any:
 
 
 async def _set(keys: Executor, name: str, words: list[bytes]) -> Any:
-    value, more = words[0], [word.upper() for word in words[1:]]
+    value = words[0]
+    more = [word.upper() for word in words[1:]]
     if value.startswith((MARK, LARGE)):
         return NONE
     ttl: float | None = None
     for unit, unit_ms in ((b"EX", 1000), (b"PX", 1)):
         if unit in more[:-1] and (seconds := _ttl_seconds(keys, more[more.index(unit) + 1], unit_ms)):
-            at, ttl = more.index(unit), seconds
+            at = more.index(unit)
+            ttl = seconds
             del more[at : at + 2]
             break
     if more not in ([], [b"NX"]) and not (more == [b"KEEPTTL"] and ttl is None):

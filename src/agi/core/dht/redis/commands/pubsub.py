@@ -119,7 +119,8 @@ def adopt_roles(port: Port, table: Table) -> None:
 
 def disconnect_unauthorized_subscriber(session: Session) -> None:
     """Disconnects a subscriber whose user has been revoked, or lacks permission for a subscription."""
-    who, table = session.who, session.port.roles
+    who = session.who
+    table = session.port.roles
     if who is None or who.kind != USER or not any(session.subscribed.values()):
         return
     permissions = permissions_of(who, table)

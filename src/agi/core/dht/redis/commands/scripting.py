@@ -22,7 +22,8 @@ from agi.core.dht.redis.model.values import key_of
 from agi.core.dht.redis.resp.replies import OK, EncodedReply, RedisError, error_of, format_argument, unknown_subcommand
 from agi.core.dht.transactions.attempt import KEYS_MAX
 
-FEW_KEYS, KEY_WAITS = 16, 256
+FEW_KEYS = 16
+KEY_WAITS = 256
 """A trial run finds only one key if the script fails on an absent key, or follows a chain. After one that has found
 FEW_KEYS or fewer, the next run may wait for keys KEY_WAITS times. Other scripts cannot run meanwhile."""
 _NO_SCRIPT = error_of("NOSCRIPT No matching script. Please use EVAL.")
@@ -75,7 +76,8 @@ def script_of(session: Session, title: str, request: list[bytes]) -> Run:
     text = known.get(request[1] if "SHA" in title else known.add(request[1]))
     if text is None:
         raise _NO_SCRIPT
-    number, words = integer(request[2]), request[3:]
+    number = integer(request[2])
+    words = request[3:]
     if number < 0:
         raise RedisError("ERR Number of keys can't be negative")
     if number > len(words):
@@ -88,16 +90,22 @@ class _ScriptCall:
     """One call of a script, which its transaction may run several times."""
 
     def __init__(self, session: Session, request: list[bytes], body: bytes, key_count: int, only_reads: bool) -> None:
-        self._session, self._request, self._body, self._only_reads = session, request, body, only_reads
-        self._keys, self._arguments = request[3 : 3 + key_count], request[3 + key_count :]
+        self._session = session
+        self._request = request
+        self._body = body
+        self._only_reads = only_reads
+        self._keys = request[3 : 3 + key_count]
+        self._arguments = request[3 + key_count :]
         self._discovered: set[str] = set()  # After a conflict, the script probably needs the same keys again.
         self._seed = secrets.randbits(64)
 
     async def run(self, loaded: LoadedKeys) -> EncodedReply:
         """Loads the keys that the script will probably use, runs it, and applies its writes to `loaded`."""
-        session, usual_keys = self._session, self._session.port.scripts.usual_keys
+        session = self._session
+        usual_keys = self._session.port.scripts.usual_keys
         loaded.has_script = True
-        declared, caller = set(session.names_of(self._keys)), _caller(session, self._request)
+        declared = set(session.names_of(self._keys))
+        caller = _caller(session, self._request)
         names = {*declared, *usual_keys.predict(caller), *self._discovered}
         await loaded.need(declared, names - declared)
         result = await self._run_until_complete(loaded, names)
@@ -159,7 +167,8 @@ class _ScriptCall:
 def _register_eval(title: str) -> None:
     async def run(session: Session, *words: bytes) -> Any:
         request = [title.encode(), *words]
-        script, usual = script_of(session, title, request), session.port.scripts.usual_keys
+        script = script_of(session, title, request)
+        usual = session.port.scripts.usual_keys
         guessed = usual.predict(_caller(session, request))
         return await run_atomically(session, names_in(session, title, request), script, guessed=guessed)
 

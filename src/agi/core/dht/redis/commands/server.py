@@ -98,7 +98,9 @@ async def auth(session: Session, *words: bytes) -> Any:
 
 @call(-1)
 async def hello(session: Session, *words: bytes) -> Any:
-    rest, version, name = list(words), session.version, session.name
+    rest = list(words)
+    version = session.version
+    name = session.name
     if rest:
         version = integer(rest.pop(0), RedisError("ERR Protocol version is not an integer or out of range"))
         if version not in (2, 3):
@@ -117,7 +119,8 @@ async def hello(session: Session, *words: bytes) -> Any:
             "<user> <pass> option can be used to authenticate the client and select the RESP protocol version at the "
             "same time"
         )
-    session.version, session.name = version, name
+    session.version = version
+    session.name = name
     return {
         b"server": b"redis",
         b"version": VERSION.encode(),
@@ -174,7 +177,8 @@ async def client(session: Session, what: bytes, *words: bytes) -> Any:
         case b"KILL" if words:
             return _kill(session, words)
         case b"UNBLOCK" if words:
-            number, how = integer(words[0]), words[1].upper() if len(words) > 1 else b"TIMEOUT"
+            number = integer(words[0])
+            how = words[1].upper() if len(words) > 1 else b"TIMEOUT"
             if len(words) > 2 or how not in (b"TIMEOUT", b"ERROR"):
                 raise RedisError("ERR CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
             return int(any(each.unblock(how) for each in _same_user(session) if each.id == number))

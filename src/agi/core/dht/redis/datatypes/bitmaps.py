@@ -33,7 +33,8 @@ def _bits(value: bytes | bytearray, place: int, count: int) -> int:
 
 def _set_bits(value: bytearray, place: int, count: int, number: int) -> None:
     """Sets the `count` bits at offset `place` to `number`."""
-    begin, end = place // 8, (place + count + 7) // 8
+    begin = place // 8
+    end = (place + count + 7) // 8
     shift = 8 * end - place - count
     whole = int.from_bytes(value[begin:end]) & ~((1 << count) - 1 << shift) | number << shift
     value[begin:end] = whole.to_bytes(end - begin)
@@ -71,7 +72,8 @@ def _range(value: bytes | bytearray, words: tuple[bytes, ...], *, searches: bool
     if unit.upper() not in (b"BIT", b"BYTE"):
         raise SYNTAX
     size = 1 if unit.upper() == b"BIT" else 8
-    length, begin = 8 * len(value) // size, integer(first)
+    length = 8 * len(value) // size
+    begin = integer(first)
     if searches and begin < 0:  # Unlike BITCOUNT, BITPOS clamps negative offsets before it compares them.
         begin = max(0, begin + length)
     part = part_of(length, begin, integer(last))
@@ -110,7 +112,8 @@ class _Field(NamedTuple):
 
 def _fields(words: tuple[bytes, ...]) -> list[_Field]:
     fields: list[_Field] = []
-    overflow, rest = b"WRAP", deque(words)
+    overflow = b"WRAP"
+    rest = deque(words)
     while rest:
         title = rest.popleft().upper()
         if title == b"OVERFLOW" and rest:

@@ -13,7 +13,8 @@ INITIAL_SEARCH_MEMBERS = 64
 
 
 def _register_push(name: str) -> None:
-    left, only_if_there = name[0] == "L", name[-1] == "X"
+    left = name[0] == "L"
+    only_if_there = name[-1] == "X"
 
     def run(item: Item, now: int, *words: bytes) -> Any:
         value = item.get(list)
@@ -63,7 +64,8 @@ register_query("LLEN", 2, list, len)
 
 @command(4)
 def lrange(item: Item, now: int, first: bytes, last: bytes) -> Any:
-    begin, end = integer(first), integer(last)
+    begin = integer(first)
+    end = integer(last)
     value = item.get(list)
     return value[part(len(value), begin, end)]
 
@@ -134,7 +136,8 @@ def lrem(item: Item, now: int, count: bytes, value: bytes) -> Any:
 
 @command(4, writes=True)
 def ltrim(item: Item, now: int, first: bytes, last: bytes) -> Any:
-    begin, end = integer(first), integer(last)
+    begin = integer(first)
+    end = integer(last)
     value = item.get(list)
     left = part(len(value), begin, end)
     if left.stop - left.start < len(value):

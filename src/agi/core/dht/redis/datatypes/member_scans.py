@@ -24,7 +24,8 @@ def checked_cursor(cursor: bytes) -> int:
 
 def _register_scan(name: str, kind: type) -> None:
     def run(item: Item, now: int, cursor: bytes, *words: bytes) -> Any:
-        begin, following = checked_cursor(cursor), 0
+        begin = checked_cursor(cursor)
+        following = 0
         found = options(words, "NOVALUES" if kind is dict else "", "MATCH COUNT")
         if (count := integer(found.get("COUNT", b"10"))) < 1:
             raise SYNTAX

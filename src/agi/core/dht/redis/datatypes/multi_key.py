@@ -262,7 +262,8 @@ def _operands(loaded: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: t
 def _small_forms(values: list[Any], members: Collection[bytes] | None = None) -> list[Any]:
     """Converts several collections with `small_form`. Requests all their missing tree nodes together, because each
     request re-runs the command."""
-    found, missing = [], []
+    found = []
+    missing = []
     for value in values:
         try:
             found.append(small_form(value, members))
@@ -308,7 +309,9 @@ def _count_common(values: list[Any], most: int) -> int:
     """Returns the size of an intersection, up to `most`. It reads growing pages of a large collection, so that it can
     stop early."""
     leader = min(values, key=len)
-    count, cursor, size = 0, 0, most
+    count = 0
+    cursor = 0
+    size = most
     while True:
         cursor, members = leader.page(cursor, size) if isinstance(leader, LargeCollection) else (0, leader)
         count += len(set(members).intersection(*_small_forms([each for each in values if each is not leader], members)))
@@ -355,7 +358,8 @@ def _combine(loaded: LoadedKeys, title: str, count: bytes, words: tuple[bytes, .
     weights = [1.0] * number
     places = [place for place, word in enumerate(rest) if word.upper() == b"WEIGHTS"]
     if places and "DIFF" not in title:
-        first, end = places[0] + 1, places[0] + 1 + number
+        first = places[0] + 1
+        end = places[0] + 1 + number
         if len(rest) < end:
             raise SYNTAX
         error = RedisError("ERR weight value is not a float")

@@ -54,7 +54,8 @@ def _order(item: Item) -> Order:
 
 def _keeping_order(item: Item, members: Collection[bytes], write: Callable[[], Any]) -> Any:
     """Runs a write that changes only these members, and updates the cached order instead of sorting again."""
-    order, item.ranked = item.ranked, None
+    order = item.ranked
+    item.ranked = None
     if order is None or len(members) > RERANKED_MAX or type(value := item.value) is not Scores:
         return write()
     for member in value.keys() & members:
@@ -79,7 +80,8 @@ def entries_reply(found: list[Entry], scores: bool) -> Any:
 
 @command(-4, writes=True)
 def zadd(item: Item, now: int, *words: bytes) -> Any:
-    at, found = 0, set()
+    at = 0
+    found = set()
     while at < len(words) and words[at].upper() in (b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"):
         found.add(words[at].upper())
         at += 1
@@ -98,7 +100,9 @@ def zadd(item: Item, now: int, *words: bytes) -> Any:
 
 def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
     value: Scores = preload(item.get(Scores), (member for _, member in given))
-    added, changed, result = 0, 0, None
+    added = 0
+    changed = 0
+    result = None
     for score, member in given:
         old = value.get(member)
         if b"XX" in found if old is None else b"NX" in found:
@@ -108,7 +112,9 @@ def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
             raise RedisError("ERR resulting score is not a number (NaN)")
         if old is not None and ((b"GT" in found and new <= old) or (b"LT" in found and new >= old)):
             continue
-        added, changed, result = added + (old is None), changed + (old is not None and old != new), new
+        added = added + (old is None)
+        changed = changed + (old is not None and old != new)
+        result = new
         value[member] = new
     if added or changed:
         item.put(value, members=(member for _, member in given))
@@ -148,7 +154,8 @@ _register_rank("ZREVRANK", True)
 def _by_score(item: Item, low: bytes, high: bytes) -> tuple[Order, range]:
     """Finds the ranks in a score range. A leading `(` makes a bound exclusive."""
     error = RedisError("ERR min or max is not a float")
-    least, most = floating(low.removeprefix(b"("), error), floating(high.removeprefix(b"("), error)
+    least = floating(low.removeprefix(b"("), error)
+    most = floating(high.removeprefix(b"("), error)
     order = _order(item)
     begin = order.rank(least, None if low[:1] == b"(" else b"")
     return order, range(begin, order.rank(most, b"" if high[:1] == b"(" else None))
@@ -199,7 +206,9 @@ def select_range(item: Item, first: bytes, last: bytes, words: tuple[bytes, ...]
     """Returns the entries selected by ZRANGE-style arguments, and whether WITHSCORES was given."""
     words, limit = _limit(words)
     found = options(words, "BYSCORE BYLEX REV WITHSCORES")
-    by_score, by_name, backwards = "BYSCORE" in found, "BYLEX" in found, "REV" in found
+    by_score = "BYSCORE" in found
+    by_name = "BYLEX" in found
+    backwards = "REV" in found
     if by_score and by_name:
         raise SYNTAX
     if limit and not (by_score or by_name):
@@ -212,7 +221,8 @@ def select_range(item: Item, first: bytes, last: bytes, words: tuple[bytes, ...]
     if by_score or by_name:
         order, ranks = (_by_score if by_score else _by_name)(item, low, high)
     else:
-        begin, end = integer(first), integer(last)
+        begin = integer(first)
+        end = integer(last)
         order = _order(item)
         ranks = range(len(order))
     if backwards:

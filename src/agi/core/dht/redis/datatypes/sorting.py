@@ -35,7 +35,8 @@ class _Options:
 
 
 def _parse(words: tuple[bytes, ...], *, may_store: bool) -> _Options:
-    found, left = _Options(), list(reversed(words))
+    found = _Options()
+    left = list(reversed(words))
     while left:
         match left.pop().upper():
             case b"ASC" | b"DESC" as order:
@@ -69,7 +70,8 @@ def _look_up(loaded: LoadedKeys, pattern: bytes, members: list[bytes]) -> list[b
         with contextlib.suppress(RedisError):  # A key that is too long cannot exist.
             name_of(key := before + member + (after if hash_field else rest), loaded.prefix)
             keys[member] = key
-    found, missing = {}, []
+    found = {}
+    missing = []
     for member, item in zip(keys, loaded.of(*keys.values()), strict=True):
         try:
             if kind_of(item.value) == ("hash" if hash_field else "string"):
@@ -106,7 +108,8 @@ def _range(source: Item, now: int, begin: int, end: int, *, is_descending: bool 
 
 def _ordered_members(loaded: LoadedKeys, source: Item, wanted: _Options) -> list[bytes]:
     """Returns the members within LIMIT, in order."""
-    begin, end = wanted.offset, sys.maxsize if wanted.count < 0 else wanted.offset + wanted.count
+    begin = wanted.offset
+    end = sys.maxsize if wanted.count < 0 else wanted.offset + wanted.count
     is_set = kind_of(source.value) == "set"
     if not wanted.should_sort and not is_set:
         return _range(source, loaded.now, begin, end, is_descending=wanted.is_descending)

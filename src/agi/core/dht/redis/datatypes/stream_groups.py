@@ -60,7 +60,8 @@ def xreadgroup(loaded: LoadedKeys, *words: bytes) -> Any:
         found = [_deliver(item, loaded.now, reading, word) for item, word in zip(items, reading.ids, strict=True)]
     except ChunksMissing:  # The command will be re-run, so roll back its changes to all streams.
         for item, group, changed in before:
-            held_stream(item).groups[reading.group], item.changed = group, changed
+            held_stream(item).groups[reading.group] = group
+            item.changed = changed
         raise
     return answered(reading, found)
 
@@ -95,7 +96,8 @@ def _deliver(item: Item, now: int, reading: StreamReadArgs, word: bytes) -> Any:
     _seen(item, stream, group, reading.consumer, now)
     if not reading.forgets:
         give(group, [PendingEntry(entry[:ID_BYTES], reading.consumer, now, 1) for entry in entries])
-    group.last, group.read = entries[-1][:ID_BYTES], read
+    group.last = entries[-1][:ID_BYTES]
+    group.read = read
     item.put(stream)
     return listed(entries)
 
@@ -216,7 +218,8 @@ def xgroup(loaded: LoadedKeys, *words: bytes) -> Any:
         return int(there)
     group = _named_group(stream, name, key)
     if what == b"SETID":
-        group.last, group.read = _since(stream, rest[0]), read
+        group.last = _since(stream, rest[0])
+        group.read = read
         item.put(stream)
         return OK
     consumer = rest[0]
@@ -258,7 +261,9 @@ def xpending(loaded: LoadedKeys, key: bytes, name: bytes, *words: bytes) -> Any:
     if rest and len(rest) not in (3, 4):
         raise SYNTAX
     begin, end, count = rest[:3] or (b"-", b"+", b"0")
-    first, last, most = bound_of(begin, ends=False), bound_of(end, ends=True), count_of(count)
+    first = bound_of(begin, ends=False)
+    last = bound_of(end, ends=True)
+    most = count_of(count)
     (item,) = loaded.of(key)
     group = _group(held_stream(item), name, key, "")
     if not rest:
@@ -282,9 +287,15 @@ class _Claim:
     delivered at least `idle` milliseconds ago."""
 
     def __init__(self, item: Item, now: int, group: StreamGroup, consumer: bytes, idle: int) -> None:
-        self.stream, self.group, self._item, self._now = held_stream(item), group, item, now
-        self._consumer, self._idle = consumer, idle
-        self.since, self.count, self.only_ids = now, -1, False
+        self.stream = held_stream(item)
+        self.group = group
+        self._item = item
+        self._now = now
+        self._consumer = consumer
+        self._idle = idle
+        self.since = now
+        self.count = -1
+        self.only_ids = False
         self.deleted: list[bytes] = []
 
     def take(self, wanted: list[PendingEntry]) -> list[Any]:
@@ -359,7 +370,8 @@ def xautoclaim(
     group = _group(held_stream(item), name, key, "")
     claim = _Claim(item, loaded.now, group, consumer, idle)
     claim.only_ids = "JUSTID" in found
-    pending, left = listed_from(group, begin), 10 * most
+    pending = listed_from(group, begin)
+    left = 10 * most
     ready: list[PendingEntry] = []
     while some := list(islice(pending, min(left, most - len(ready)))):
         left -= len(some)
@@ -386,7 +398,8 @@ def xinfo(loaded: LoadedKeys, *words: bytes) -> Any:
             for who, one in sorted(group.consumers.items())
         ]
     entries = stream.entries
-    first, last = listed(entries[:1]), listed(entries[-1:])
+    first = listed(entries[:1])
+    last = listed(entries[-1:])
     nodes = -(-len(entries) // ROUGHLY)  # Matches Redis as long as no entry was removed.
     about = {
         b"length": len(entries), b"radix-tree-keys": nodes, b"radix-tree-nodes": nodes + 1,

@@ -120,7 +120,8 @@ def give(group: StreamGroup, given: list[PendingEntry]) -> None:
         return
     owner = given[0].consumer
     before = _by_consumer(find(group, [each.name for each in given]).values())
-    runs, members = group.consumers[owner].runs, [each.name + _encode((each.since, each.times)) for each in given]
+    runs = group.consumers[owner].runs
+    members = [each.name + _encode((each.since, each.times)) for each in given]
     if runs and not before and newest_of(runs[-1]) < members[0]:
         kept = len(runs) - (runs[-1].level == MEMBERS and runs[-1].count < LAST_SEGMENT_ENTRIES_MAX)
         _insert(tail := Sequence(_copied(runs[kept:])), members)

@@ -17,7 +17,8 @@ from agi.core.dht.redis.model.values import Stream
 from agi.core.dht.redis.resp.replies import NO_LIST, OK, SYNTAX, WRONG_TYPE, RedisError, Streams, error_of, wrong_arity
 
 ID_BYTES = 16
-FIRST, LAST = bytes(ID_BYTES), b"\xff" * ID_BYTES
+FIRST = bytes(ID_BYTES)
+LAST = b"\xff" * ID_BYTES
 _BAD_ID = error_of("ERR Invalid stream ID specified as stream command argument")
 _NOT_ABOVE = error_of("ERR The ID specified in XADD is equal or smaller than the target stream top item")
 packed_fields = msgspec.msgpack.Encoder().encode
@@ -99,7 +100,8 @@ def found_in(entries: Sequence, names: Iterable[bytes]) -> dict[bytes, tuple[int
             break
         if newest_of(run) >= wanted[at]:
             ((members, first),) = CHUNK_CACHE.of([run])
-            begin, end = first, first + run.count
+            begin = first
+            end = first + run.count
             while at < len(wanted) and wanted[at] <= members[end - 1][:ID_BYTES]:
                 begin = bisect.bisect_left(members, wanted[at], begin, end)
                 if members[begin].startswith(wanted[at]):
@@ -159,7 +161,9 @@ class _Trim:
     def __init__(self, words: list[bytes]) -> None:
         """Parses the trimming options at the start of the argument list `words`, and removes them from it. Raises
         RedisError."""
-        self.kind, self.most, self.limit = words.pop(0).upper(), 0, 100 * ROUGHLY
+        self.kind = words.pop(0).upper()
+        self.most = 0
+        self.limit = 100 * ROUGHLY
         self.roughly = bool(words) and words[0] == b"~"
         if words and words[0] in (b"~", b"="):
             words.pop(0)
@@ -195,7 +199,8 @@ class _Trim:
 @command(-5, writes=True)
 def xadd(item: Item, now: int, *given: bytes) -> Any:
     words = list(given)
-    makes, trim = True, None
+    makes = True
+    trim = None
     while words:
         option = words[0].upper()
         if option == b"NOMKSTREAM":
@@ -226,9 +231,11 @@ def xadd(item: Item, now: int, *given: bytes) -> Any:
         return None
     if stream.last == LAST or name <= stream.last:
         raise _NOT_ABOVE
-    end, gone = len(stream), 0 if trim is None else trim.count(stream.entries, name)
+    end = len(stream)
+    gone = 0 if trim is None else trim.count(stream.entries, name)
     stream.entries[end:end] = [name + packed_fields(fields)]
-    stream.last, stream.added = name, stream.added + 1
+    stream.last = name
+    stream.added = stream.added + 1
     if gone:
         stream.entries[:gone] = ()
     item.put(stream)
@@ -298,7 +305,8 @@ def xlen(item: Item, now: int) -> Any:
 def _register_range(name: str, *, backwards: bool) -> None:
     def run(item: Item, now: int, one: bytes, other: bytes, *words: bytes) -> Any:
         first, last = (other, one) if backwards else (one, other)
-        begin, end = bound_of(first, ends=False), bound_of(last, ends=True)
+        begin = bound_of(first, ends=False)
+        end = bound_of(last, ends=True)
         found = options(words, "", "COUNT")
         most = count_of(found["COUNT"]) if "COUNT" in found else -1
         stream = held_stream(item)
@@ -319,8 +327,11 @@ class StreamReadArgs:
     def __init__(self, title: str, given: tuple[bytes, ...]) -> None:
         """Parses the arguments of XREAD or XREADGROUP, whichever `title` names. Raises RedisError."""
         words = list(given)
-        self.group, self.consumer = b"", b""
-        self.most, self.block, self.forgets = -1, -1, False
+        self.group = b""
+        self.consumer = b""
+        self.most = -1
+        self.block = -1
+        self.forgets = False
         named = False
         while words and words[0].upper() != b"STREAMS":
             option = words.pop(0).upper()

@@ -148,7 +148,8 @@ def part_of(length: int, first: int, last: int) -> slice:
 @command(4, name="SUBSTR")
 @command(4)
 def getrange(item: Item, now: int, first: bytes, last: bytes) -> Any:
-    begin, end = integer(first), integer(last)
+    begin = integer(first)
+    end = integer(last)
     value = item.string()
     return bytes(value[part_of(len(value), begin, end)])
 

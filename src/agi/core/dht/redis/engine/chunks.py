@@ -38,13 +38,16 @@ from agi.core.dht.types import VALUE_BYTES_MAX, Consistency
 _log = structlog.get_logger("agi.core.dht.redis.engine.chunks")
 
 T = TypeVar("T")
-ATTEMPTS_MAX, STORE_ATTEMPTS = 50, 3
+ATTEMPTS_MAX = 50
+STORE_ATTEMPTS = 3
 DELETION_WAIT_S = 2.0
 """How long DEL and flushes wait for the space of a collection to be freed. The rest is freed after the reply."""
-PENDING_MEMBERS, PENDING_LEAST = 512, 16
+PENDING_MEMBERS = 512
+PENDING_LEAST = 16
 """How many unacknowledged entries a stream keeps in its main record before they move to separate chunks: about
 PENDING_MEMBERS across all consumers, but at least PENDING_LEAST for each."""
-LARGE_BYTES, FULL_BYTES = 256 * 1024, VALUE_BYTES_MAX // 2
+LARGE_BYTES = 256 * 1024
+FULL_BYTES = VALUE_BYTES_MAX // 2
 """Members normally move into chunks in the background. A write moves them itself if the main record would exceed
 FULL_BYTES, or already at LARGE_BYTES if the move needs no extra requests."""
 _HEADER_BYTES = 3
@@ -107,7 +110,8 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool, 
     Adds the keys that may have been stored to `stored`, also if it raises. The caller must clean up only those, because
     deleting a part that a full store has refused would leave a tombstone there.
     """
-    level, is_moved = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None)), False
+    level = max(Consistency.QUORUM, core_of(client).level(BatchKind.PUT, None))
+    is_moved = False
     for _ in range(STORE_ATTEMPTS):
         new = parts.keys() - stored
         stored |= new
@@ -116,10 +120,12 @@ async def put_parts(client: DHTClient, parts: dict[str, bytes], may_move: bool, 
             return is_moved
         except BatchError as error:
             stored -= {key for key in new if isinstance(error.failed.get(key), StorageFull)}
-            parts, reason = {key: parts[key] for key in error.failed}, next(iter(error.failed.values()))
+            parts = {key: parts[key] for key in error.failed}
+            reason = next(iter(error.failed.values()))
             # If only some replicas are full, the outcome is unknown.
             if may_move and not is_moved and isinstance(reason, StorageFull | OutcomeUnknown):
-                parts, is_moved = {key: mark_as_moved(part) for key, part in parts.items()}, True
+                parts = {key: mark_as_moved(part) for key, part in parts.items()}
+                is_moved = True
             elif not isinstance(reason, OutcomeUnknown):
                 raise reason from None
     raise Unavailable("the replicas did not confirm the new parts of this collection") from reason
@@ -132,7 +138,8 @@ def _batches(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
     for key, part in parts.items():
         if window and size + len(part) > BULK_WINDOW_SIZE:
             yield window
-            window, size = {}, 0
+            window = {}
+            size = 0
         window[key], size = part, size + len(part)
     yield window
 
@@ -147,7 +154,8 @@ class ChunkStore:
     """
 
     def __init__(self, client: DHTClient, own: Callable[[], Awaitable[DHTClient]]) -> None:
-        self._client, self._own = client, own
+        self._client = client
+        self._own = own
         self._rng = random.Random()
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._freeing: WeakValueDictionary[str, asyncio.Task[None]] = WeakValueDictionary()
@@ -156,7 +164,8 @@ class ChunkStore:
         """Loads chunks or tree nodes that are stored under a key's name into the cache. Raises ChunkGone, DHTError."""
         prefix = nodes_under(name) if len(ids[0]) == NODE_ID_BYTES else chunk_prefix(name)
         keys = {prefix + each.hex(): each for each in CHUNK_CACHE.lacking(ids)}
-        client, found = await self._own(), dict.fromkeys(keys)
+        client = await self._own()
+        found = dict.fromkeys(keys)
         for level in (Consistency.ONE, Consistency.QUORUM):  # Parts are immutable, so any replica that has one will do.
             match [key for key, packed in found.items() if packed is None]:
                 case [key] if (alone := core_of(client).read_alone(key.encode(), level)) is not None:
@@ -280,7 +289,8 @@ class ChunkStore:
     async def _store_chunks(self, name: str, value: Any, may_move: bool) -> list[NewChunks]:
         new = await self.run(name, partial(new_chunks, value))
         packed = {key: each for made in new for key, each in made.packed.items()}
-        prefix, stored = chunk_prefix(name), set[str]()
+        prefix = chunk_prefix(name)
+        stored = set[str]()
         try:
             for window in _batches(packed):
                 parts = {prefix + key.hex(): window[key] for key in window}

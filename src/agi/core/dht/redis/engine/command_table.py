@@ -89,7 +89,8 @@ def keys_in(title: str, request: list[bytes]) -> list[bytes]:
 
 def _destination(request: list[bytes]) -> list[bytes]:
     """Returns the key of the last STORE option of a SORT request, if it has one."""
-    at, found = 2, []
+    at = 2
+    found = []
     while at < len(request) - 1:
         option = request[at].upper()
         if option == b"STORE":

@@ -23,7 +23,8 @@ KNOWS_PREFIX = "resp:port-knows-pieces:"
 (redis/engine/chunks.py). Earlier versions write no such key. Its value lists the later formats that the server can
 read."""
 TREES = b"trees"
-ADVERTISE_S, ADDRESS_TTL_S = 5.0, 20.0
+ADVERTISE_S = 5.0
+ADDRESS_TTL_S = 20.0
 """How often each node's Redis server rewrites the key that announces its address, and the TTL of that key."""
 DOWN_AFTER_FAILURES = 2
 """A port counts as down after this many consecutive announcements have failed to reach the cluster."""
@@ -77,7 +78,8 @@ async def all_ports_support_trees(client: DHTClient) -> bool:
 
 class PortDirectory:
     def __init__(self, name: str, own: PortAddress, client: Callable[[], Awaitable[DHTClient]]) -> None:
-        self.name, self.own = name, own
+        self.name = name
+        self.own = own
         self._key = f"{PREFIX}{name}"
         self._client = client
         self._alive: list[PortAddress] = [own]

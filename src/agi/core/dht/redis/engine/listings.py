@@ -20,7 +20,8 @@ from agi.core.dht.redis.model.values import OWN_PREFIXES, is_in_database, key_of
 PAGE = 1000
 """The minimum number of keys that a SCAN page covers, regardless of COUNT, because each page costs several messages."""
 CONCURRENT_SCANS = 16
-RECHECK_S, RECHECK_FACTOR = 0.1, 4
+RECHECK_S = 0.1
+RECHECK_FACTOR = 4
 """The timeout of one step of `is_current` is RECHECK_S plus RECHECK_FACTOR times the original listing's duration."""
 
 
@@ -68,7 +69,9 @@ class Listing:
 
     def __init__(self, session: Session, pattern: bytes | None, *, is_flush: bool = False) -> None:
         self.is_flush = is_flush
-        self._session, self._pattern, self.prefix = session, pattern, session.prefix
+        self._session = session
+        self._pattern = pattern
+        self.prefix = session.prefix
         self._test = None if pattern in (None, b"*") else glob(pattern or b"")
         self._seconds = 0.0
         self.names: list[str] = []

@@ -22,7 +22,10 @@ PREFIXES = {"": "resp:channel:", "s": "resp:shard:"}
 needs write permission on a channel's key, and subscribing needs read permission."""
 MESSAGE_BYTES_MAX = 8 * 1024 * 1024
 SUBSCRIPTIONS_MAX = 100_000
-BEHIND_BYTES, CAUGHT_UP_BYTES, CATCH_UP_S, POLL_S = 8 << 20, 6 << 20, 2.0, 0.01
+BEHIND_BYTES = 8 << 20
+CAUGHT_UP_BYTES = 6 << 20
+CATCH_UP_S = 2.0
+POLL_S = 0.01
 """Publishers wait for a subscriber that has BEHIND_BYTES of unread messages, until it is down to CAUGHT_UP_BYTES. After
 CATCH_UP_S they stop waiting for that subscriber, until it has read everything."""
 

@@ -22,7 +22,8 @@ from agi.core.dht.redis.engine.watches import watching
 
 _log = structlog.get_logger("agi.core.dht.redis.engine.waiters")
 
-WATCHES_MAX, PROXIED_WATCHES_MAX = 1000, 64
+WATCHES_MAX = 1000
+PROXIED_WATCHES_MAX = 64
 """The maximum number of keys watched on behalf of blocked clients. Further keys are polled 4 times a second. The second
 limit applies if the node runs the watches for this process, as it does with TLS, because a node serves only a few
 hundred concurrent queries."""
@@ -63,7 +64,8 @@ class Waiter:
         except TimeoutError:
             return None
         self._call.clear()
-        called, self._called = self._called, set()
+        called = self._called
+        self._called = set()
         return called
 
 

@@ -45,7 +45,8 @@ class ProxiedWatch:
     """A watch that long-polls a node. The node drops the watch when polling stops."""
 
     def __init__(self, client: DHTClient, node_id: str, *, key: str | None = None, prefix: str = "") -> None:
-        self._client, self._node_id = client, node_id
+        self._client = client
+        self._node_id = node_id
         what = b"*" + prefix.encode() if key is None else b"=" + key.encode()
         self._request = secrets.token_bytes(8) + what
         self._events: deque[PolledEvent] = deque()
@@ -81,7 +82,8 @@ class ProxiedWatch:
             query = core_of(self._client).live().query(self._node_id, CHANGES, self._request, ANSWER_S)
             self._poll = asyncio.create_task(query, name="poll changes")
         await asyncio.wait([self._poll])
-        poll, self._poll = self._poll, None
+        poll = self._poll
+        self._poll = None
         self._events.extend(PolledEvent(*event) for event in poll.result())
 
 

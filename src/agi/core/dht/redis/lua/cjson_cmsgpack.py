@@ -185,7 +185,9 @@ class Unpacker:
     """Decodes MessagePack values, starting at offset `at`. Raises RedisError."""
 
     def __init__(self, data: bytes, at: int, table: MakeTable) -> None:
-        self._data, self.at, self._table = data, at, table
+        self._data = data
+        self.at = at
+        self._table = table
 
     def _take(self, size: int) -> bytes:
         taken = self._data[self.at : self.at + size]

@@ -33,9 +33,11 @@ LOCK_WAIT_S = 15.0
 START_S = 30.0
 TEXTS_BYTES_MAX = 16 * 1024 * 1024
 """The size of the LRU script cache. Clients resend a script that was evicted."""
-RECENT_CALLS, USUAL_CALLS = 8, 3
+RECENT_CALLS = 8
+USUAL_CALLS = 3
 """An undeclared key is read in advance if USUAL_CALLS of a script's last RECENT_CALLS calls have used it."""
-USUAL_KEYS_MAX, CALLERS_MAX = 32, 1000
+USUAL_KEYS_MAX = 32
+CALLERS_MAX = 1000
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgpack_decoder(ScriptResult)
@@ -173,7 +175,8 @@ class Scripts:
 
     async def close(self) -> None:
         """Kills the worker. The next script starts a new one."""
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             with contextlib.suppress(ProcessLookupError):
                 process.kill()

@@ -58,7 +58,8 @@ ALARM_S = 10
 """SIGALRM ends the process when a script runs this long, in case the port has died and cannot kill it."""
 TRIAL_CALLS = 20_000
 """How many more commands a script may call after it has accessed a key that is not loaded."""
-COMPILED_SCRIPTS, COMPILED_BYTES_MAX = 128, 128 * 1024
+COMPILED_SCRIPTS = 128
+COMPILED_BYTES_MAX = 128 * 1024
 """How many scripts stay compiled, and the size of the largest."""
 _NO_MEMORY = "not enough memory"
 _RERUN = "ERR the script will be re-run with the data that it needs"
@@ -289,7 +290,9 @@ class _Script:
         self.missing: list[str] = []
         self.missing_lists: list[bytes] = []
         self.certain = self._trial_calls = 0
-        self._fetch, self._fetch_keys, self._key_waits = fetch, fetch_keys, work.key_waits
+        self._fetch = fetch
+        self._fetch_keys = fetch_keys
+        self._key_waits = work.key_waits
         self.wrong: RedisError | None = None
         """A fatal error, which aborts the script even if the script catches it."""
         self.spent = False
@@ -301,7 +304,8 @@ class _Script:
 
     def run(self) -> Any:
         """Runs the script and returns its reply. Raises RedisError."""
-        work, table = self.work, self.lua.table_from
+        work = self.work
+        table = self.lua.table_from
         prepare = self.lua.eval(b"function(text, ...) return loadstring(text)(...) end")
         code = _bytecode(work.text, b"@user_script") if len(work.text) <= COMPILED_BYTES_MAX else None
         try:
@@ -311,7 +315,8 @@ class _Script:
                 work.text, code, table(work.keys), table(work.argv), SAMPLING_RNG.getrandbits(31),
             )  # fmt: skip
         except MemoryError:
-            ok, reply = False, _NO_MEMORY
+            ok = False
+            reply = _NO_MEMORY
         if self.wrong is not None:
             raise self.wrong
         if ok:
@@ -397,7 +402,8 @@ class _Script:
             self.missing_lists = [pattern]
             self.wrong = RedisError(_RERUN)
             raise self.wrong
-        test, prefix = glob(pattern), self.work.prefix
+        test = glob(pattern)
+        prefix = self.work.prefix
         keys = {name: key_of(name, prefix) for name in self.held.items if is_in_database(name, prefix)}
         names = {key: name for name, key in keys.items() if test.match(key)}
         self.held.used.update(names.values())
@@ -556,7 +562,8 @@ def _signed(number: int) -> int:
 
 def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: FetchKeys = lambda _: {}) -> ScriptResult:
     SAMPLING_RNG.seed(work.seed)
-    script, result = _Script(work, fetch, fetch_keys), ScriptResult(b"")
+    script = _Script(work, fetch, fetch_keys)
+    result = ScriptResult(b"")
     try:
         reply = script.run()
         if not script.missing:
@@ -565,9 +572,14 @@ def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: Fetc
     except RedisError as error:
         reply = error
     except Exception as error:  # noqa: BLE001  # Any access to a Lua table may raise.
-        reply, script.spent = RedisError(f"ERR {error}"), True
-    result.reply, result.spent, result.used = encode(reply, work.version), script.spent, script.held.used
-    result.missing, result.certain, result.missing_lists = script.missing, script.certain, script.missing_lists
+        reply = RedisError(f"ERR {error}")
+        script.spent = True
+    result.reply = encode(reply, work.version)
+    result.spent = script.spent
+    result.used = script.held.used
+    result.missing = script.missing
+    result.certain = script.certain
+    result.missing_lists = script.missing_lists
     return result
 
 

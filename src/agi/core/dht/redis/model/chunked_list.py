@@ -40,7 +40,8 @@ REMOVED = 128
 search skips members that other clients removed while the chunk was being stored."""
 CHUNK_SPLITS_MAX = 64
 """A removal that would split a chunk into more segments than this copies the chunk's other members instead."""
-FRAGMENTS_MAX, FRAGMENT_BYTES = 5 * RUNS, 64 * 1024
+FRAGMENTS_MAX = 5 * RUNS
+FRAGMENT_BYTES = 64 * 1024
 """Limits on fragmentation. Each edit in the middle of a chunk adds segments, and every command iterates over all of
 them. A transaction cannot wait for the background merge, so beyond FRAGMENTS_MAX it joins the segments of up to
 FRAGMENT_BYTES itself."""
@@ -56,7 +57,8 @@ class ChunksMissing(Exception):  # control flow, not an error
 
     def __init__(self, ids: list[bytes], home: str = "") -> None:
         super().__init__()
-        self.ids, self.home = ids, home
+        self.ids = ids
+        self.home = home
 
 
 class _ChunkCache:
@@ -164,9 +166,11 @@ class Sequence:
         """Returns a slice of the members. Raises ChunksMissing."""
         begin, end, _ = places.indices(len(self))
         spend(max(0, end - begin) * LIST_MEMBER_COST)
-        before, parts = 0, []
+        before = 0
+        parts = []
         for run in self.runs:
-            low, high = max(0, begin - before), min(run.count, end - before)
+            low = max(0, begin - before)
+            high = min(run.count, end - before)
             if low < high:
                 parts.append((run, low, high))
             before += run.count
@@ -179,7 +183,9 @@ class Sequence:
 
     def __setitem__(self, places: slice, members: Iterable[bytes]) -> None:
         begin, end, _ = places.indices(len(self))
-        end, before, new = max(begin, end), 0, list(members)
+        end = max(begin, end)
+        before = 0
+        new = list(members)
         for number, run in enumerate(self.runs):
             if run.level == MEMBERS and before <= begin and end <= before + run.count:
                 run.members[begin - before : end - before] = new
@@ -188,19 +194,24 @@ class Sequence:
                     del self.runs[number]
                 return
             before += run.count
-        had, first, last = len(self.runs), self._split(begin), self._split(end)
+        had = len(self.runs)
+        first = self._split(begin)
+        last = self._split(end)
         self.runs[first:last] = [_new_run(new)] if new else []
         self._join_fragments(had)
 
     def remove(self, places: list[int]) -> None:
         """Removes the members at these ascending indexes, which must have been read. Raises ChunksMissing."""
         changes: list[tuple[int, list[int], list[Segment] | None]] = []
-        had, before, at = len(self.runs), 0, 0
+        had = len(self.runs)
+        before = 0
+        at = 0
         for number, run in enumerate(self.runs):
             if at == len(places):
                 break
             if places[at] < before + run.count:
-                first, at = at, bisect.bisect_left(places, before + run.count, at)
+                first = at
+                at = bisect.bisect_left(places, before + run.count, at)
                 own = [place - before for place in places[first:at]]
                 is_in_place = run.level == MEMBERS and len(own) < min(run.count, CHUNK_SPLITS_MAX)
                 changes.append((number, own, None if is_in_place else _without(run, own)))
@@ -237,7 +248,8 @@ class Sequence:
                 return number
             if at < run.count:
                 rest = Segment(run.count - at, run.level, run.id, run.start + at, run.members[at:])
-                run.count, run.members = at, run.members[:at]
+                run.count = at
+                run.members = run.members[:at]
                 self.runs.insert(number + 1, rest)
                 return number + 1
             at -= run.count

@@ -16,7 +16,8 @@ from agi.core.dht.redis.model.large_collections import LargeCollection
 from agi.core.dht.redis.model.values import LARGE_FORMS, STRING_TYPES, Stream, Value, kind_of
 from agi.core.dht.redis.resp.replies import NO_FLOAT, NO_INTEGER, SYNTAX, WRONG_TYPE, AnyError
 
-INT_MIN, INT_MAX = -(1 << 63), (1 << 63) - 1
+INT_MIN = -(1 << 63)
+INT_MAX = (1 << 63) - 1
 
 
 class Until(int):
@@ -36,11 +37,13 @@ class SamplingPool:
     def update(self, held: Container[bytes], changed: Iterable[bytes]) -> None:
         """Updates the pool for the `changed` members: adds those that are in the collection `held`, and removes the
         rest."""
-        members, places = self.members, self._places
+        members = self.members
+        places = self._places
         for member in changed:
             if member not in held and member in places:
                 last = members[-1]
-                members[places[member]], places[last] = last, places[member]
+                members[places[member]] = last
+                places[last] = places[member]
                 del members[-1], places[member]
             elif member in held and member not in places:
                 places[member] = len(members)
@@ -82,7 +85,9 @@ class Item:
     __slots__ = ("_read", "changed", "chunked", "expires", "pool", "ranked", "value")
 
     def __init__(self, value: Value = None, expires: int = 0) -> None:
-        self.value, self.expires, self.changed = value, expires, False
+        self.value = value
+        self.expires = expires
+        self.changed = False
         self.ranked: list[tuple[float, bytes]] | None = None
         self.pool: SamplingPool | None = None
         self.chunked: ChunkedString | None = None
@@ -107,7 +112,8 @@ class Item:
         only those members may have changed."""
         self.value = value if type(value) in STRING_TYPES or value else None
         self.expires = 0 if self.value is None else self.expires if expires is None else expires
-        self.changed, self.ranked = True, None
+        self.changed = True
+        self.ranked = None
         if members is None:
             self.pool = None
         elif self.pool is not None:
@@ -115,7 +121,8 @@ class Item:
 
     def expire(self, at: int) -> None:
         """Sets the expiry of a key that exists, or removes it if `at` is 0."""
-        self.expires, self.changed = at, True
+        self.expires = at
+        self.changed = True
 
     def immutable_value(self) -> Value:
         """Returns the value, with a string as bytes."""

@@ -92,7 +92,11 @@ class LoadedKeys:
     def __init__(
         self, now: int, prefix: str, items: dict[str, Item], load: Load = _refuse, read: ReadChunks | None = None
     ) -> None:
-        self.now, self.prefix, self.items, self.load, self.read = now, prefix, items, load, read
+        self.now = now
+        self.prefix = prefix
+        self.items = items
+        self.load = load
+        self.read = read
         self.publishes: list[list[bytes]] = []
         self.used: set[str] = set()
         self.listings: list[KeyRange] | None = None
@@ -121,9 +125,11 @@ class LoadedKeys:
         for name in chain(self._latest, self.items):  # Try the latest command's keys first, as there may be thousands.
             if isinstance(value := self.items[name].value, LargeCollection):
                 head = value.tree.head
-                home, own = head.home or name, by_tree.pop(head.id, [])
+                home = head.home or name
+                own = by_tree.pop(head.id, [])
             else:
-                home, own = name, [run.id for runs in sequences_in(value) for run in runs]
+                home = name
+                own = [run.id for runs in sequences_in(value) for run in runs]
             if own := [each for each in dict.fromkeys(own) if each in left]:
                 await self.read(home, own)
                 left.difference_update(own)

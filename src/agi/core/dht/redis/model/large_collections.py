@@ -86,7 +86,9 @@ class LargeCollection:
         """Returns the next cursor (0 at the end), and about `count` members from this cursor on."""
         if cursor >= _HASHES:
             return 0, {}
-        begin, end, following = self.tree.rank(BY_MEMBER + cursor.to_bytes(4)), len(self), 0
+        begin = self.tree.rank(BY_MEMBER + cursor.to_bytes(4))
+        end = len(self)
+        following = 0
         if begin + count < end:
             last, _ = self.tree.between(begin, begin + count)[-1]
             if following := (int.from_bytes(last[1:MEMBER_AT]) + 1) % _HASHES:

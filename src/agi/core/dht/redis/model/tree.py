@@ -204,24 +204,28 @@ class BTree:
 
     def rank(self, key: bytes) -> int:
         """Returns the number of smaller keys."""
-        rank, ref = self._indexed().growth_below(key), self.head.root
+        rank = self._indexed().growth_below(key)
+        ref = self.head.root
         while ref:
             (node,) = self._nodes([ref])
             half = len(node) // 2
             if not ref[0]:
                 return rank + bisect_left(node, key, 0, half)
             at = half + _child(node, key)
-            rank, ref = rank + _total(node[half:at]), node[at]
+            rank = rank + _total(node[half:at])
+            ref = node[at]
         return rank
 
     def between(self, begin: int, end: int) -> list[Pair]:
         """Returns the entries from rank `begin` up to, but excluding, rank `end`."""
-        root, end = self.head.root, min(end, self.head.count)
+        root = self.head.root
+        end = min(end, self.head.count)
         if begin >= end:
             return []
         spend(end - begin)
         self.entries_read += end - begin
-        index, spans = self._indexed(), [_Span(root, b"", None, 0)]
+        index = self._indexed()
+        spans = [_Span(root, b"", None, 0)]
         nodes = self._nodes([root]) if root else [[]]
         for _ in range(root[0] if root else 0):
             spans = [child for each in zip(spans, nodes, strict=True) for child in index.children(*each, begin, end)]
@@ -234,10 +238,12 @@ class BTree:
 
     def _of_leaf(self, inserted: list[bytes], span: _Span, leaf: Node, begin: int, end: int) -> list[Pair]:
         """Returns a leaf's entries from position `begin` up to `end`, with the buffer applied."""
-        buffer, (keys, values) = self.head.buffer, _columns(leaf)
+        buffer = self.head.buffer
+        (keys, values) = _columns(leaf)
         _apply(keys, values, [(key, buffer[key][0]) for key in buffer.keys() & keys])
         # Of the first `begin` entries, at most `len(keys)` are stored, so the others are inserted ones.
-        first, skipped = _below(inserted, span.low), max(0, begin - len(keys))
+        first = _below(inserted, span.low)
+        skipped = max(0, begin - len(keys))
         new = inserted[first + skipped : min(first + end, _below(inserted, span.high))]
         entries = list(zip(keys, values, strict=True))
         if new:
@@ -252,13 +258,17 @@ class BTree:
             return
         self._leaves([key for key, _ in changes])
         if head.root:
-            level, (keys, values) = head.root[0], self._merge(head.root, b"", changes)
+            level = head.root[0]
+            (keys, values) = self._merge(head.root, b"", changes)
         else:
-            level, keys, values = 0, [], []
+            level = 0
+            keys = []
+            values = []
             _apply(keys, values, changes)
         while keys and (not level or len(keys) > 1):
             level, (keys, values) = level + 1, self._split(keys, values, b"", level)
-        head.root, head.buffer = values[0] if values else b"", {}
+        head.root = values[0] if values else b""
+        head.buffer = {}
         self._absent.clear()
         self._index = None
 
@@ -289,7 +299,9 @@ class BTree:
         """Builds nodes of about equal size from these entries, and returns their entries for the level above."""
         ends = list(accumulate(map(operator.add, map(len, keys), map(len, values)), initial=0))
         goal = ends[-1] // (ends[-1] // NODE_BYTES + 1)
-        bounds, refs, begin = [], [], 0
+        bounds = []
+        refs = []
+        begin = 0
         while begin < len(keys):
             fitting = len(keys) if ends[-1] - ends[begin] <= NODE_BYTES else bisect_right(ends, ends[begin] + goal) - 1
             end = max(fitting, begin + (2 if level else 1))

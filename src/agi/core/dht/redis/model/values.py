@@ -55,7 +55,8 @@ class StreamConsumer:
     __slots__ = ("runs", "seen")
 
     def __init__(self, seen: int, runs: list[Segment] | None = None) -> None:
-        self.seen, self.runs = seen, runs or []
+        self.seen = seen
+        self.runs = runs or []
 
 
 class StreamGroup:
@@ -69,7 +70,9 @@ class StreamGroup:
     __slots__ = ("consumers", "last", "read")
 
     def __init__(self, last: bytes, read: int, consumers: dict[bytes, StreamConsumer] | None = None) -> None:
-        self.last, self.read, self.consumers = last, read, consumers or {}
+        self.last = last
+        self.read = read
+        self.consumers = consumers or {}
 
 
 class Stream:
@@ -91,7 +94,11 @@ class Stream:
         deleted: bytes = bytes(16),
         groups: dict[bytes, StreamGroup] | None = None,
     ) -> None:
-        self.runs, self.last, self.added, self.deleted, self.groups = runs, last, added, deleted, groups or {}
+        self.runs = runs
+        self.last = last
+        self.added = added
+        self.deleted = deleted
+        self.groups = groups or {}
 
     @property
     def entries(self) -> Sequence:
@@ -269,7 +276,8 @@ def load(stored: bytes | None) -> Value:
     """Decodes a stored value. Raises RedisError."""
     if stored is None or not stored.startswith(MARK):
         return stored
-    kind, body = stored[len(MARK) : len(MARK) + 1], stored[len(MARK) + 1 :]
+    kind = stored[len(MARK) : len(MARK) + 1]
+    body = stored[len(MARK) + 1 :]
     try:
         if kind == b"h":
             return _hash(body)

@@ -12,7 +12,8 @@ from typing import NamedTuple
 WORDS_MAX = 1_000_000
 REQUEST_BYTES_MAX = 64 * 1024 * 1024
 INLINE_BYTES_MAX = 64 * 1024
-UNAUTHENTICATED_WORDS_MAX, UNAUTHENTICATED_BYTES_MAX = 10, 16 * 1024
+UNAUTHENTICATED_WORDS_MAX = 10
+UNAUTHENTICATED_BYTES_MAX = 16 * 1024
 """Limits before authentication: the number of arguments in a request, and the size of each."""
 LINE_BYTES_MAX = 32
 """The maximum size of a RESP line that gives an array's or a string's length, such as `*3` or `$5`."""
@@ -56,7 +57,8 @@ def _parse_fast(buffer: bytes) -> list[list[bytes]] | None:
     Returns None unless all requests are complete and short, and no argument contains CRLF.
     """
     parts = buffer.split(b"\r\n")
-    at, end = 0, len(parts) - 1
+    at = 0
+    end = len(parts) - 1
     if parts[end]:
         return None
     requests = []
@@ -103,7 +105,9 @@ class Parser:
         return self._size if begun is None else self._size + begun.size + WORD_BYTES * len(begun.words)
 
     def forget(self) -> None:
-        self._parts, self._size, self._begun = [], 0, None
+        self._parts = []
+        self._size = 0
+        self._begun = None
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Adds input and returns the requests that it completes. Raises ProtocolError."""
@@ -116,7 +120,8 @@ class Parser:
             return []
         buffer = data if len(self._parts) == 1 else b"".join(self._parts)
         requests: list[list[bytes]] = []
-        at, end = 0, len(buffer)
+        at = 0
+        end = len(buffer)
         self._needed = 0
         while at < end:
             try:
@@ -139,7 +144,8 @@ class Parser:
 
         If it is incomplete, returns None, the offset to resume from, and the earliest offset at which it can end.
         """
-        begun, self._begun = self._begun, None
+        begun = self._begun
+        self._begun = None
         if begun is None:
             if buffer[at] != 42:  # *
                 return self._inline(buffer, at, end)
@@ -153,8 +159,10 @@ class Parser:
                 raise ProtocolError("invalid multibulk length" if self.trusted else "unauthenticated multibulk length")
             begun = _PartialRequest([], count, line + 2 - at)
             at = line + 2
-        words, left = begun.words, begun.wanted - len(begun.words)
-        place, begins = at, at - begun.size
+        words = begun.words
+        left = begun.wanted - len(begun.words)
+        place = at
+        begins = at - begun.size
         for _ in range(left):
             line = buffer.find(b"\r\n", place, place + LINE_BYTES_MAX)
             if line < 0:
@@ -207,7 +215,8 @@ _UNBALANCED = "unbalanced quotes in request"
 def split_line(text: bytes) -> list[bytes]:
     """Splits an inline command at spaces, except within quotes. Raises ProtocolError."""
     words: list[bytes] = []
-    at, end = 0, len(text)
+    at = 0
+    end = len(text)
     while at < end:
         if text[at : at + 1].isspace():
             at += 1
@@ -228,7 +237,8 @@ def _quoted(text: bytes, at: int, quote: int) -> tuple[bytes, int]:
     """Parses a quoted argument. Returns it and the offset after its closing quote."""
     word = bytearray()
     while at < len(text):
-        char, following = text[at], text[at + 1 : at + 2]
+        char = text[at]
+        following = text[at + 1 : at + 2]
         if char == quote:
             return bytes(word), at + 1
         if char != 92 or not following or (quote == 39 and following != b"'"):  # A lone backslash is literal.

@@ -63,7 +63,9 @@ class _NoList:
 
 
 NO_LIST = _NoList()
-OK, PONG, QUEUED = Status("OK"), Status("PONG"), Status("QUEUED")
+OK = Status("OK")
+PONG = Status("PONG")
+QUEUED = Status("QUEUED")
 
 SYNTAX = error_of("ERR syntax error")
 WRONG_TYPE = error_of("WRONGTYPE Operation against a key holding the wrong kind of value")

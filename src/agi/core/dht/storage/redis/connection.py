@@ -52,7 +52,10 @@ INDEXES = ("keys", "tokens", "expiry")
 _COUNTER = b""
 """The field of the Redis records hash that counts write transactions, so that data loss on the server is detected. The
 promises hash has the same field as a marker, so losing either hash is detected."""
-_RUN_ID, _RELIES, _MARKS, _OWNER = "run_id", "relies", "marks", "owner"
+_RUN_ID = "run_id"
+_RELIES = "relies"
+_MARKS = "marks"
+_OWNER = "owner"
 _COUNTED = "counted"
 """A metadata field set by versions before 0.7.0, which kept the transaction counter field only in the records hash. It
 is deleted on open, which makes those versions refuse the data."""
@@ -102,7 +105,10 @@ class ServerConnection:
     """
 
     def __init__(self, url: str, prefix: str, timeout_s: float, on_lost: Callable[[StorageError], None]) -> None:
-        self._url, self.prefix, self._timeout_s, self._on_lost = url, prefix, timeout_s, on_lost
+        self._url = url
+        self.prefix = prefix
+        self._timeout_s = timeout_s
+        self._on_lost = on_lost
         self.records, self.promises, self.hints, self.meta = (f"{prefix}:{part}" for part in PARTS)
         self._client: Redis | None = None
         self.lost: StorageError | None = None
@@ -112,7 +118,8 @@ class ServerConnection:
         """The `run_id` that the Redis server must still report, because a restart could have lost writes. Empty if the
         server's settings make restarts safe."""
         self._owner = b""
-        self._evicts, self._evicted = "", 0
+        self._evicts = ""
+        self._evicted = 0
         self.memory: dict[str, int] = {}
         self.check_at = inf
 
@@ -167,7 +174,9 @@ class ServerConnection:
             if (count is not None) + await client.hexists(self.promises, _COUNTER) != int(marks or counted or 0):
                 raise self._data_loss_error("it has only part of this node's data")
             stored: int = await client.hlen(self.records) - (count is not None)
-            self._count, self._relies, self._evicted = int(count or 0), state.run_id, state.evicted
+            self._count = int(count or 0)
+            self._relies = state.run_id
+            self._evicted = state.evicted
             owner = secrets.token_hex(8).encode()
             await self._write_metadata(client, [("HSET", self.meta, _OWNER, owner, _RELIES, state.run_id)])
             await self._check(client)
@@ -220,7 +229,8 @@ class ServerConnection:
             await moves.execute()
 
     async def close(self) -> None:
-        client, self._client = self._client, None
+        client = self._client
+        self._client = None
         if client is None:
             return
         try:
@@ -272,7 +282,9 @@ class ServerConnection:
         self._compare(cast(bytes | None, await client.hget(self.records, _COUNTER)))
         if state.evicted > self._evicted and (state.evicts or self._evicts):
             raise self.fail(self._data_loss_error("it has evicted keys"))
-        self._evicted, self._evicts, self.memory = state.evicted, state.evicts, state.memory
+        self._evicted = state.evicted
+        self._evicts = state.evicts
+        self.memory = state.memory
         relies = b"" if state.keeps and not (self._relies and state.rewrites) else state.run_id
         if relies != self._relies:
             await self._write_metadata(client, [("HSET", self.meta, _RELIES, relies)])

@@ -42,7 +42,9 @@ async def read_settings(client: Redis) -> ServerState:
         reported, configured = await pipeline.execute(raise_on_error=False)
     if isinstance(reported, Exception):
         raise reported
-    most, policy, evicts = int(reported.get("maxmemory", 0)), str(reported.get("maxmemory_policy", "")), ""
+    most = int(reported.get("maxmemory", 0))
+    policy = str(reported.get("maxmemory_policy", ""))
+    evicts = ""
     if policy.startswith("allkeys-") and most:
         evicts = (
             f"the Redis server runs with `maxmemory-policy {policy}`: it may evict all records. "

@@ -49,7 +49,8 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger("agi.core.dht.storage.redis.store")
 
-CHUNK_KEYS_FIRST, CHUNK_KEYS_MAX = 16, 2048
+CHUNK_KEYS_FIRST = 16
+CHUNK_KEYS_MAX = 2048
 CHUNK_BYTES = 1024 * 1024
 """Loading starts with CHUNK_KEYS_FIRST records per request, then adapts to about CHUNK_BYTES per request."""
 PROGRESS_S = 5.0
@@ -147,8 +148,12 @@ class RedisStore(MemoryStore):
 
     async def _load(self) -> None:
         """Loads all records. A corrupt record fails startup, because a replica must not lose data (I1)."""
-        total, most, time = self._unread, self._bytes_max, asyncio.get_running_loop().time
-        tell_at, cursor, chunk = time() + PROGRESS_S, 0, CHUNK_KEYS_FIRST
+        total = self._unread
+        most = self._bytes_max
+        time = asyncio.get_running_loop().time
+        tell_at = time() + PROGRESS_S
+        cursor = 0
+        chunk = CHUNK_KEYS_FIRST
         self._bytes_max = private_bytes() - BASE_BYTES  # Existing data is served even if it exceeds the limit.
         try:
             while True:
@@ -168,12 +173,14 @@ class RedisStore(MemoryStore):
                 f"{self._used >> 20} MiB"
             ) from None
         finally:
-            self._bytes_max, self._unread = most, 0
+            self._bytes_max = most
+            self._unread = 0
 
     async def close(self) -> None:
         if self._cipher is not None:
             await self._cipher.stop()
-        server, syncs = self._server, self._syncs
+        server = self._server
+        syncs = self._syncs
         if not server.is_open:
             return
         if self._working and self._purged and self._refusal is None:
@@ -243,8 +250,10 @@ class RedisStore(MemoryStore):
                 async with asyncio.timeout_at(self._server.check_at):
                     await self._wake.wait()
             self._wake.clear()
-            staged, self._staged = self._staged, []
-            purged, syncs = len(self._purged), len(self._syncs)
+            staged = self._staged
+            self._staged = []
+            purged = len(self._purged)
+            syncs = len(self._syncs)
             error = await self._send([batch for batch, _ in staged], self._purged[:purged])
             if error is None:
                 del self._purged[:purged]
@@ -263,7 +272,8 @@ class RedisStore(MemoryStore):
 
         An unacknowledged write may have been applied, so no later write can be sent until its outcome is known.
         """
-        timeout_s, failures = self._timeout_s, 0
+        timeout_s = self._timeout_s
+        failures = 0
         while True:
             try:
                 async with (
@@ -286,7 +296,8 @@ class RedisStore(MemoryStore):
                     self._refuse(error)
                     timeout_s = Backoff(self._timeout_s, TIMEOUT_MAX_S).after(failures)
                     await asyncio.sleep(RETRY_S)
-                failures, self._server.check_at = failures + 1, 0.0
+                failures = failures + 1
+                self._server.check_at = 0.0
             else:
                 self._refuse(None)
                 return None

@@ -80,7 +80,8 @@ class CheckpointDirectory(Checkpoints):
     ) -> None:
         self._directory = directory.absolute()
         self._root = self._directory / SNAPSHOTS
-        self._hold, self._writable = hold, writable
+        self._hold = hold
+        self._writable = writable
         self._temporary: dict[str, _PinnedFiles] = {}
         self._checksums: dict[tuple[object, ...], str] = {}
         self._plaintext: set[str] = set()
@@ -249,7 +250,8 @@ class CheckpointDirectory(Checkpoints):
         return await self._run(partial(self._reader(name, file), offset, size))
 
     async def checksum(self, name: str, file: str) -> str:
-        image, read = self._image(name), self._reader(name, file)
+        image = self._image(name)
+        read = self._reader(name, file)
         if not file.endswith((".sst", ".dat")):
             return await self._run(partial(_checksum, read))
         status = await self._run(partial(image.status, file) if image else (self._root / name / file).stat)
@@ -275,7 +277,8 @@ def _flush(engine: Engine) -> None:
 
 
 def _checksum(read: Callable[[int, int], bytes]) -> str:
-    state, offset = xxhash.xxh3_128(), 0
+    state = xxhash.xxh3_128()
+    offset = 0
     while block := read(offset, BLOCK_BYTES):
         state.update(block)
         offset += len(block)

@@ -79,7 +79,8 @@ class RocksDBTables(TableFiles):
         """Loads the list of damaged tables after the store has opened. `held` keeps the store from closing or reopening
         its database, and `recount` counts its records again."""
         self._held, self._recount, self._reopened = held, recount, asyncio.Event()
-        self.damaged, self._redundant = {}, None
+        self.damaged = {}
+        self._redundant = None
         if engine.compactions_paused:
             with contextlib.suppress(OSError, *UNREADABLE):  # The damage is then found again.
                 self.damaged = msgspec.json.decode((self._directory / DAMAGED).read_bytes(), type=dict[str, str])
@@ -176,7 +177,8 @@ class RocksDBTables(TableFiles):
                 raise StorageError("the store was reopened while a damaged table was being rewritten")
             return opened
 
-        path, ranges = None, _key_ranges(opened)
+        path = None
+        ranges = _key_ranges(opened)
         try:
             path = await in_thread(partial(_checkpoint_path, self._directory / SNAPSHOTS))
             await self._checkpoint(path)
@@ -207,7 +209,8 @@ class RocksDBTables(TableFiles):
     def reopen(self, open_engine: Callable[[], Engine]) -> Engine:
         """Opens the closed database, without the tables that have become redundant. Raises StorageError, OSError."""
         engine = None
-        redundant, self._redundant = self._redundant, None
+        redundant = self._redundant
+        self._redundant = None
         self._reopened.set()
         if redundant is not None:
             manifest = manifest_of(self._directory)

@@ -31,11 +31,13 @@ from agi.core.dht.storage.rocksdb.value_gc import ValueFileCollector
 
 _log = structlog.get_logger("agi.core.dht.storage.rocksdb.encrypt_existing")
 
-SLICE_ITEMS_MAX, SLICE_BYTES_MAX = 64, 128 * 1024
+SLICE_ITEMS_MAX = 64
+SLICE_BYTES_MAX = 128 * 1024
 """A slice ends after this many records or bytes (about 0.4 ms)."""
 FULL_PAUSE_S = 15.0
 """The backoff before retrying when the disk is full."""
-DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S = 1.0, 600.0
+DAMAGE_PAUSE_S = 1.0
+DAMAGE_PAUSE_MAX_S = 600.0
 """The initial and maximum backoff before retrying after a damaged record."""
 
 
@@ -82,7 +84,8 @@ class EncryptionPass:
             _log.exception("data_left_in_clear")
 
     async def _run(self) -> None:
-        first, backoff = self._collector.large.files.finish(), Backoff(DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S)
+        first = self._collector.large.files.finish()
+        backoff = Backoff(DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S)
         while self._cipher.has_work:
             try:
                 for encrypt in (self._encrypt_records, self._encrypt_hints):
@@ -113,7 +116,10 @@ class EncryptionPass:
 
     def _encrypt_records(self, start: bytes) -> bytes | None:
         """Encrypts one slice of the small records. Returns the start of the next slice, or None after the last."""
-        engine, cipher, writes, last = self._engine(), self._cipher, WriteBatch(raw_mode=True), None
+        engine = self._engine()
+        cipher = self._cipher
+        writes = WriteBatch(raw_mode=True)
+        last = None
         for last, stored in self._slice(engine.db, start):
             if stored.startswith(LOST):  # It may be followed by an older record, which only its repair removes.
                 raise StorageCorrupt(f"the record of key {last[8:72]!r} was in a damaged table")
@@ -123,7 +129,10 @@ class EncryptionPass:
 
     def _encrypt_hints(self, start: bytes) -> bytes | None:
         """Encrypts one slice of the hints. A corrupt hint is skipped; the node drops it when it reads it."""
-        engine, cipher, writes, last = self._engine(), self._cipher, WriteBatch(raw_mode=True), None
+        engine = self._engine()
+        cipher = self._cipher
+        writes = WriteBatch(raw_mode=True)
+        last = None
         for last, packed in self._slice(engine.hints, start):
             try:
                 hint = unpack_hint(last, packed)

@@ -17,7 +17,8 @@ from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, walk
 
 STALE_MAX = 1024
 """One `expired` call checks and drops at most this many stale entries beyond its limit."""
-TURN_BYTES, BYTES_MAX = 4 * MIB, 256 * MIB
+TURN_BYTES = 4 * MIB
+BYTES_MAX = 256 * MIB
 """How many bytes of records `expired` reads per event loop iteration, and per call. The next call resumes there."""
 
 
@@ -52,7 +53,8 @@ class Expiry:
         found: list[tuple[bytes, bytes]] = []
         bound = before_ms.to_bytes(8, "big")
         start = self.floor
-        left, room = limit + STALE_MAX, BYTES_MAX
+        left = limit + STALE_MAX
+        room = BYTES_MAX
         while left > 0 and room > 0:
             stale: list[bytes] = []
             after = None

@@ -33,7 +33,8 @@ class StoreImage:
     """
 
     def __init__(self, directory: Path, target: Path) -> None:
-        self._directory, self.target = directory, target
+        self._directory = directory
+        self.target = target
         self.sizes: dict[str, int] = {}
         self._tables: LiveTables | None = None
         self._held: dict[str, int] = {}

@@ -126,7 +126,8 @@ class OwnFiles:
     def _is_log_intact(self) -> bool:
         """Whether the newest log is the one that was last seen, or a later one. RocksDB deletes only older logs."""
         while True:
-            before, changed_at = self._log, self._directory.stat().st_mtime_ns
+            before = self._log
+            changed_at = self._directory.stat().st_mtime_ns
             is_unchanged = self._is_log_unchanged()
             if is_unchanged and changed_at == before.listed_at:
                 return True
@@ -154,7 +155,8 @@ class OwnFiles:
             return (self._directory / MARKER).exists()
 
     def _look(self) -> _ManifestIdentity:
-        stamp, manifest = self._stamp(), manifest_of(self._directory)
+        stamp = self._stamp()
+        manifest = manifest_of(self._directory)
         with open_shared(manifest) as file:
             return _ManifestIdentity(stamp, manifest, os.fstat(file.fileno()).st_ino, file.read(HEAD_BYTES))
 

@@ -41,7 +41,8 @@ if TYPE_CHECKING:
 
 _log = structlog.get_logger("agi.core.dht.storage.rocksdb.read_ahead")
 
-LONG_KEYS, LONG_SHARE = 4096, 256
+LONG_KEYS = 4096
+LONG_SHARE = 256
 """A scan is long once it has read this many records, and at least the store's records divided by LONG_SHARE."""
 RANGE_SHARE = 4
 """A copy pays off if the rest of the scan has at least the store's records divided by this."""
@@ -51,7 +52,8 @@ STEP_KEYS = 1024
 """Records that are copied per event loop iteration (1 ms)."""
 RECORD_BYTES_MAX = 1024
 """Larger records are not copied, because they fill much of their block anyway."""
-BUCKET_KEYS, BUCKETS_MAX = 4096, 1024
+BUCKET_KEYS = 4096
+BUCKETS_MAX = 1024
 BUCKET_BYTES_MAX = 16 * MIB
 SAMPLE_KEYS = 16
 """The bounds of the buckets come from a random sample with this many keys per bucket."""
@@ -61,7 +63,8 @@ CHANGED_SLOTS_MAX = 16 * MIB
 FREE_BYTES = 256 * MIB
 """A copy exists only while the disk has this much free space, plus twice the size of the store's records."""
 SCANS_MAX = 8
-IDLE_S, CHECK_S = 30.0, 1.0
+IDLE_S = 30.0
+CHECK_S = 1.0
 """A scan counts as abandoned after IDLE_S without a page."""
 
 _CHUNK = msgspec.msgpack.Decoder(tuple[tuple[int, int], dict[bytes, bytes]])
@@ -103,8 +106,10 @@ class _SortedCopy:
     def __init__(self, directory: Path, low: bytes, high: bytes | None, records: int, size: int) -> None:
         self.ready = False
         self.loaded: dict[int, dict[bytes, bytes]] = {}
-        self._low, self._high = low, ABOVE_KEYS if high is None else high
-        self._records, self._size = records, size
+        self._low = low
+        self._high = ABOVE_KEYS if high is None else high
+        self._records = records
+        self._size = size
         self._file = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115  # `close` closes it
         self._length = 0
         self._starts: list[bytes] = []
@@ -125,7 +130,8 @@ class _SortedCopy:
             self._file.close()
 
     def changed(self, keys: Iterable[bytes]) -> None:
-        changed, slots = self._changed, len(self._changed)
+        changed = self._changed
+        slots = len(self._changed)
         for key in keys:
             changed[hash(key) % slots] = 1
 
@@ -185,7 +191,8 @@ class _SortedCopy:
     async def load(self, at: int) -> None:
         """Loads a bucket. Raises OSError, msgspec.DecodeError."""
         bucket: dict[bytes, bytes] = {}
-        (offset, length), pause_at = self._tails[at], BUCKET_KEYS
+        (offset, length) = self._tails[at]
+        pause_at = BUCKET_KEYS
         while length and self.ready:
             (offset, length), records = _CHUNK.decode(system.read_at(self._file.fileno(), length, offset))
             bucket |= records
@@ -252,7 +259,8 @@ class ReadAhead:
         """Returns the page that `read` reads from this range, after loading its records if they have been copied."""
         earlier = [scan for scan in self._scans if scan.leads_to(low, high, reverse)]
         scan = max(earlier, key=attrgetter("records"), default=None) or _Scan(low, high, reverse)
-        scan.low, scan.high = low, high
+        scan.low = low
+        scan.high = high
         if scan.records >= LONG_KEYS:
             await self._load(scan)
         page = await read()
@@ -310,7 +318,8 @@ class ReadAhead:
             return
         self._copy = copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
         try:
-            steps, work = copy.build(self._engine), 0
+            steps = copy.build(self._engine)
+            work = 0
             while scan.active and not copy.closed and self._has_room(size):
                 self._progress.clear()
                 if copy.ready or work > PACE * scan.records:

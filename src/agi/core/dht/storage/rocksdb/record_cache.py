@@ -96,7 +96,10 @@ class RecordCache:
 
     def put(self, records: Mapping[bytes, bytes]) -> None:
         """Caches these records, replacing any older ones for the same keys."""
-        young, old, heads, room = self.young, self._old, self.heads, self._room
+        young = self.young
+        old = self._old
+        heads = self.heads
+        room = self._room
         large: dict[bytes, bytes] = {}
         for key, record in records.items():
             size = len(record)
@@ -110,7 +113,8 @@ class RecordCache:
                 before = old.pop(key, None)
             room -= size - len(before) if before is not None else size + ENTRY_OVERHEAD_BYTES
             young[key] = record
-        too_much, self._room = self._room - room > self._budget, room
+        too_much = self._room - room > self._budget
+        self._room = room
         if too_much:  # These records alone would evict everything else.
             self.drop(records)
         if large:
@@ -122,7 +126,8 @@ class RecordCache:
         while self._room < 0:
             key = next(self._old_keys, None)
             if key is None:
-                self._old, self.young = self.young, {}
+                self._old = self.young
+                self.young = {}
                 keys = list(self._old)
                 self._old_keys = chain(keys[len(keys) // 2 :], reversed(keys[: len(keys) // 2]))
                 # Some scanned records are stale, and the newer ones that shadow them can now be evicted.

@@ -16,14 +16,17 @@ async def surviving_keys(engine: Callable[[], Engine], start: bytes, end: bytes,
     if entries or error is None:
         keys = list(entries)
         return SurvivingKeys(keys[:limit], keys[limit] if len(keys) > limit else stop)
-    keys, position, has_gaps = [], b"", False
+    keys = []
+    position = b""
+    has_gaps = False
     while position < END:
         entries, position, error = read_chunk(engine().db, position, END)
         keys += [place[8:] for place in entries if start <= place[8:] < end]
         if len(keys) > 2 * limit or position >= END or error is not None:
             keys = sorted(keys)[: limit + 1]
         if error is not None:
-            position, has_gaps = end_of_gap(engine().db, position), True
+            position = end_of_gap(engine().db, position)
+            has_gaps = True
         await asyncio.sleep(0)
     keys.sort()
     for at, key in enumerate(keys):

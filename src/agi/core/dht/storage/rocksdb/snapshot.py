@@ -82,7 +82,8 @@ class SnapshotStore(UnreplicatedStore):
             return None
 
     async def close(self) -> None:
-        engine, self._engine = self._engine, None
+        engine = self._engine
+        self._engine = None
         if engine is not None:
             self._refusal = StorageClosed("the store is closed")
             with self._files_lock:

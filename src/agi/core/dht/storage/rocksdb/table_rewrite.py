@@ -145,7 +145,8 @@ class TableRewrite:
             await self._pace(_size(entries))
             if error is not None:
                 self._note(error)
-                start, position = position, end_of_gap(self._engine().db, position)
+                start = position
+                position = end_of_gap(self._engine().db, position)
                 async for keys in self._keys_elsewhere(_prefix(start), _prefix(position)):
                     yield dict.fromkeys(filter(self._may_exist, [self._token_of(key) + key for key in keys]), LOST)
 
@@ -178,7 +179,8 @@ class TableRewrite:
     def _write(self, changes: dict[bytes, bytes | None]) -> None:
         if not changes:
             return
-        engine, writes = self._engine(), WriteBatch(raw_mode=True)
+        engine = self._engine()
+        writes = WriteBatch(raw_mode=True)
         handle = engine.db.get_column_family_handle(self._name)
         for key, value in changes.items():
             if value is None:
@@ -196,9 +198,11 @@ def end_of_gap(family: Rdict, start: bytes) -> bytes:
     def is_readable(number: int) -> bool:
         return number >> 64 > 0 or read_chunk(family, key := number.to_bytes(8), key + b"\0")[2] is None
 
-    low, step = _prefix(start), 1
+    low = _prefix(start)
+    step = 1
     while not is_readable(low + step):
-        low, step = low + step, 2 * step
+        low = low + step
+        step = 2 * step
     while step := step // 2:
         low += 0 if is_readable(low + step) else step
     return END if low + 1 >> 64 else (low + 1).to_bytes(8)

@@ -102,7 +102,8 @@ class ValueFiles:
         number, offset = self._position
         if self.needs_new_file(length):
             self._begin(number + 1)
-            number, offset = number + 1, 0
+            number = number + 1
+            offset = 0
         written = system.write_at(self._writer, stored, offset)
         while written < length:  # A short write: if the disk is full, the next one raises.
             written += system.write_at(self._writer, memoryview(stored)[written:], offset + written)
@@ -121,7 +122,8 @@ class ValueFiles:
         handle = system.open_file(self.path(number), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
         if self._writer >= 0:
             os.close(self._writer)
-        self._writer, self._number = handle, number
+        self._writer = handle
+        self._number = number
         self._position = number, 0
         self.live[number] = 0
         self._active = number, str(self.path(number)), os.fstat(handle).st_ino

@@ -38,9 +38,11 @@ INSPECTED_MAX = 4
 """The maximum number of files inspected per round. With fewer, the store could grow faster than garbage is found."""
 FREED_MAX = 2
 """How many files a round frees per new file. Each was at most half live, so this offsets the new file's size."""
-LOOKUP_ITEMS, COPY_BYTES = 64, 256 * 1024
+LOOKUP_ITEMS = 64
+COPY_BYTES = 256 * 1024
 """The collector yields to the event loop after this many lookups, or bytes copied."""
-IDLE_SHARE, SHORT_SHARE = 5, 8
+IDLE_SHARE = 5
+SHORT_SHARE = 8
 """An idle store collects a file if that frees its size divided by IDLE_SHARE, and a full store by SHORT_SHARE."""
 CUT_SHARE = 32
 """A full store shortens a file each time it has copied the target file size divided by this, or COPY_BYTES."""
@@ -159,7 +161,8 @@ class ValueFileCollector:
         Otherwise an emptied store would keep that file until more large records are written. If `share` is not 0, it is
         enough that 1/`share` of the file is garbage.
         """
-        number, size = self._files.newest, self._files.written
+        number = self._files.newest
+        size = self._files.written
         state = self._state(number)
         least = self._files.file_bytes // 2
         if self._short():  # Even a little garbage may occupy all the room that the reserve has for moving data.
@@ -185,7 +188,8 @@ class ValueFileCollector:
     def _used_max(self, number: int) -> int:
         """The maximum number of live bytes at which a file is worth collecting. Small files are merged unless the disk
         is full. Copying from a file that a snapshot shares frees nothing."""
-        size, half = self._files.size_of(number), self._files.file_bytes // 2
+        size = self._files.size_of(number)
+        half = self._files.file_bytes // 2
         if self._short():
             return 0 if self._files.is_shared(number) else size - size // SHORT_SHARE
         return max(half, size - size // IDLE_SHARE) if self._idle and not self._files.is_shared(number) else half
@@ -204,7 +208,9 @@ class ValueFileCollector:
 
         A file is skipped if nothing has changed since it was last inspected.
         """
-        live, seen, sequence = self._files.live, self._seen, self._readable().db.latest_sequence_number()
+        live = self._files.live
+        seen = self._seen
+        sequence = self._readable().db.latest_sequence_number()
         others = [number for number in live if number != self._files.newest and number not in inspected]
         others = [each for each in others if seen.get(each, (-1,))[0] != sequence or seen[each] != self._state(each)]
         if not others:
@@ -228,7 +234,8 @@ class ValueFileCollector:
         size = sum(length_of(reference) for _, reference in used)
         if number not in self._files.live:
             return True
-        self._files.live[number], self._seen[number] = size, state
+        self._files.live[number] = size
+        self._seen[number] = state
         if size > used_max:
             return False
         copies = bool(used)
@@ -260,8 +267,11 @@ class ValueFileCollector:
         await self._synced()
         following: bytes | None = START if self._readable().values is not None else None
         while following is not None:
-            engine, writes = self._writable(), WriteBatch(raw_mode=True)
-            start, following, size = following, None, 0
+            engine = self._writable()
+            writes = WriteBatch(raw_mode=True)
+            start = following
+            following = None
+            size = 0
             for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
                 if position >= end:
                     break
@@ -285,8 +295,11 @@ class ValueFileCollector:
         synced = self._files.synced
         following: bytes | None = number.to_bytes(4, "big")
         while following is not None:
-            engine, writes = self._readable(), WriteBatch(raw_mode=True)
-            start, following, size = following, None, 0
+            engine = self._readable()
+            writes = WriteBatch(raw_mode=True)
+            start = following
+            following = None
+            size = 0
             # Do not keep the iterator in a variable: it would hold the directory lock while other tasks run.
             for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
                 if number_of(position) != number:
@@ -295,7 +308,8 @@ class ValueFileCollector:
                     following = position
                     break
                 size += len(entry)
-                (place, _, before), reference = parts(entry), entry[:REFERENCE_BYTES]
+                (place, _, before) = parts(entry)
+                reference = entry[:REFERENCE_BYTES]
                 if get(engine.db, place) == reference:
                     used.append((place, reference))
                 if len(before) > REFERENCE_BYTES and position < synced:
@@ -308,12 +322,15 @@ class ValueFileCollector:
     async def _copy(self, used: list[tuple[bytes, bytes]], bytes_max: int) -> None:
         """Copies about `bytes_max` of records from the end of `used`, and removes them from it."""
         while used and bytes_max > 0:
-            began, size = time.perf_counter(), 0
-            engine, writes = self._writable(), WriteBatch(raw_mode=True)
+            began = time.perf_counter()
+            size = 0
+            engine = self._writable()
+            writes = WriteBatch(raw_mode=True)
             while used and size < min(COPY_BYTES, bytes_max):
                 place, reference = used.pop()
                 if engine.db.get(place) == reference:  # It has not been overwritten meanwhile.
-                    key, stored = place[8:], self._files.read(reference)
+                    key = place[8:]
+                    stored = self._files.read(reference)
                     is_damaged = not refers_to(reference, stored)
                     if self._cipher is not None and self._cipher.wants(stored):
                         stored = self._cipher.encrypt(key, self._cipher.decrypt(key, stored))

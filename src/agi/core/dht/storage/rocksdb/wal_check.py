@@ -67,7 +67,8 @@ def _gap_error(path: Path) -> StorageCorrupt:
 
 def _check_block(path: Path, number: int, block: bytes) -> bool:
     """Returns whether the block ends with zeros in place of records."""
-    at, size = 0, len(block)
+    at = 0
+    size = len(block)
     while at + RECORD_HEADER.size <= size:
         crc, length, kind = RECORD_HEADER.unpack_from(block, at)
         where = f"{path.name}, offset {number * BLOCK_BYTES + at}"

@@ -178,7 +178,8 @@ def check(operations: Iterable[RecordedOperation], *, limit: int = LIMIT, model:
     return Result(verdict, len(objects), count, explored, tuple(violations), tuple(undecided))
 
 
-_LOCK, _REGISTER = LockModel(), RegisterModel()
+_LOCK = LockModel()
+_REGISTER = RegisterModel()
 _FORCED, _KNOWN, _UNKNOWN = range(3)
 _Mark: TypeAlias = tuple[int, int, tuple[int, list[int], int], tuple[State, int, int, int, int, bool]]
 """A point to which the linearizability search can backtrack: the kind of choice made there, the operation chosen, and
@@ -237,7 +238,8 @@ class _Search:
 
     def _reached(self, at: int, state: State) -> None:
         if at > self.deepest:
-            self.deepest, self.states = at, []
+            self.deepest = at
+            self.states = []
         if at == self.deepest and len(self.states) < STATES_SHOWN and state not in self.states:
             self.states.append(state)
 
@@ -271,18 +273,22 @@ class _Events:
         self.place = [at for at, _, _ in events]
         self.owner = [owner for _, owner, _ in events]
         self.is_call = [begins for _, _, begins in events]
-        self.call_of, self.return_of = [0] * (end // 2), [0] * (end // 2)
+        self.call_of = [0] * (end // 2)
+        self.return_of = [0] * (end // 2)
         for node, (_, owner, begins) in enumerate(events):
             (self.call_of if begins else self.return_of)[owner] = node
         self.after, self.before = [*range(1, end + 1), 0], [end, *range(end)]
 
     def unlink(self, op: int) -> None:
-        after, before = self.after, self.before
+        after = self.after
+        before = self.before
         for node in (self.call_of[op], self.return_of[op]):
-            after[before[node]], before[after[node]] = after[node], before[node]
+            after[before[node]] = after[node]
+            before[after[node]] = before[node]
 
     def relink(self, op: int) -> None:
-        after, before = self.after, self.before
+        after = self.after
+        before = self.before
         for node in (self.return_of[op], self.call_of[op]):
             after[before[node]] = before[after[node]] = node
 
@@ -298,10 +304,14 @@ class _Path:
     def __init__(
         self, steps: list[Step], events: _Events, unknown: list[tuple[int, Step]], supply: _Supply, initial: State
     ) -> None:
-        self._steps, self._events, self._unknown, self._supply = steps, events, unknown, supply
+        self._steps = steps
+        self._events = events
+        self._unknown = unknown
+        self._supply = supply
         self._twins = _twins(step for _, step in unknown)
         self._trail: list[_Mark] = []
-        self.state, self._held = initial, supply.initial
+        self.state = initial
+        self._held = supply.initial
         self.base = self.ahead = self.used = self.first_return = 0
         self._idle = False
         """Whether the operation linearized last has an unknown outcome, and no later one has depended on it yet."""
@@ -313,7 +323,8 @@ class _Path:
     def observe(self) -> bool:
         """Begins a new search step: linearizes the eligible reads and refusals that match the state (rule 1), and lists
         the other eligible operations as choices. Returns False if all completed operations are linearized."""
-        events, choices = self._events, []
+        events = self._events
+        choices = []
         node = events.after[events.end]
         while node != events.end and events.is_call[node]:
             op = events.owner[node]
@@ -326,7 +337,9 @@ class _Path:
         if node == events.end:
             return False
         choices.sort()  # The operation that returned first probably took effect first.
-        self._choices, self._chosen, self.first_return = choices, 0, events.place[node]
+        self._choices = choices
+        self._chosen = 0
+        self.first_return = events.place[node]
         return True
 
     def advance(self) -> bool:
@@ -342,7 +355,9 @@ class _Path:
         return self._advance_by_unknown_op()
 
     def _advance_by_unknown_op(self) -> bool:
-        known, used, twins = len(self._steps), self.used, self._twins
+        known = len(self._steps)
+        used = self.used
+        twins = self._twins
         for op in range(max(0, self._chosen - known), len(self._unknown)):
             invoked, step = self._unknown[op]
             if invoked > self.first_return:
@@ -438,7 +453,8 @@ def _is_foreseen(step: Step) -> bool:
 def _sums(steps: Iterable[Step]) -> set[int] | None:
     """Returns every value that a counter could reach if any subset of the increments with unknown outcome took effect,
     or None if there are too many."""
-    starts, added = {0}, set[int]()
+    starts = {0}
+    added = set[int]()
     for step in steps:
         if step.adds is not None:
             added |= {step.adds} | {total + step.adds for total in added}
@@ -474,8 +490,10 @@ def _violation(model: Model, key: str, operations: Sequence[RecordedOperation], 
     """Builds the report for a key whose history is not linearizable. It finds the shortest non-linearizable prefix of
     the history by binary search, which works because every longer prefix fails too."""
     ends = sorted(op.returned for op in operations if op.outcome is Completion.OK and op.returned is not None)
-    low, high = 0, len(ends) - 1
-    shortest, left = True, limit
+    low = 0
+    high = len(ends) - 1
+    shortest = True
+    left = limit
 
     def search(end: int, foresight: bool) -> tuple[Verdict, _Search]:
         nonlocal left
@@ -491,7 +509,8 @@ def _violation(model: Model, key: str, operations: Sequence[RecordedOperation], 
         probe = min(max(probe, low), high - 1)
         verdict, _ = search(probe, foresight=True)
         if verdict is Verdict.VIOLATION:
-            high, probe = probe, probe - 1
+            high = probe
+            probe = probe - 1
         else:
             shortest = shortest and verdict is not Verdict.UNKNOWN
             low = probe + 1

@@ -162,7 +162,8 @@ def _left(operation: RecordedOperation) -> Hashable:
 
 
 def _register_step(operation: RecordedOperation, tokens_tell: bool) -> Step:
-    known, refused = operation.outcome is Completion.OK, _refused(operation)
+    known = operation.outcome is Completion.OK
+    refused = _refused(operation)
     match operation.f:
         case Function.READ:
             return _reading(_frozen(operation.result))
