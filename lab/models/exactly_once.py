@@ -349,7 +349,7 @@ class Search:
             yield World(record, record, done, calls, retries, faults, now), f"{gap}which is chosen"
 
     def _compute_proposal(self, node: Node, base: Record, is_chosen: bool, now: int) -> Round:
-        """Runs a node's attempts as `RegisterProposer._propose` does."""
+        """Runs a node's attempts as `ProposalBuilder.propose` does."""
         hlc = HLC()
         hlc.observe(node.last_version)
 

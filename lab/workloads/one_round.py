@@ -23,7 +23,8 @@ from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
-from agi.core.dht.transactions.attempt import Conflict, NewValue
+from agi.core.dht.transactions.attempt import NewValue
+from agi.core.dht.transactions.steps import Conflict
 from lab.report import Report
 from lab.workloads.snapshots import PATIENCE_S, Policy, checkpoints_of, merged_values
 from lab.workloads.transactions import MONEY, TransactionRun, parsed, shown

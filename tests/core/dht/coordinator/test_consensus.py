@@ -214,15 +214,16 @@ async def test_timeout_after_proposing_reports_an_unknown_outcome(
 ) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(retry_count=0)
-        propose = RegisterProposer._propose
+        propose = RegisterProposer._propose_or_fail
 
-        def late(self: RegisterProposer, *given: Any) -> None:
-            propose(self, *given)
+        def late(self: RegisterProposer, *given: Any) -> bool:
+            has_proposed = propose(self, *given)
             monkeypatch.undo()
             # The proposal has not been sent yet, because this is the same event loop iteration.
             self.advance(self._clock.monotonic() + 60)
+            return has_proposed
 
-        monkeypatch.setattr(RegisterProposer, "_propose", late)
+        monkeypatch.setattr(RegisterProposer, "_propose_or_fail", late)
         with pytest.raises(OutcomeUnknown):
             await client.compare_and_set("k", None, b"1")
         assert await client.get("k", consistency=Consistency.LINEARIZABLE) == b"1"

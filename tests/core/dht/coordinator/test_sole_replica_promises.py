@@ -75,7 +75,7 @@ async def test_a_restart_between_the_phases_leaves_a_plain_key() -> None:
 
 
 async def test_a_round_that_a_join_interrupts_takes_effect_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.coordinator.consensus.ROUND_S", 60.0)  # Only the join restarts the round.
+    monkeypatch.setattr("agi.core.dht.coordinator.phases.ROUND_S", 60.0)  # Only the join restarts the round.
     async with Cluster(1, store=RecordingStore) as cluster:
         result, _ = await prepared(cluster)
         await cluster.add()

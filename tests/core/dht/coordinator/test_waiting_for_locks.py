@@ -57,7 +57,7 @@ async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.Monkey
         assert (await wire.ask(LockWait(30, 1, b"k", 1, "w"))).error[0] == 32
         line._places -= PLACES_MAX
         await until(lambda: line.places == 0)
-        assert not line._lines and _LockWaiter().reply is None
+        assert not line._queues and _LockWaiter().reply is None
 
 
 async def test_overtaken_waiter_keeps_its_position() -> None:

@@ -14,7 +14,8 @@ import pytest
 from agi.core.dht import DHTClient
 from agi.core.dht.client.api import transactions
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.transactions.attempt import Conflict, NewValue
+from agi.core.dht.transactions.attempt import NewValue
+from agi.core.dht.transactions.steps import Conflict
 
 pytestmark = pytest.mark.heavy
 TIMEOUT_S = 50.0

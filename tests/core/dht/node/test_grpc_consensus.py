@@ -317,7 +317,7 @@ async def test_only_late_retries_on_a_hot_key_have_an_unknown_outcome() -> None:
 
 async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pytest.MonkeyPatch) -> None:
     # A real link would break instead of losing the promises, which also restarts the round.
-    monkeypatch.setattr("agi.core.dht.coordinator.consensus.phase_deadline", lambda now, _: now + 1)
+    monkeypatch.setattr("agi.core.dht.coordinator.phases.phase_deadline", lambda now, _: now + 1)
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         heal = cluster.rule(lambda src, dst, m: LOST if dst == "n0" and isinstance(m, RegisterPromises) else None)

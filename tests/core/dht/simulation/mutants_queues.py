@@ -44,7 +44,7 @@ from agi.core.dht.protocol.registers.queues import (
 from agi.core.dht.queues import backup, leases, outbox
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.operations import LoadedJob, QueueSteps
-from agi.core.dht.transactions.attempt import ReadValue
+from agi.core.dht.transactions.read_set import ReadValue
 from lab.workloads.queues import BURSTS_EVERY, run_queues
 
 Plant = Callable[[], AbstractContextManager[Any]]

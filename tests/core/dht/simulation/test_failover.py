@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from agi.core.dht.coordinator import consensus
+from agi.core.dht.coordinator.phases import RoundPhases
 from agi.core.dht.protocol.registers import exactly_once, lineage
 from agi.core.dht.protocol.registers.consensus import Done
 from agi.core.dht.testing import quiet_logs, run_simulation
@@ -45,14 +46,14 @@ def simulate(program, *args, seed=1):
 @pytest.fixture
 def older_node():
     """Makes n1 send no lineage, as nodes up to 0.12.1 do not."""
-    ask = consensus.RegisterProposer._ask
+    ask = RoundPhases._ask
 
-    def without_origins(proposer, replicas, items, *, accepting):
-        for _, round_ in items if proposer.requests.me == "n1" else ():
+    def without_origins(phases, replicas, items, *, accepting):
+        for _, round_ in items if phases.requests.me == "n1" else ():
             round_.origin = b""
-        ask(proposer, replicas, items, accepting=accepting)
+        ask(phases, replicas, items, accepting=accepting)
 
-    with patch.object(consensus.RegisterProposer, "_ask", without_origins):
+    with patch.object(RoundPhases, "_ask", without_origins):
         yield
 
 

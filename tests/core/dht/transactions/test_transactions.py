@@ -25,7 +25,8 @@ from agi.core.dht.errors import (
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.registers.consensus import WINDOW
 from agi.core.dht.protocol.wire.messages import Message, Op, OpResult, Update
-from agi.core.dht.transactions.attempt import Attempt, Conflict, NewValue
+from agi.core.dht.transactions.attempt import Attempt, NewValue
+from agi.core.dht.transactions.steps import Conflict
 from agi.core.dht.types import Fence
 
 

@@ -63,9 +63,9 @@ class Coordinator:
         self.updates = Updates(self.proposer, node)
         self.commits = OneRoundCommits(self.proposer, node)
         self.proposer.commit_all = self.commits.run
-        self._covering = RingCoverage(node, topology, ring, on_stale)
-        self._scanner = Scanner(self._covering, self.proposer)
-        self._searcher = Searcher(self._covering, self._reads)
+        self._coverage = RingCoverage(node, topology, ring, on_stale)
+        self._scanner = Scanner(self._coverage, self.proposer)
+        self._searcher = Searcher(self._coverage, self._reads)
         self.get = self._reads.start
         self.write = self._writes.start
         self.update = self.updates.start
@@ -93,13 +93,14 @@ class Coordinator:
 
     def sleep(self, until: float, wake: Callable[[], object]) -> float:
         """Returns when `advance` has to be called next, at most `until`. `wake` is called if that changes."""
-        return self.proposer.sleep(self._requests.sleep(until, wake), wake)
+        until = self._requests.sleep(until, wake)
+        return self.proposer.sleep(until, wake)
 
     def adopt(self, topology: Topology, ring: Ring | JointRing) -> None:
         """Applies a new topology. In-flight requests restart if their replica sets change."""
         self._requests.adopt(topology, ring)
         self.proposer.adopt()
-        self._covering.adopt(topology, ring)
+        self._coverage.adopt(topology, ring)
 
     async def stop(self) -> None:
         await self._scanner.stop()
@@ -145,7 +146,7 @@ class Coordinator:
             group.repaired(peer.node_id, reply.superseded, reply.error)
 
     def on_register_reply(self, peer: Peer, reply: RegisterPromises | RegisterAccepted) -> None:
-        self.proposer.reply(peer, reply)
+        self.proposer.phases.reply(peer, reply)
         if isinstance(reply, RegisterAccepted):
             self.commits.reply(peer, reply)
 
@@ -154,9 +155,12 @@ async def replied(start: Callable[[Any, ReplyTo, str], object], request: Request
     """Sends a request to the node's own coordinator through `start`, and returns the reply. Raises the reply's error,
     or the first per-key error. Read several keys with `read_records`."""
     reply: Any = await answered(lambda answer: start(request, answer, name))
-    errors = getattr(reply, "errors", None)
-    if (error := reply.error or (errors[0][1] if errors else None)) is not None:
-        raise from_wire(*error)
+    if reply.error:
+        raise from_wire(*reply.error)
+    key_errors = getattr(reply, "errors", None)
+    if key_errors:
+        _, first_error = key_errors[0]
+        raise from_wire(*first_error)
     return reply
 
 
@@ -173,8 +177,8 @@ async def read_records(coordinator: Callable[[], Coordinator], request: Get, tra
         if reply.error is not None:
             raise from_wire(*reply.error)
         found.update(zip(left, reply.records, strict=True))
-        for place, error in reply.errors or ():
+        for index, error in reply.errors or ():
             if error[0] != Truncated.code:
                 raise from_wire(*error)
-            del found[left[place]]
+            del found[left[index]]
     return [found[key] for key in request.keys]

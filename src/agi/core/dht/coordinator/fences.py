@@ -44,7 +44,7 @@ class TokenChecks:
 
     Args:
         run: executes an operation by a deadline (coordinator/consensus.py).
-        again: requeues a key's operations.
+        requeue: requeues a key's operations.
         fail: ends an operation with an error.
     """
 
@@ -52,7 +52,7 @@ class TokenChecks:
         self,
         node: NodeBase,
         run: Callable[[Op, float, Answer], None],
-        again: Callable[[bytes, list[PendingOp]], None],
+        requeue: Callable[[bytes, list[PendingOp]], None],
         fail: Callable[[PendingOp, DHTError], None],
     ) -> None:
         self._clock = node.clock
@@ -60,7 +60,7 @@ class TokenChecks:
         self._metrics = node.metrics
         self._refusal = refusal_if_superseded if node.config.reclaim.trust_unknown_locks else fence_refusal
         self._run = run
-        self._again = again
+        self._requeue = requeue
         self._fail = fail
         self._verdicts: OrderedDict[tuple[bytes, int], _Verdict] = OrderedDict()
         self._waiting: dict[tuple[bytes, int], list[PendingOp]] = {}
@@ -71,16 +71,23 @@ class TokenChecks:
         """Returns None if a fenced operation may be applied to this state, and otherwise its refusal or UNVERIFIED.
         `floor` is the version up to which the key may have been reclaimed."""
         self._metrics.fence_checks += 1
-        if state.fence is not None and (state.fence[0] == fence[0] or not isinstance(state.fence, ReadFence)):
+        lock, token = fence
+        stored = state.fence
+        if stored is not None and (stored[0] == lock or not isinstance(stored, ReadFence)):
             return None  # The key's own fence decides.
         self._now_ms = max(self._now_ms, self._clock.wall_ms(), self._ledger.stored_ms, physical_ms(floor))
-        dropped = isinstance(state.fence, ReadFence) and state.fence.may_have_dropped_token(fence)
-        if not dropped and not may_be_forgotten(fence[1], self._now_ms):
+        may_be_dropped = isinstance(stored, ReadFence) and stored.may_have_dropped_token(fence)
+        if not may_be_dropped and not may_be_forgotten(token, self._now_ms):
             return None
         verdict = self._verdicts.get(fence)
-        if verdict is None or self._clock.boottime() > verdict.at + (LOCK_READ_TIMEOUT_S if dropped else VERDICT_TTL_S):
+        if verdict is None:
             return UNVERIFIED
-        return verdict.refusal if self._now_ms < verdict.at_ms + TOKEN_RETENTION_MS // 2 else UNVERIFIED
+        ttl_s = LOCK_READ_TIMEOUT_S if may_be_dropped else VERDICT_TTL_S
+        if self._clock.boottime() > verdict.at + ttl_s:
+            return UNVERIFIED
+        if self._now_ms >= verdict.at_ms + TOKEN_RETENTION_MS // 2:
+            return UNVERIFIED
+        return verdict.refusal
 
     def verify(self, waiting: PendingOp) -> None:
         """Reads the lock of an UNVERIFIED operation, and then runs the operation again."""
@@ -89,22 +96,20 @@ class TokenChecks:
         others = self._waiting.setdefault(fence, [])
         others.append(waiting)
         if len(others) == 1:
-            read = partial(self._read, fence, self._now_ms, self._clock.boottime())
-            self._run(
-                Op(LOOK_NAME, fence[0], LOOK),
-                max(self._clock.monotonic() + LOCK_READ_TIMEOUT_S, waiting.deadline),
-                read,
-            )
+            on_read = partial(self._on_lock_read, fence, self._now_ms, self._clock.boottime())
+            deadline = max(self._clock.monotonic() + LOCK_READ_TIMEOUT_S, waiting.deadline)
+            self._run(Op(LOOK_NAME, fence[0], LOOK), deadline, on_read)
 
-    def _read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
+    def _on_lock_read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
         if result.error is None:
             error = self._refusal(fence, result.record)
             self._verdicts.pop(fence, None)
-            self._verdicts[fence] = _Verdict(None if error is None else OpResult(error=error.to_wire()), at_ms, at)
+            refusal = None if error is None else OpResult(error=error.to_wire())
+            self._verdicts[fence] = _Verdict(refusal, at_ms, at)
             if len(self._verdicts) > VERDICTS_MAX:
                 self._verdicts.popitem(last=False)
         for waiting in self._waiting.pop(fence):
             if result.error is not None:
                 self._fail(waiting, from_wire(*result.error))
             elif not waiting.answered:
-                self._again(waiting.op.key, [waiting])
+                self._requeue(waiting.op.key, [waiting])

@@ -20,20 +20,24 @@ CountAt: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 """Asks the named node for its totals in the encoded arcs."""
 
 
-async def collect_totals(covering: RingCoverage, view: RingView, timeout_s: float, ask: CountAt) -> list[bytes]:
+async def collect_totals(coverage: RingCoverage, view: RingView, timeout_s: float, ask: CountAt) -> list[bytes]:
     """Returns totals that together cover the ring once. It asks few nodes, this one first, and replaces any that fail
     or are late. Raises Unavailable, StaleEpoch, or a node's own error if retrying would not help."""
-    peers = covering.node.peers
+    peers = coverage.node.peers
     others = sorted((name for name in view.everyone if name in peers.usable), key=peers.is_tried_last)
 
     async def count(shares: list[_Share] | None, able: Sequence[str], error: DHTError) -> list[bytes]:
         if shares is None:
-            raise error if isinstance(error, FINAL) else Unavailable(f"some keys cannot be searched: {error}")
-        return [*chain.from_iterable(await all_of(count_at(share, able) for share in shares))]
+            if isinstance(error, FINAL):
+                raise error
+            raise Unavailable(f"some keys cannot be searched: {error}")
+        totals = await all_of(count_at(share, able) for share in shares)
+        return [*chain.from_iterable(totals)]
 
     async def count_at(share: _Share, able: Sequence[str]) -> list[bytes]:
+        wait_s = max(TIMEOUT_MIN_S, timeout_s / 4) if share.has_substitutes else None
         try:
-            async with asyncio.timeout(max(TIMEOUT_MIN_S, timeout_s / 4) if share.has_substitutes else None):
+            async with asyncio.timeout(wait_s):
                 return [await ask(share.name, share.arcs)]
         except StaleEpoch:
             raise
@@ -42,7 +46,7 @@ async def collect_totals(covering: RingCoverage, view: RingView, timeout_s: floa
             rest = [each for each in able if each != share.name]
             return await count(_divide(view, share.sets, rest), rest, why)
 
-    able = covering.me, *others
+    able = coverage.me, *others
     return await count(_divide_ring(view, able), able, Unavailable("no replica is connected"))
 
 
@@ -61,7 +65,8 @@ def _divide(view: RingView, sets: Sequence[ReplicaSet], able: Sequence[str]) -> 
     shares = dict[str, list[ReplicaSet]]()
     irreplaceable: set[str] = set()
     for replicas in sets:
-        if not (choices := [name for name in replicas if name in ranks]):
+        choices = [name for name in replicas if name in ranks]
+        if not choices:
             return None
         shares.setdefault(min(choices, key=ranks.__getitem__), []).append(replicas)
         if len(choices) == 1:
@@ -79,7 +84,8 @@ def _divide_ring(view: RingView, able: tuple[str, ...]) -> list[_Share] | None:
 
 def _encoded_arcs(view: RingView, sets: list[ReplicaSet]) -> bytes:
     arcs = _arcs_by_replicas(view)
-    bounds = [*chain.from_iterable(sorted(chain.from_iterable(arcs[replicas] for replicas in sets)))]
+    spans = sorted(span for replicas in sets for span in arcs[replicas])
+    bounds = [*chain.from_iterable(spans)]
     return struct.pack(f"<{len(bounds)}Q", *bounds)
 
 
@@ -87,7 +93,9 @@ def _encoded_arcs(view: RingView, sets: list[ReplicaSet]) -> bytes:
 def _arcs_by_replicas(view: RingView) -> dict[ReplicaSet, list[tuple[int, int]]]:
     """During a membership change these are the arcs of the old ring, because new replicas may still lack items."""
     arcs: dict[ReplicaSet, list[tuple[int, int]]] = {}
-    for part in (view.ring.before if isinstance(view.ring, JointRing) else view.ring).partitions():
-        spans = [(part.first, part.last)] if part.first <= part.last else [(part.first, TOKENS - 1), (0, part.last)]
+    ring = view.ring.before if isinstance(view.ring, JointRing) else view.ring
+    for part in ring.partitions():
+        wraps_around = part.first > part.last
+        spans = [(part.first, TOKENS - 1), (0, part.last)] if wraps_around else [(part.first, part.last)]
         arcs.setdefault(part.replicas, []).extend(spans)
     return arcs

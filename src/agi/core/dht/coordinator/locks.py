@@ -28,6 +28,7 @@ from agi.core.dht.types import KEY_BYTES_MAX, LOCK_PREFIX
 PLACES_MAX = 16_384
 """Maximum number of waiters across all lock queues of one node."""
 WAIT_MS_MAX = 60_000
+"""The longest that one wait request stays open."""
 WAKE_S = 0.5
 """How long an admitted waiter has to acquire the lock before the next waiter is admitted too."""
 PLACE_S = 3.0
@@ -62,18 +63,21 @@ class _LockQueue:
     """The wait queue of one key.
 
     Attributes:
+        waiters: the waiters by name, in queue order.
         version: the lock's latest known version.
         free: whether the lock has no holder at that version.
         offered: whether waiters are being admitted, because the lock is free or a client found its lease expired.
         serial: identifies the timer that admits the next waiter, or is 0 if there is none.
     """
 
-    __slots__ = ("free", "offered", "places", "serial", "version")
+    __slots__ = ("free", "offered", "serial", "version", "waiters")
 
     def __init__(self) -> None:
-        self.places: dict[str, _LockWaiter] = {}
-        self.version = self.serial = 0
-        self.free = self.offered = False
+        self.waiters: dict[str, _LockWaiter] = {}
+        self.version = 0
+        self.serial = 0
+        self.free = False
+        self.offered = False
 
 
 class LockWaitQueues:
@@ -95,7 +99,7 @@ class LockWaitQueues:
         self._known = known
         self._ages = ages
         self._run = run
-        self._lines: dict[bytes, _LockQueue] = {}
+        self._queues: dict[bytes, _LockQueue] = {}
         self._places = 0
         self._serial = 0
         self._wheel: TimerWheel[tuple[bytes, str, int]] = TimerWheel(clock.monotonic())
@@ -106,18 +110,19 @@ class LockWaitQueues:
 
     def waiting(self) -> dict[bytes, list[str]]:
         """Returns the waiters for each key, in queue order."""
-        return {key: list(line.places) for key, line in self._lines.items() if line.places}
+        return {key: list(queue.waiters) for key, queue in self._queues.items() if queue.waiters}
 
     def start(self, request: LockWait, reply: ReplyTo) -> None:
         """Enqueues a waiter. `reply` gets one LockWaitReply: when the waiter is woken, when it times out, or
         immediately if the key has changed and the lock is not being handed to an earlier waiter."""
         error: DHTError | None = None
-        if not 1 <= len(request.key) <= KEY_BYTES_MAX or not 1 <= len(request.waiter.encode()) <= HOLDER_BYTES_MAX:
+        is_valid = 1 <= len(request.key) <= KEY_BYTES_MAX and 1 <= len(request.waiter.encode()) <= HOLDER_BYTES_MAX
+        if not is_valid:
             error = InvalidRequest("a lock wait request must have a valid key and waiter name")
         only_asks = request.timeout_ms <= 0
-        line = self._lines.get(request.key)
-        place = None if line is None else line.places.get(request.waiter)
-        if not only_asks and place is None and self._places >= PLACES_MAX:
+        queue = self._queues.get(request.key)
+        waiter = None if queue is None else queue.waiters.get(request.waiter)
+        if not only_asks and waiter is None and self._places >= PLACES_MAX:
             error = Overloaded(f"{PLACES_MAX} clients are already waiting for locks at this node")
         if error is not None:
             reply(LockWaitReply(request.id, error=error.to_wire()))
@@ -133,45 +138,52 @@ class LockWaitQueues:
         """Returns a refusal if this attempt to acquire a lock would overtake a waiter, otherwise None. The refusal is a
         VersionConflict that reports the expected version. A retry passes, because its first attempt may have succeeded.
         """
-        line = self._lines.get(op.key)
-        if line is None or op.kind != PUT or op.retry or op.condition not in (IF_ABSENT, IF_VERSION):
+        queue = self._queues.get(op.key)
+        if queue is None or op.retry:
+            return None
+        is_conditional_put = op.kind == PUT and op.condition in (IF_ABSENT, IF_VERSION)
+        if not is_conditional_put:
             return None
         lock = lock_record_or_none(op.value)
         state = self._state(op.key)
-        if lock is None or not lock.holder or lock.token or lock.holder == holder_of(state.value):
-            return None  # It is a release, a renewal, or another attempt of the holder.
+        if lock is None or not lock.holder:
+            return None  # It is a release.
+        if lock.token or lock.holder == holder_of(state.value):
+            return None  # It is a renewal, or another attempt of the holder.
         if state.value is not None and op.version < state.version:
             return None  # The round reports the conflict.
-        if not line.offered:
-            self._admit_next(op.key, line)
-        place = line.places.get(lock.holder)
-        if not line.serial or (place is not None and place.admitted):
+        if not queue.offered:
+            self._admit_next(op.key, queue)
+        waiter = queue.waiters.get(lock.holder)
+        is_everyone_admitted = not queue.serial
+        if is_everyone_admitted or (waiter is not None and waiter.admitted):
             return None
         return OpResult(op.version, error=VersionConflict("an earlier waiter is next in line for the lock").to_wire())
 
     def chose(self, key: bytes, record: bytes) -> None:
         """Updates a lock's wait queue after consensus has chosen a value for its key."""
-        if (line := self._lines.get(key)) is not None:
-            self._update(key, line, _decoded(record))
+        queue = self._queues.get(key)
+        if queue is not None:
+            self._update(key, queue, _decoded(record))
 
     def advance(self, now: float) -> None:
         """Fires the timers that are due: answers requests that have timed out, drops waiters that have not returned,
         and admits further waiters."""
-        for key, waiter, serial in self._wheel.advance(now):
-            line = self._lines.get(key)
-            if line is None:
+        for key, name, serial in self._wheel.advance(now):
+            queue = self._queues.get(key)
+            if queue is None:
                 continue
-            if not waiter:
-                if line.serial == serial:
-                    self._admit_next(key, line)
+            if not name:
+                if queue.serial == serial:
+                    self._admit_next(key, queue)
                 continue
-            place = line.places.get(waiter)
-            if place is None or place.serial != serial:
+            waiter = queue.waiters.get(name)
+            if waiter is None or waiter.serial != serial:
                 continue
-            if place.reply is None:
-                self._leave(key, waiter)
+            if waiter.reply is None:
+                self._leave(key, name)
             else:
-                self._answer(key, waiter, place, 0, free=False)
+                self._answer(key, name, waiter, 0, free=False)
 
     def sleep(self, until: float, wake: Callable[[], object]) -> float:
         return self._wheel.sleep(until, wake)
@@ -179,10 +191,10 @@ class LockWaitQueues:
     def dismiss_all(self) -> None:
         """Releases all waiters to poll on their own, because this node is stopping or the keys' coordinator may
         change."""
-        for key, line in list(self._lines.items()):
-            line.offered = False
-            for waiter in list(line.places):
-                self._leave(key, waiter)
+        for key, queue in list(self._queues.items()):
+            queue.offered = False
+            for name in list(queue.waiters):
+                self._leave(key, name)
 
     # --- internals
 
@@ -197,7 +209,7 @@ class LockWaitQueues:
         def report(_: OpResult | None = None) -> None:
             state = self._state(request.key)
             age_ms = self._ages.age_ms(state) if state.version == request.version else None
-            is_wanted = request.key in self._lines or bool(holder_of(state.value))
+            is_wanted = request.key in self._queues or bool(holder_of(state.value))
             deliver(reply, LockWaitReply(request.id, known_ms=age_ms or 0, is_wanted=is_wanted))
 
         if request.key.startswith(LOCK_PREFIX) and self._state(request.key).version < request.version:
@@ -207,83 +219,91 @@ class LockWaitQueues:
 
     def _join(self, request: LockWait, reply: ReplyTo) -> None:
         key = request.key
-        waiter = request.waiter
-        line = self._lines.setdefault(key, _LockQueue())
-        place = line.places.get(waiter)
-        if place is None:
-            place = line.places[waiter] = _LockWaiter()
+        name = request.waiter
+        queue = self._queues.setdefault(key, _LockQueue())
+        waiter = queue.waiters.get(name)
+        if waiter is None:
+            waiter = _LockWaiter()
+            queue.waiters[name] = waiter
             self._places += 1
-        place.end_request(dismissed=True)
-        place.id = request.id
-        place.reply = reply
-        place.serial = self._timer(key, waiter, min(request.timeout_ms, WAIT_MS_MAX) / 1000)
-        if request.version <= (state := self._state(key)).version > 0:
-            self._update(key, line, state)
-        if line.offered and not line.serial and not place.admitted:
-            self._admit_next(key, line)
-        if place.reply is None:
+        waiter.end_request(dismissed=True)
+        waiter.id = request.id
+        waiter.reply = reply
+        waiter.serial = self._set_timer(key, name, min(request.timeout_ms, WAIT_MS_MAX) / 1000)
+        state = self._state(key)
+        if state.version > 0 and state.version >= request.version:
+            self._update(key, queue, state)
+        if queue.offered and not queue.serial and not waiter.admitted:
+            self._admit_next(key, queue)
+        if waiter.reply is None:
             return
-        if line.free and line.version >= request.version:
-            if place.admitted:
-                self._answer(key, waiter, place, line.version, free=True)
-        elif line.version > request.version:
-            self._answer(key, waiter, place, line.version, free=False)
+        if queue.free and queue.version >= request.version:
+            if waiter.admitted:
+                self._answer(key, name, waiter, queue.version, free=True)
+        elif queue.version > request.version:
+            self._answer(key, name, waiter, queue.version, free=False)
 
-    def _update(self, key: bytes, line: _LockQueue, state: State) -> None:
+    def _update(self, key: bytes, queue: _LockQueue, state: State) -> None:
         """Applies a lock's new version to its wait queue. Earlier admissions are revoked, and if the lock is free, the
         first waiter is admitted."""
-        if state.version == line.version:
+        if state.version == queue.version:
             return
         holder = holder_of(state.value)
-        line.version = state.version
-        line.free = not holder
-        line.offered = False
-        line.serial = 0
-        for place in line.places.values():
-            if not place.admitted:  # Waiters are admitted from the front.
+        queue.version = state.version
+        queue.free = not holder
+        queue.offered = False
+        queue.serial = 0
+        for waiter in queue.waiters.values():
+            if not waiter.admitted:  # Waiters are admitted from the front.
                 break
-            place.admitted = False
+            waiter.admitted = False
         if holder:
             self._leave(key, holder)
         else:
-            self._admit_next(key, line)
+            self._admit_next(key, queue)
 
-    def _admit_next(self, key: bytes, line: _LockQueue) -> None:
+    def _admit_next(self, key: bytes, queue: _LockQueue) -> None:
         """Admits the first waiter that is not admitted yet and is reachable, and wakes it if it has an open request."""
-        line.offered = True
-        line.serial = 0
-        for waiter, place in list(line.places.items()):
-            if not place.admitted and (
-                place.reply is None or self._answer(key, waiter, place, line.version, free=line.free)
-            ):
-                place.admitted, line.serial = True, self._timer(key, "", WAKE_S)
-                return
+        queue.offered = True
+        queue.serial = 0
+        for name, waiter in list(queue.waiters.items()):
+            if waiter.admitted:
+                continue
+            if waiter.reply is not None and not self._answer(key, name, waiter, queue.version, free=queue.free):
+                continue  # It is unreachable, and has left the queue.
+            waiter.admitted = True
+            queue.serial = self._set_timer(key, "", WAKE_S)
+            return
 
-    def _answer(self, key: bytes, waiter: str, place: _LockWaiter, version: int, *, free: bool) -> bool:
+    def _answer(self, key: bytes, name: str, waiter: _LockWaiter, version: int, *, free: bool) -> bool:
         """Replies to a waiter and keeps its position for PLACE_S. Returns whether the reply could be sent."""
-        reply = place.reply
-        place.reply = None
+        reply = waiter.reply
+        waiter.reply = None
         assert reply is not None
-        if not deliver(reply, LockWaitReply(place.id, version, None, free)):
-            self._leave(key, waiter)
+        if not deliver(reply, LockWaitReply(waiter.id, version, None, free)):
+            self._leave(key, name)
             return False
-        place.serial = self._timer(key, waiter, PLACE_S)
+        waiter.serial = self._set_timer(key, name, PLACE_S)
         return True
 
-    def _leave(self, key: bytes, waiter: str, *, dismissed: bool = False) -> None:
-        line = self._lines.get(key)
-        if line is None or (place := line.places.pop(waiter, None)) is None:
+    def _leave(self, key: bytes, name: str, *, dismissed: bool = False) -> None:
+        queue = self._queues.get(key)
+        if queue is None:
+            return
+        waiter = queue.waiters.pop(name, None)
+        if waiter is None:
             return
         self._places -= 1
-        place.end_request(dismissed=dismissed)
-        if not line.places:
-            del self._lines[key]
-        elif place.admitted and line.offered:
-            self._admit_next(key, line)
+        waiter.end_request(dismissed=dismissed)
+        if not queue.waiters:
+            del self._queues[key]
+        elif waiter.admitted and queue.offered:
+            self._admit_next(key, queue)
 
-    def _timer(self, key: bytes, waiter: str, delay_s: float) -> int:
+    def _set_timer(self, key: bytes, name: str, delay_s: float) -> int:
+        """Sets a timer for a waiter, or for the queue itself if `name` is empty. Returns the timer's serial."""
         self._serial += 1
-        self._wheel.add(self._clock.monotonic() + delay_s, (key, waiter, self._serial))
+        self._wheel.add(self._clock.monotonic() + delay_s, (key, name, self._serial))
         return self._serial
 
 

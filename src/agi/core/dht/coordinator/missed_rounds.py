@@ -44,11 +44,13 @@ class MissedRounds:
             self._gaps[replica] = _MissedPeriod(self._clock.wall_ms(), now, now, overdue)
         else:
             gap.last = now
-            gap.overdue_request = None if gap.overdue_request is None else overdue
+            if gap.overdue_request is not None:  # Otherwise it has missed a write that no late reply makes up for.
+                gap.overdue_request = overdue
 
     def note_late_reply(self, replica: str, request: int) -> None:
         """Records an acknowledgement that came after its deadline. A replica handles its requests in order."""
-        if (gap := self._gaps.get(replica)) is not None and gap.overdue_request == request:
+        gap = self._gaps.get(replica)
+        if gap is not None and gap.overdue_request == request:
             del self._gaps[replica]
 
     def since_ms(self) -> int | None:

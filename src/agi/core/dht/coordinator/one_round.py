@@ -24,8 +24,9 @@ from functools import partial
 from typing import NamedTuple
 
 from agi.core.dht.coordinator.accepts import AcceptRequest
-from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, RegisterProposer, extends_phase, phase_deadline
+from agi.core.dht.coordinator.consensus import FRAME_RECORDS_BYTES, RegisterProposer
 from agi.core.dht.coordinator.pending_ops import Answer, KeyRounds, PendingOp
+from agi.core.dht.coordinator.phases import extends_phase, phase_deadline
 from agi.core.dht.errors import DHTError, Overloaded, StorageFull, TransportError
 from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES, ReusedPart
 from agi.core.dht.protocol.invariants import InvariantViolation
@@ -100,7 +101,8 @@ class _Commit:
         self.bases: dict[bytes, _BaseState] = {}
         self.states: dict[bytes, State] = {}
         self.records: dict[bytes, bytes] = {}
-        self.acceptances = self.failures = 0
+        self.acceptances = 0
+        self.failures = 0
         self.has_ended = False
 
     @property
@@ -111,7 +113,7 @@ class _Commit:
         """Returns the step of a key's lineage that its new record makes (R14)."""
         base = self.bases[key]
         state = self.states[key]
-        base_ballot = (base.record or b"")[:BALLOT_BYTES]
+        base_ballot = b"" if base.record is None else base.record[:BALLOT_BYTES]
         return origin_of(base_ballot, base.state, state, displaced_by(base.state, state), now_ms)
 
     def reused_parts(self, key: bytes) -> list[ReusedPart]:
@@ -143,7 +145,9 @@ class _CommitFrame:
         self.accept: AcceptRequest | None = None
 
     def accepted(self, replica: str, refusals: Refusals, error: WireError | None) -> None:
-        if replica not in self.waiting or (error is not None and self.proposer.requests.stale(replica, error)):
+        if replica not in self.waiting:
+            return
+        if error is not None and self.proposer.requests.stale(replica, error):
             return  # Adopting the newer topology ends the commits.
         if error is not None:
             self.proposer.requests.metrics.replica_errors += 1
@@ -152,16 +156,17 @@ class _CommitFrame:
             return
         self._stop_waiting(replica)
         refused = dict(refusals or ())
-        first = 0
+        first_index = 0
         for commit in self.commits:
-            if (higher := refused.get(first)) is not None:  # A replica refuses all of a commit's records or none.
+            higher = refused.get(first_index)  # A replica refuses all of a commit's records or none.
+            if higher is not None:
                 self.proposer.note_preempted(higher)
                 commit.owner.give_up(commit)
             else:
                 commit.acceptances += 1
                 if 2 * commit.acceptances > len(commit.replicas):
                     commit.owner.chose(commit)
-            first += len(commit.records)
+            first_index += len(commit.records)
 
     def lost(self, replica: str, error: DHTError | None) -> None:
         if replica in self.waiting:
@@ -184,9 +189,10 @@ class _CommitFrame:
 
     def _failed(self, replica: str, error: WireError | None) -> None:
         self._stop_waiting(replica)
+        is_full = error is not None and error[0] == StorageFull.code
         for commit in self.commits:
             commit.failures += 1
-            if len(commit.replicas) == 1 and error is not None and error[0] == StorageFull.code:
+            if len(commit.replicas) == 1 and is_full:
                 commit.owner.end(commit, OpResult(error=error))  # Nothing is stored, and a round would take space (S2).
             elif 2 * commit.failures >= len(commit.replicas):
                 commit.owner.give_up(commit)
@@ -218,15 +224,17 @@ class OneRoundCommits:
         assert op.tx is not None
         if op.retry:  # The first request may have committed, so a conflict would prove nothing (X11).
             answer(DECLINED)
-        elif op.fence is not None and op.fence[0] not in op.tx.keys:
+            return
+        if op.fence is not None and op.fence[0] not in op.tx.keys:
             answer(DECLINED)  # An older client does not check the lock, so the rounds must (L5).
-        else:
-            try:
-                transaction = parse(op)
-            except DHTError as error:
-                answer(OpResult(error=error.to_wire()))
-                return
-            self._enqueue(_Commit(self, self._proposer.pending_ops.add(op, deadline, answer), transaction))
+            return
+        try:
+            transaction = parse(op)
+        except DHTError as error:
+            answer(OpResult(error=error.to_wire()))
+            return
+        pending = self._proposer.pending_ops.add(op, deadline, answer)
+        self._enqueue(_Commit(self, pending, transaction))
 
     def _enqueue(self, commit: _Commit) -> None:
         if not self._queued:
@@ -242,7 +250,8 @@ class OneRoundCommits:
         self._unsent_bytes = 0
         for commit in queued:
             try:
-                result = None if commit.replicas else self._start(commit)
+                has_started = bool(commit.replicas)  # It is queued again once it has its promises.
+                result = None if has_started else self._start(commit)
                 if result is None and commit.is_ready:
                     result = self._propose(commit)
             except (DHTError, InvariantViolation):
@@ -263,16 +272,21 @@ class OneRoundCommits:
         """Reserves the keys, and finds or requests each one's `_BaseState`. Returns a result if the commit ends
         here."""
         proposer = self._proposer
-        (versions, writes) = commit.transaction
+        versions = commit.transaction.versions
+        writes = commit.transaction.writes
         commit.replicas = self._shared_replicas([*versions])
+        if not commit.replicas:
+            return DECLINED
         is_sole = len(commit.replicas) == 1
-        if not commit.replicas or not (is_sole or self._may_link(commit)):
+        if not is_sole and not self._may_link(commit):
             return DECLINED
         to_borrow = writes if is_sole else versions
         for key in versions:
-            if (register := proposer.rounds_of(key)) is None:
+            register = proposer.rounds_of(key)
+            if register is None:
                 continue
-            if isinstance(other := register.borrower, _Commit) and key in other.transaction.writes:
+            borrower = register.borrower
+            if isinstance(borrower, _Commit) and key in borrower.transaction.writes:
                 return CONFLICT
             if key in to_borrow:  # The steps of a two-phase commit can queue behind the key's other operations.
                 return DECLINED
@@ -280,8 +294,10 @@ class OneRoundCommits:
         if is_sole:
             self._read_own_store(commit)
             return None
-        for register, header in zip(commit.registers, self._node.replica.headers([*versions]), strict=True):
-            if (base := self._cached_base(register.key, header, versions[register.key])) is not None:
+        headers = self._node.replica.headers([*versions])
+        for register, header in zip(commit.registers, headers, strict=True):
+            base = self._cached_base(register.key, header, versions[register.key])
+            if base is not None:
                 commit.bases[register.key] = base
             elif not proposer.prepare_lent_key(register, commit.replicas):
                 return DECLINED
@@ -290,18 +306,21 @@ class OneRoundCommits:
     def _shared_replicas(self, keys: list[bytes]) -> tuple[str, ...]:
         """Returns the replicas of these keys. It is empty if they differ, are changing, or do not include this node."""
         replica_sets = [*map(self._requests.replicas, keys)]
-        if JointSet in map(type, replica_sets) or len({frozenset(replicas) for replicas in replica_sets}) > 1:
+        if JointSet in map(type, replica_sets):
             return ()
-        return tuple(sorted(replica_sets[0])) if self._requests.me in replica_sets[0] else ()
+        if len({frozenset(replicas) for replicas in replica_sets}) > 1:
+            return ()
+        if self._requests.me not in replica_sets[0]:
+            return ()
+        return tuple(sorted(replica_sets[0]))
 
     def _may_link(self, commit: _Commit) -> bool:
         """Whether a transaction on keys with several replicas may write linked records now."""
         op = commit.pending.op
         keys = commit.transaction.versions
         peers = self._requests.peers
-        if not all(
-            peer.reads_linked_records for peer in peers.all.values()
-        ):  # Any member may coordinate the keys (X25).
+        # Any member may coordinate the keys (X25).
+        if not all(peer.reads_linked_records for peer in peers.all.values()):
             return False
         if len(keys) > LINKED_KEYS_MAX or len(op.value) > LINKED_BYTES_MAX:
             return False
@@ -309,16 +328,19 @@ class OneRoundCommits:
         if op.fence is not None or any(key.startswith(LOCK_PREFIX) for key in keys):
             return False
         reachable = 1 + sum(name in peers.usable for name in commit.replicas)
+        if 2 * reachable <= len(commit.replicas):
+            return False
         # A store that is nearly full needs the checks of a two-phase commit (S3).
         size = 2 * len(op.value) + KEY_OVERHEAD * len(keys)
-        return 2 * reachable > len(commit.replicas) and self._proposer.space.has_ample_space(commit.replicas, size)
+        return self._proposer.space.has_ample_space(commit.replicas, size)
 
     def _read_own_store(self, commit: _Commit) -> None:
         """Reads the bases from this node's store, when it is the sole replica. The new ballots exceed its promises, so
         they preempt any round in progress."""
         replica = self._node.replica
         clock = self._node.clock
-        (versions, writes) = commit.transaction
+        versions = commit.transaction.versions
+        writes = commit.transaction.writes
         wall_ms = clock.wall_ms()
         now = clock.monotonic()
         for key in versions:
@@ -341,17 +363,18 @@ class OneRoundCommits:
         state = base.state
         # A stale cache is safe for a commit, because the replicas refuse the Accept. A conflict is reported without
         # asking them, so it needs a cached version that is newer than the one read (R11).
-        is_unchanged_since_read = state.intent is None and version == (0 if state.value is None else state.version)
-        return base if is_unchanged_since_read or 0 < version < state.version else None
+        cached_version = 0 if state.value is None else state.version
+        is_unchanged_since_read = state.intent is None and version == cached_version
+        is_newer_than_read = 0 < version < state.version
+        return base if is_unchanged_since_read or is_newer_than_read else None
 
     def promised(self, commit: _Commit, key: bytes, round_: Round) -> None:
         """Records a quorum's promise for one of a commit's keys, and queues the commit once all keys are ready."""
         if key in commit.bases:  # A further replica has answered.
             return
+        ballot = _ballot_after(round_.ballot)
         try:
-            commit.bases[key] = self._base_state(
-                key, _ballot_after(round_.ballot), round_.found, round_.is_confirmed_by_quorum
-            )
+            commit.bases[key] = self._base_state(key, ballot, round_.found, round_.is_confirmed_by_quorum)
         except DHTError:
             self.end(commit, DECLINED)
         if commit.is_ready:
@@ -361,11 +384,10 @@ class OneRoundCommits:
         self, key: bytes, ballot: bytes, record: bytes | None, is_confirmed_by_quorum: bool = False
     ) -> _BaseState:
         state = self._proposer.chosen.decode(key, record)
-        return _BaseState(
-            ballot,
-            record,
-            *self._proposer.links.drop_unneeded_links(key, state, is_confirmed_by_quorum=is_confirmed_by_quorum),
+        state, unlinked_transaction = self._proposer.links.drop_unneeded_links(
+            key, state, is_confirmed_by_quorum=is_confirmed_by_quorum
         )
+        return _BaseState(ballot, record, state, unlinked_transaction)
 
     # --- acceptance
 
@@ -378,14 +400,18 @@ class OneRoundCommits:
         now_ms = clock.wall_ms()
         uncertainty_ms = clock.uncertainty_ms()
         result, written = decide(
-            commit.transaction, states, now_ms, uncertainty_ms, self._floor_of, partial(self._tick, now_ms)
+            commit.transaction, states, now_ms, uncertainty_ms, self._floor_of, partial(self._next_version, now_ms)
         )
         if not written:
             return result
         is_linked = len(commit.replicas) > 1
-        if not is_linked and (reason := self._space_refusal(states, written)):
-            return OpResult(error=StorageFull(reason).to_wire())
-        proposed = self._linked_states(commit, written) if is_linked else written
+        if is_linked:
+            proposed = self._linked_states(commit, written)
+        else:
+            reason = self._space_refusal(states, written)
+            if reason:
+                return OpResult(error=StorageFull(reason).to_wire())
+            proposed = written
         records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}
         if is_linked:
             fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX
@@ -411,13 +437,15 @@ class OneRoundCommits:
             before = commit.bases[key].state
             if before.intent is not None or len(before.commit_records) >= COMMIT_RECORDS_MAX:
                 return {}
-            states[key] = with_link(before, written.get(key, before), commit.name, keys[:index] + keys[index + 1 :])
+            other_keys = keys[:index] + keys[index + 1 :]
+            states[key] = with_link(before, written.get(key, before), commit.name, other_keys)
         return states
 
     def _space_refusal(self, states: dict[bytes, State], written: dict[bytes, State]) -> str:
         """Admits a transaction at its sole replica, or returns why it has no space (S1)."""
         demand = demand_of_transaction((key, states[key].value, new.value) for key, new in written.items())
-        if not (reason := self._node.replica.refusal(demand, self._unsent_bytes)):
+        reason = self._node.replica.refusal(demand, self._unsent_bytes)
+        if not reason:
             self._unsent_bytes += demand.size
         return reason
 
@@ -425,7 +453,7 @@ class OneRoundCommits:
         replica = self._node.replica
         return replica.watermarks.at(replica.token_of(key)).sealed
 
-    def _tick(self, now_ms: int, floor: int, above: int) -> int:
+    def _next_version(self, now_ms: int, floor: int, above: int) -> int:
         hlc = self._node.hlc
         hlc.observe(max(above, floor))
         return hlc.tick(now_ms)
@@ -438,25 +466,24 @@ class OneRoundCommits:
         keys = [key for commit in commits for key in commit.records]
         records = [record for commit in commits for record in commit.records.values()]
         groups = [len(commit.records) for commit in commits]
-        admitted = range(len(keys))
         now_ms = self._node.clock.wall_ms()
         origins = [commit.origin_of(key, now_ms) for commit in commits for key in commit.records]
         self._node.acceptor.lineage.note(keys, records, origins)
-        if peers := [name for name in frame.waiting if name != requests.me]:
-            admitted = range(0)
+        peers = [name for name in frame.waiting if name != requests.me]
+        if peers:
             first = commits[0].pending.op
             trace = first.trace or first.name.hex()
             message = RegisterAccept(frame.id, requests.epoch, trace, keys, records, groups=groups)
             if any(origins):
                 message.origins = origins
-            frame.accept = AcceptRequest(
-                message, [commit.reused_parts(key) for commit in commits for key in commit.records]
-            )
+            reused = [commit.reused_parts(key) for commit in commits for key in commit.records]
+            frame.accept = AcceptRequest(message, reused)
             for name in peers:
                 try:
                     frame.accept.send(requests.peers.usable[name])
                 except (KeyError, TransportError, Overloaded):
                     frame.lost(name, None)
+        admitted = range(0) if peers else range(len(keys))  # A sole replica has checked its space in `_propose`.
         self._node.acceptor.accept(keys, records, partial(frame.accepted, requests.me), admitted, groups)
 
     def reply(self, peer: Peer, reply: RegisterAccepted) -> None:

@@ -1,4 +1,8 @@
-"""The coordinator's state for consensus operations that are waiting for their results."""
+"""The coordinator's state for consensus operations that are waiting for their results.
+
+Each operation is answered exactly once. A write that fails after it may have reached an acceptor is answered with
+OutcomeUnknown, because a later round may still choose it (D3).
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,8 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Protocol, TypeAlias
 
-from agi.core.dht.protocol.registers.consensus import Round, State
+from agi.core.dht.errors import DHTError, OutcomeUnknown
+from agi.core.dht.protocol.registers.consensus import LOOK, Round, State
 from agi.core.dht.protocol.registers.exactly_once import Attempt
 from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
@@ -21,6 +26,7 @@ from agi.core.dht.protocol.wire.messages import Op, OpResult
 Answer: TypeAlias = Callable[[OpResult], None]
 _ABSENT = State()
 LAST_START_S = 0.5
+"""The time that an operation needs to have left when it leaves a long queue (`PendingOp.has_queued_too_long`)."""
 
 
 class PendingOp(Attempt):
@@ -48,6 +54,21 @@ class PendingOp(Attempt):
         """Whether so little of its time is left that a round might end after the deadline, and so hide its outcome."""
         return self.deadline - now < min(LAST_START_S, (now - self.queued_at) / 3)
 
+    def note_sent(self) -> None:
+        """Notes that the current round's proposal may reach an acceptor. Only the first such version is kept."""
+        if not self.first_sent_version:
+            self.first_sent_version = self.planned_version
+
+    def failed_result(self, error: DHTError) -> OpResult:
+        """Returns the error as a result, or OutcomeUnknown if the operation may still take effect (D3)."""
+        op = self.op
+        is_read_only = op.kind == LOOK and op.fence is None  # A fenced read may raise the key's token.
+        may_be_accepted = self.first_sent_version or op.retry  # Another coordinator may have sent a retried one.
+        if may_be_accepted and not is_read_only:
+            message = f"{error.message}; some replica may have accepted it"
+            error = OutcomeUnknown(message, needed=error.needed, answered=error.answered)
+        return OpResult(error=error.to_wire())
+
 
 class PendingOps:
     """The operations that a coordinator has yet to answer, and their deadlines."""
@@ -61,8 +82,10 @@ class PendingOps:
         return len(self._by_number)
 
     def add(self, op: Op, deadline: float, answer: Answer, stale_after: float = math.inf) -> PendingOp:
-        self._last_number = number = self._last_number + 1
-        pending = self._by_number[number] = PendingOp(number, op, answer, stale_after, deadline)
+        self._last_number += 1
+        number = self._last_number
+        pending = PendingOp(number, op, answer, stale_after, deadline)
+        self._by_number[number] = pending
         self.deadlines.add(deadline, number)
         return pending
 
@@ -142,7 +165,9 @@ class KeyRounds:
         self.round: Round | None = None
         self.attempts = 0
         self.has_silent_source = False
-        self.abandoned_s = self.began = self.last_arrival = 0.0
+        self.abandoned_s = 0.0
+        self.began = 0.0
+        self.last_arrival = 0.0
         self.backoff_timer: asyncio.TimerHandle | None = None
         self.wait_queue: WaitQueue[PendingOp] | None = None
         self.wait_queue_timer: asyncio.TimerHandle | None = None
@@ -153,11 +178,15 @@ class KeyRounds:
 
     def crowded_since(self) -> float | None:
         """Returns when the longest-waiting operation arrived, or None if only a few are waiting."""
-        turns = self.wait_queue
-        if len(self.round_ops) + len(self.queue) < LONG_QUEUE and not (turns and turns.has_long_waits):
+        wait_queue = self.wait_queue
+        has_long_queue = len(self.round_ops) + len(self.queue) >= LONG_QUEUE
+        is_crowded = has_long_queue or (wait_queue and wait_queue.has_long_waits)
+        if not is_crowded:
             return None
-        firsts = (*self.round_ops, *islice(self.queue, 1), *islice(turns.writes() if turns else (), 1))
-        return min((pending.queued_at for pending in firsts), default=None)
+        oldest = [*self.round_ops, *islice(self.queue, 1)]
+        if wait_queue:
+            oldest.extend(islice(wait_queue.writes(), 1))
+        return min((pending.queued_at for pending in oldest), default=None)
 
 
 def ignore(result: OpResult) -> None:

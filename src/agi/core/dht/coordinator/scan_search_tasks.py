@@ -30,14 +30,14 @@ class LongRequests:
 
     Args:
         kind: the operation label in metrics, "scan" or "search".
-        most: the concurrency limit. Further requests fail with Overloaded.
+        concurrency: the most requests in flight. Further requests fail with Overloaded.
         log: logs the current exception with a correlation id.
     """
 
-    def __init__(self, node: NodeBase, kind: str, most: int, log: Callable[[str], object]) -> None:
+    def __init__(self, node: NodeBase, kind: str, concurrency: int, log: Callable[[str], object]) -> None:
         self._node = node
         self._kind = kind
-        self._most = most
+        self._concurrency = concurrency
         self._log = log
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -54,8 +54,10 @@ class LongRequests:
     ) -> None:
         """Replies to a request by its deadline. `begin` validates the request and may raise."""
         try:
-            if len(self._tasks) >= self._most:
-                raise Overloaded(f"{self._most} {self._kind} requests are already in flight at {self._node.node_id}")
+            if len(self._tasks) >= self._concurrency:
+                raise Overloaded(
+                    f"{self._concurrency} {self._kind} requests are already in flight at {self._node.node_id}"
+                )
             work = begin()
         except (DHTError, ValueError) as error:
             refused = error if isinstance(error, DHTError) else InvalidRequest(str(error))

@@ -113,9 +113,12 @@ class OmittedValues:
     async def _fetch_from(self, name: str, keys: list[bytes]) -> None:
         """Reads a node's records, unless it fails or is silent. Other replicas are then preferred."""
         reading = asyncio.ensure_future(self._read(name, keys))
-        patience_s = SLOW_NODE_S * 4 ** self._times_silent[name]
+        timeout_s = SLOW_NODE_S * 4 ** self._times_silent[name]
         try:
-            while not (await asyncio.wait([reading], timeout=patience_s))[0]:
+            while True:
+                done, _ = await asyncio.wait([reading], timeout=timeout_s)
+                if done:
+                    break
                 if not self._node.peers.are_transferring([name]):
                     self._times_silent[name] += 1
                     return

@@ -60,12 +60,13 @@ class SpaceChecks:
     def space_to_check(self, op: Op) -> SpaceDemand | None:
         """Returns the space that an operation needs if its replicas may lack it, or None if it needs no space check."""
         # Another coordinator may have applied a retried operation, which only a round can find out (R4).
-        if op.retry or not (growth := growth_bound(op)):
+        if op.retry:
+            return None
+        growth = growth_bound(op)
+        if not growth:
             return None
         replica = self._node.replica
-        if replica.has_room(growth) and not (
-            self._full_peers and _lacks_quorum(self._requests.replicas(op.key), self._full_peers)
-        ):
+        if replica.has_room(growth) and not self._are_too_many_peers_full(op.key):
             return None
         try:
             demand = demand_of_op(op, replica.newest(op.key), self._node.clock.wall_ms())
@@ -73,13 +74,18 @@ class SpaceChecks:
             return None  # The round reads the other replicas, or reports the damage.
         return None if demand.frees_space else demand
 
+    def _are_too_many_peers_full(self, key: bytes) -> bool:
+        return bool(self._full_peers) and _lacks_quorum(self._requests.replicas(key), self._full_peers)
+
     def check(self, key: bytes, demand: SpaceDemand, decided: SpaceCallback) -> None:
         """Calls `decided` with the error that refuses a write of this key, or with None."""
         me = self._requests.me
         replicas = self._requests.replicas(key)
         check = _Check(demand, replicas, {}, decided)
-        if me in replicas and (reason := self._node.replica.refusal(demand)):
-            check.refusals[me] = reason
+        if me in replicas:
+            reason = self._node.replica.refusal(demand)
+            if reason:
+                check.refusals[me] = reason
         if all(name == me for name in replicas):
             _decide(check)
             return
@@ -114,8 +120,11 @@ class SpaceChecks:
 
 
 def _decide(check: _Check) -> None:
-    is_refused = _lacks_quorum(check.replicas, check.refusals)
-    check.decided(StorageFull(next(iter(check.refusals.values()))) if is_refused else None)
+    if _lacks_quorum(check.replicas, check.refusals):
+        first_reason = next(iter(check.refusals.values()))
+        check.decided(StorageFull(first_reason))
+    else:
+        check.decided(None)
 
 
 def _lacks_quorum(replicas: tuple[str, ...], full: Container[str]) -> bool:

@@ -39,5 +39,6 @@ class UnanimousWrites:
 
     def retry(self, round_: Round) -> None:
         """Tries a new round, because a replica will not accept this one."""
-        if waiting := [pending for pending, _ in self.held.pop(round_, ()) if not pending.answered]:
+        waiting = [pending for pending, _ in self.held.pop(round_, ()) if not pending.answered]
+        if waiting:
             self._requeue(waiting[0].op.key, waiting)

@@ -139,12 +139,14 @@ class Updates:
         requests.metrics.operations["update"] += len(results)
         requests.metrics.latencies["update"].observe(now - batch.started, len(results))
         requests.metrics.fail_keys("update", [(i, r.error) for i, r in enumerate(results) if r.error is not None])
-        answer = remembered = self._stamped(UpdateReply(request.id, results))
+        answer = self._stamped(UpdateReply(request.id, results))
+        remembered = answer
         if batch.reply_bytes:  # Values are not cached for duplicates, because reads are safe to retry.
             without_values = [result if result.record is None else CUT for result in results]
             remembered = msgspec.structs.replace(answer, results=without_values)
         self._dedup.update(batch.client, request.id, remembered)
-        if (delay_s := self.delay_s(request.ops, (batch.deadline - now) / 2)) > 0:
+        delay_s = self.delay_s(request.ops, (batch.deadline - now) / 2)
+        if delay_s > 0:
             asyncio.get_running_loop().call_later(delay_s, deliver, batch.reply, answer)
         else:
             deliver(batch.reply, answer)

@@ -12,17 +12,19 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Collection
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import ClockSkew, DHTError, OutcomeUnknown, StorageFull
 from agi.core.dht.runtime.call_clock import CallClock
-from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, Conflict, NewValue, StepRunner
+from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt, NewValue
+from agi.core.dht.transactions.steps import Conflict, StepRunner
 
 Writes: TypeAlias = dict[bytes, NewValue]
 
 GROUP_KEYS_MAX = KEYS_MAX * 3 // 4
 """The most keys with which a group starts. It leaves room for those that its functions have not named yet."""
 GROUP_CALLS_MAX = 256
+"""The most members of a group."""
 FUNCTION_S = 0.05
 """How long a function may take in a group, not counting its reads. Once the first function has returned, the others
 must start within this time."""
@@ -76,10 +78,12 @@ class GroupMember:
         self.earlier: Writes = {}
         self.writes: asyncio.Future[Writes] = asyncio.get_running_loop().create_future()
         self.failure: Exception | None = None
-        self.detached = self.has_left = False
+        self.detached = False
+        self.has_left = False
         self.present: set[GroupMember] = set()
         self.reads = 0
-        self.read_s = self.script_s = 0.0
+        self.read_s = 0.0
+        self.script_s = 0.0
 
     def leave(self) -> None:
         """Withdraws, unless the group already has the member's writes. It then commits them as long as any member
@@ -96,6 +100,13 @@ class GroupMember:
         self.failure = failure
         self.called.set()
         self.ended.set()
+
+
+class _FormingGroup(NamedTuple):
+    """Members that will share an attempt, and all of their keys."""
+
+    keys: set[bytes]
+    members: list[GroupMember]
 
 
 class GroupQueue:
@@ -121,11 +132,11 @@ class GroupQueue:
         self.locks_at_once = False
 
     def is_busy(self, keys: Collection[bytes]) -> bool:
-        return not (self._in_use.keys().isdisjoint(keys) and self._wanted.isdisjoint(keys))
+        """Whether an attempt uses any of these keys, or a queued member waits for one."""
+        return not self._in_use.keys().isdisjoint(keys) or not self._wanted.isdisjoint(keys)
 
     def join(self, member: GroupMember) -> None:
-        self._waiting.append(member)
-        self._wanted.update(member.keys)
+        self._enqueue(member)
         self._form_soon()
 
     def use(self, keys: Collection[bytes]) -> None:
@@ -138,7 +149,8 @@ class GroupQueue:
             resolving.add_done_callback(lambda _: self.free(keys, None))
             return
         for key in keys:
-            if users := self._in_use.pop(key) - 1:
+            users = self._in_use.pop(key) - 1
+            if users:
                 self._in_use[key] = users
         self._form_soon()
 
@@ -153,25 +165,34 @@ class GroupQueue:
         waiting = self._waiting
         self._waiting = []
         self._wanted = set()
-        groups: list[tuple[set[bytes], list[GroupMember]]] = []
+        groups: list[_FormingGroup] = []
         for member in waiting:
             if member.writes.done():  # It has left.
                 continue
             # Keys that an earlier member still waits for count as busy, so that no member overtakes it.
-            busy = self.is_busy(member.keys)
-            overlapping = [group for group in groups if not busy and not group[0].isdisjoint(member.keys)]
-            keys = set(member.keys).union(*(keys for keys, _ in overlapping))
-            members = [*(each for _, members in overlapping for each in members), member]
-            is_too_large = len(keys) > GROUP_KEYS_MAX or len(members) > GROUP_CALLS_MAX
-            if busy or (overlapping and is_too_large):  # A member on its own may exceed the limit.
-                self._waiting.append(member)
-                self._wanted.update(member.keys)
-            else:
-                # The member connects all groups that it overlaps, so they merge into one.
-                groups = [*(group for group in groups if group[0].isdisjoint(keys)), (keys, members)]
-        for keys, members in groups:
-            self.use(keys)
-            self._steps.later(self._run(sorted(keys), members))
+            if self.is_busy(member.keys):
+                self._enqueue(member)
+                continue
+            # The member connects all groups that it overlaps, so they merge into one.
+            overlapping = [group for group in groups if not group.keys.isdisjoint(member.keys)]
+            merged = _FormingGroup(set(member.keys), [])
+            for group in overlapping:
+                merged.keys.update(group.keys)
+                merged.members.extend(group.members)
+            merged.members.append(member)
+            is_too_large = len(merged.keys) > GROUP_KEYS_MAX or len(merged.members) > GROUP_CALLS_MAX
+            if overlapping and is_too_large:  # A member on its own may exceed the limit.
+                self._enqueue(member)
+                continue
+            groups = [group for group in groups if group.keys.isdisjoint(merged.keys)]
+            groups.append(merged)
+        for group in groups:
+            self.use(group.keys)
+            self._steps.later(self._run(sorted(group.keys), group.members))
+
+    def _enqueue(self, member: GroupMember) -> None:
+        self._waiting.append(member)
+        self._wanted.update(member.keys)
 
     async def _run(self, keys: list[bytes], members: list[GroupMember]) -> None:
         """Runs a group's attempt, and gives every member the outcome."""
@@ -185,12 +206,14 @@ class GroupQueue:
             last = max(members, key=lambda each: each.until + each.clock.paused_s)
             attempt = self._new_attempt(max(each.min_since for each in members), last.until)
             attempt.paused_s = lambda: last.clock.paused_s
-            if locks := any(each.losses for each in members):
-                first_retry = max(each.losses for each in members) == 1 and (self.locks_at_once or len(members) == 1)
+            most_losses = max(each.losses for each in members)
+            takes_locks = most_losses > 0
+            if takes_locks:
+                first_retry = most_losses == 1 and (self.locks_at_once or len(members) == 1)
                 await attempt.lock_keys(keys, first_retry=first_retry)
             await attempt.prefetch(keys)
             # A slow function must not take over the locks on other members' keys.
-            may_detach = not locks or set(first.keys).issuperset(keys)
+            may_detach = not takes_locks or set(first.keys).issuperset(keys)
             written = await self._run_functions(attempt, members, may_detach=may_detach)
             if first.detached:
                 # The slow function owns the attempt now, so it must not be released below.
@@ -242,7 +265,7 @@ class GroupQueue:
             if not member.writes.done():
                 # It is too slow for a group. Only the first member has seen no uncommitted writes, and can go on alone.
                 del members[index]
-                if may_detach and not index:
+                if may_detach and index == 0:
                     member.detached = True
                 else:
                     member.end(RunAlone())

@@ -21,6 +21,7 @@ class KnownVersions:
 
     def __init__(self) -> None:
         self._entries: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
+        """Each key's version, and the value of `now` when it was first noted."""
         self.now = 0
 
     def note(self, key: bytes, version: int) -> None:
@@ -38,4 +39,7 @@ class KnownVersions:
     def was_known(self, key: bytes, version: int, at: int) -> bool:
         """Returns whether this version had been noted when `now` was `at`."""
         entry = self._entries.get(key)
-        return entry is not None and entry[0] == version and entry[1] <= at
+        if entry is None:
+            return False
+        known_version, noted_at = entry
+        return known_version == version and noted_at <= at

@@ -1,0 +1,65 @@
+"""Numbers and times the heartbeats that keep an attempt's locks (X14).
+
+A heartbeat rewrites the lock at the anchor with a higher number. A waiter spares a transaction only if that number has
+risen since the waiter last saw it, so the numbers must never fall. Their range also tells waiters how long a silence to
+allow (protocol/registers/transactions.py).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from agi.core.dht.protocol.registers.transactions import BULK_HEARTBEAT_BASE, encode_heartbeat_timeout
+from agi.core.dht.transactions.steps import StepRunner
+
+HEARTBEAT_S = 0.04
+"""The heartbeat interval of a transaction that has locks. Without heartbeats, waiting writers would abort it (X14)."""
+BULK_HEARTBEAT_S = 0.25
+"""The same for a bulk transaction, after its first heartbeat. Each one rewrites the anchor, which may be large."""
+
+
+class Heartbeats:
+    """The state of one attempt's heartbeats. The attempt sends them.
+
+    Attributes:
+        number: the latest heartbeat's number. The first heartbeat is numbered above its initial value.
+        found_abort: whether a heartbeat has found that a waiter aborted the attempt.
+    """
+
+    __slots__ = ("_longest_gap_s", "_scheduled_at", "_steps", "_timer", "found_abort", "number")
+
+    def __init__(self, steps: StepRunner, number: int) -> None:
+        self._steps = steps
+        self.number = number
+        self.found_abort = False
+        self._scheduled_at: float | None = None
+        self._longest_gap_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    @property
+    def silent_s(self) -> float:
+        """The longest gap between heartbeats so far, or 0 if none was needed."""
+        if self._scheduled_at is None or self.found_abort:
+            return self._longest_gap_s
+        return max(self._longest_gap_s, self._steps.monotonic() - self._scheduled_at)
+
+    def schedule(self, send: Callable[[], Awaitable[None]], *, is_bulk: bool) -> None:
+        """Runs `send` in the background when the next heartbeat is due."""
+        self._longest_gap_s = self.silent_s
+        self._scheduled_at = self._steps.monotonic()
+        has_announced_bulk = is_bulk and self.number > BULK_HEARTBEAT_BASE
+        delay_s = BULK_HEARTBEAT_S if has_announced_bulk else HEARTBEAT_S
+        self._timer = asyncio.get_running_loop().call_later(delay_s, lambda: self._steps.later(send()))
+
+    def announce_timeout(self, seconds: float) -> None:
+        """Makes the following heartbeats ask waiters to allow a silence of `seconds`."""
+        self.number = max(self.number, encode_heartbeat_timeout(seconds))
+
+    def note_abort(self) -> None:
+        self._longest_gap_s = self.silent_s  # Tells the next attempt how long a silence to announce.
+        self.found_abort = True
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
