@@ -47,7 +47,8 @@ from agi.core.dht.ring import consistent
 from agi.core.dht.runtime import malloc, memory_limit
 from agi.core.dht.search import analysis, filters, manager
 from agi.core.dht.storage import reserve
-from agi.core.dht.storage.rocksdb import engine, key_filter
+from agi.core.dht.storage.rocksdb import key_filter
+from agi.core.dht.storage.rocksdb import options as rocksdb_options
 from agi.core.dht.transactions import attempt
 from agi.core.dht.transport import base, descriptors, grpc, keepalive, legacy_grpc_tunnel, native
 from agi.core.dht.watch import feeds, inbox, subscriptions
@@ -251,7 +252,7 @@ fill its memory, with `Overloaded`.
 | Filters and indexes of RocksDB's tables outside that cache | 64 MiB, at 1 to 2 bytes a key | Those of further tables compete for the cache. |
 | Merkle trees | 2 MiB, and 1 to 3 bytes a key past 6,000,000 keys | |
 | The filter that tells the RocksDB store which keys are new | {size(key_filter.BYTES)} | More new keys need a disk lookup: 1 in 16 at 1,000,000 keys, and half at 10,000,000 |
-| Write-ahead log of RocksDB | {size(engine.WAL_BYTES_MAX)} | a flush to disk |
+| Write-ahead log of RocksDB | {size(rocksdb_options.WAL_BYTES_MAX)} | a flush to disk |
 | Audit log | `audit.keep_mb` ({DEFAULTS.audit.keep_mb:,} MiB) | the oldest file is deleted |
 | Log file that stderr is redirected to | {setting("observability.log_file_mb")} | the older half is dropped, or a warning if others write to it |
 | Other logs | {size(log_rotation.LOG_BYTES_MAX)} for `dht.log` in local mode, 16 MiB for RocksDB's, {member.LOG_FILE_MB} MiB per node for `launch --logs` | the oldest lines are dropped |

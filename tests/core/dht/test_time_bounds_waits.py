@@ -177,7 +177,7 @@ def test_a_transaction_may_announce_a_silence_of_up_to_a_minute() -> None:
 
 
 def test_a_promise_counts_as_abandoned_after_two_seconds() -> None:
-    acceptor = mock.Mock(_promised_at={b"k": 0}, _patience_s={}, **{"_replica.promises": {b"k": b""}})
+    acceptor = mock.Mock(_promised_at={b"k": 0}, _timeouts_s={}, **{"_replica.promises": {b"k": b""}})
     acceptor._clock.monotonic.side_effect = [1.9, 2.1]
     assert [KeyAcceptor.abandoned(acceptor, 1) for _ in range(2)] == [{}, {b"k": 2}]
 

@@ -847,7 +847,7 @@ async def test_a_damaged_label_or_a_late_rotation_harms_no_other_snapshot(tmp_pa
 async def test_a_bad_block_in_the_index_of_value_files_does_not_prevent_reading(tmp_path, nodes_on_disk):
     async with nodes_on_disk(1) as cluster:
         await (await cluster.client()).put_many(DATA)
-        await cluster.stores[0]._synced()
+        await cluster.stores[0]._syncer.sync()
         cluster.stores[0]._engine.flush()
         table = tmp_path / "node0" / min(cluster.stores[0]._engine.tables("values"))
     table.write_bytes(bytes(16) + table.read_bytes()[16:])

@@ -169,7 +169,7 @@ async def test_a_shorter_interval_syncs_more_often(tmp_path: Path) -> None:
             counting[ms] = store._engine.db = Counting(store._engine.db)
         for round_ in range(1, 4):
             for store in stores.values():
-                store._dirty = True  # A write leaves the store in this state.
+                store._syncer.is_dirty = True  # A write leaves the store in this state.
             await until(lambda: counting[5].syncs == round_)  # noqa: B023  # awaited here
         assert counting[60_000].syncs == 0
     finally:

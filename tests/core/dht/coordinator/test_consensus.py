@@ -51,7 +51,8 @@ from agi.core.dht.protocol.wire.messages import (
     Update,
 )
 from agi.core.dht.replica.acceptor import KeyAcceptor
-from agi.core.dht.replica.replica import OwnWrite, Replica
+from agi.core.dht.replica.merge import OwnWrite
+from agi.core.dht.replica.replica import Replica
 from agi.core.dht.testing import SimDisk, Simulation, run_simulation
 from agi.core.dht.types import Consistency, Fence
 

@@ -34,7 +34,7 @@ async def restart_with_saved_state(cluster: Cluster, after_ms: int) -> None:
 def _no_scheduled_chores(monkeypatch: pytest.MonkeyPatch) -> None:
     async def idle(*_: object) -> None: ...
 
-    monkeypatch.setattr("agi.core.dht.replica.chores.Chores._keep", idle)
+    monkeypatch.setattr("agi.core.dht.replica.chores.Chores._run_when_due", idle)
 
 
 @pytest.mark.parametrize(("chore", "prefix"), [(chunk_gc.NAME, "large:piece:"), ("parts", "session-part:")])

@@ -50,7 +50,7 @@ def _stall_events(logs: list) -> list[tuple[str, str]]:
 
 async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster) -> None:
     node, client = cluster.node(0), await cluster.client()
-    committer = node.replica._commit
+    committer = node.replica._committer
     assert committer is not None
     with capture_logs() as logs:
         committer._open.replies.append(lambda error: None)  # A reply parked on an idle committer.

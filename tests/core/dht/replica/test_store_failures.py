@@ -25,6 +25,7 @@ from agi.core.dht.storage.base import WalSync
 from agi.core.dht.storage.host_lease import HostLease
 from agi.core.dht.storage.rocksdb.store import ATOMIC_BYTES_MAX, RocksStore
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles
+from agi.core.dht.storage.rocksdb.wal_syncer import WalSyncer
 from agi.core.dht.types import Consistency
 
 
@@ -116,12 +117,13 @@ async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatc
 
         def _flush_wal(self, engine: Any) -> None:
             failing = SimpleNamespace(sync_wal=self.fail, seems_displaced=False, lease=None, read_only=False)
-            super()._flush_wal(failing if self.broken else engine)  # type: ignore[arg-type]
+            WalSyncer.flush_wal(self._syncer, failing if self.broken else engine)  # type: ignore[arg-type]
 
         def fail(self) -> None:
             raise OSError(5, "Input/output error")
 
     disk = Broken(tmp_path, token_bytes("xxh3"), wal_sync=WalSync.INTERVAL, wal_sync_interval_ms=5)
+    monkeypatch.setattr(disk._syncer, "flush_wal", disk._flush_wal)
     async with Cluster(3, store=lambda i: disk if i == 1 else KeptStore(token_bytes("xxh3"))) as cluster:
         client = await cluster.client()
         disk.broken = True

@@ -69,10 +69,10 @@ def told_before_sync() -> AbstractContextManager[Any]:
     real = Replica.read
 
     def read(self: Replica, keys: list[bytes], done: Any, **more: Any) -> None:
-        if getattr(done, "func", None) is None or done.func.__qualname__ != "Feeds._send" or self._commit is None:
+        if getattr(done, "func", None) is None or done.func.__qualname__ != "Feeds._send" or self._committer is None:
             real(self, keys, done, **more)
             return
-        overlay = self._commit.overlay
+        overlay = self._committer.overlay
         done([overlay(key) or held for key, held in zip(keys, self.store.read(keys), strict=True)], None)
 
     return mock.patch.object(Replica, "read", read)

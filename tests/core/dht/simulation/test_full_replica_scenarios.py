@@ -22,7 +22,7 @@ from agi.core.dht.repair.antientropy import AntiEntropy
 from agi.core.dht.repair.reclaim.common import RECLAIM, RETIRE
 from agi.core.dht.repair.reclaim.watermarks import StoredWatermarks
 from agi.core.dht.replica.acceptor import KeyAcceptor
-from agi.core.dht.replica.replica import FETCHED_REPAIR, Replica
+from agi.core.dht.replica.merge import FETCHED_REPAIR, Merger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.runtime.tasks import answered
 from lab.workloads import full_replicas
@@ -178,12 +178,12 @@ async def the_watermark_cannot_be_stored() -> None:
 
 
 def _judged_as(mode_of: Callable[[bytes], int]) -> AbstractContextManager[Any]:
-    real = Replica._below_watermarks
+    real = Merger._below_watermarks
 
-    def judge(self: Replica, mode: int, keys: list[bytes], records: list[bytes], *rest: Any) -> set[int]:
+    def judge(self: Merger, mode: int, keys: list[bytes], records: list[bytes], *rest: Any) -> set[int]:
         return real(self, mode_of(records[0]) if mode == REPAIR else mode, keys, records, *rest)
 
-    return mock.patch.object(Replica, "_below_watermarks", judge)
+    return mock.patch.object(Merger, "_below_watermarks", judge)
 
 
 def any_repair_stored() -> AbstractContextManager[Any]:

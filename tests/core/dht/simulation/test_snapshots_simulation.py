@@ -20,7 +20,8 @@ from agi.core.dht.node.snapshots import UNUSED_S, YIELD_AFTER_S, SnapshotBarrier
 from agi.core.dht.protocol.formats.record import TOMBSTONE, pack
 from agi.core.dht.protocol.registers.consensus import register_of, state_of
 from agi.core.dht.protocol.wire.messages import Query
-from agi.core.dht.replica.replica import OwnWrite, Replica
+from agi.core.dht.replica.merge import OwnWrite
+from agi.core.dht.replica.replica import Replica
 from agi.core.dht.testing import SimDisk
 from lab.workloads.snapshots import merged_values, run_snapshots
 

@@ -19,7 +19,8 @@ from agi.core.dht import system
 from agi.core.dht.errors import StorageCorrupt, StorageError, StorageFull
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb import manifest, value_files, value_gc
-from agi.core.dht.storage.rocksdb.engine import DATA_MERGE_FILES, Engine
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.options import DATA_MERGE_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.table_rewrite import TableRewrite
 from agi.core.dht.storage.rocksdb.wal_check import BLOCK_BYTES

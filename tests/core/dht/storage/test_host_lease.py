@@ -18,7 +18,8 @@ from agi.core.dht.local_mode.lock_files import is_read_only, record_holder, star
 from agi.core.dht.storage import host_lease
 from agi.core.dht.storage.dir_lock import in_use
 from agi.core.dht.storage.host_lease import SILENT_S, VALID_S, HostLease
-from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.options import MIB
 
 pytestmark = [pytest.mark.real_time, pytest.mark.posix]
 

@@ -29,7 +29,8 @@ from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import compaction, encrypt_existing, reserve_keeper, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb import store as rocksdb
-from agi.core.dht.storage.rocksdb.engine import DAMAGED, DATA_MERGE_FILES, STOP_FILES
+from agi.core.dht.storage.rocksdb.engine import DAMAGED
+from agi.core.dht.storage.rocksdb.options import DATA_MERGE_FILES, STOP_FILES
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 
@@ -253,7 +254,7 @@ async def test_reads_continue_if_the_disk_fills_again_while_resuming(
         store._cache.clear()
         assert store.read(list(kept)) == list(kept.values())
         assert await all_by_key(store, 1000) == sorted(kept.items())
-        await store._synced()
+        await store._syncer.sync()
         with pytest.raises(StorageFull):
             store.write(inserts({b"refused": rec(b"refused")}))
         run("mount", "-o", "remount,size=96m", small_disk)

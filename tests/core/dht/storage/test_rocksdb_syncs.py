@@ -111,12 +111,12 @@ async def test_an_interval_store_syncs_when_written_and_fails_when_that_fails(tm
         counting = engine.db = Counting(engine.db)
         await store.apply(inserts({b"a": rec(b"a")}))
         await until(lambda: counting.syncs == 1, "the write was synced")
-        turns = store._timer
-        await until(lambda: store._timer is not turns, "the timer goes on")
+        turns = store._syncer._timer
+        await until(lambda: store._syncer._timer is not turns, "the timer goes on")
         assert counting.syncs == 1, "an idle store does not sync"
         engine.db = Broken(counting._db)
         await store.apply(inserts({b"b": rec(b"b")}))
-        await until(lambda: store._sync_error is not None, "the background sync failed")
+        await until(lambda: store._syncer.error is not None, "the background sync failed")
         with pytest.raises(StorageError, match="the store rejects writes"):
             await store.apply(inserts({b"c": rec(b"c")}))
         engine.db = counting._db
@@ -137,7 +137,7 @@ async def test_writes_dropped_by_a_network_file_system_are_rewritten(
     kept = many(3) | {b"large": rec(b"large", bytes(20_000), hlc=9)}
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         await store.apply(inserts(kept))
-        await until(lambda: not len(store._unsynced), "this was synced")
+        await until(lambda: not len(store._syncer.unsynced), "this was synced")
         shutil.copytree(tmp_path / "a", tmp_path / "server", ignore=shutil.ignore_patterns("values-*", "LOCK"))
 
         def reopened(folder: Path, *options: Any, **more: Any) -> Engine:
@@ -163,7 +163,7 @@ async def test_writes_dropped_by_a_network_file_system_are_rewritten(
         kept |= changes
         store._cache.clear()
         assert await all_by_key(store, 100) == sorted(kept.items())
-        await until(lambda: not len(store._unsynced), "the interval goes on")
+        await until(lambda: not len(store._syncer.unsynced), "the interval goes on")
         assert await exact_count(store) == len(kept)
         copy_store(tmp_path / "a", tmp_path / "killed")
     async with opened(tmp_path / "killed") as store:

@@ -21,7 +21,7 @@ async def test_an_interval_store_plans_each_sync_one_interval_ahead(tmp_path: Pa
     with mock.patch.object(loop, "call_later", wraps=loop.call_later) as later:
         async with opened(tmp_path, WalSync.INTERVAL, wal_sync_interval_ms=20) as store:
             await asyncio.sleep(0.05)
-    delays = [call.args[0] for call in later.call_args_list if call.args[1] == store._interval_sync]
+    delays = [call.args[0] for call in later.call_args_list if call.args[1] == store._syncer._interval_sync]
     assert len(delays) > 1 and set(delays) == {0.02}
 
 

@@ -24,7 +24,8 @@ from agi.core.dht.local_mode.lock_files import SOCKET, listener, other_file
 from agi.core.dht.node.lifecycle import local_mode
 from agi.core.dht.node.lifecycle.process import ShutdownRequests, keep_running, run_node
 from agi.core.dht.runtime import entry_point
-from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.options import MIB
 from agi.core.dht.system import portable
 from agi.core.dht.transport.factory import create_transport
 from agi.core.dht.transport.sockets import bind
@@ -131,7 +132,8 @@ def test_finder_files_do_not_count_as_foreign(tmp_path: Path) -> None:
 READ_ALL = """
 import resource, sys
 from pathlib import Path
-from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+from agi.core.dht.storage.rocksdb.options import MIB
+from agi.core.dht.storage.rocksdb.engine import Engine
 resource.setrlimit(resource.RLIMIT_NOFILE, (256, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 own = [open(sys.executable, "rb") for _ in range(100)]
 engine = Engine(Path(sys.argv[1]), MIB, read_only=True)

@@ -32,6 +32,7 @@ from agi.core.dht.results import HostTolerance
 from agi.core.dht.ring.hosts import can_spread, shares_hosts, spare_hosts
 from agi.core.dht.ring.topology import JOINING, Topology
 from agi.core.dht.ring.transition import has_quorum, least_spare, majority
+from agi.core.dht.search.manager import Indexes, can_search
 from agi.core.dht.transport.base import Traffic, Transport
 
 _ALONE = "start them with `agi-dht serve`, after `agi-dht restore-folder` if the directories are copies"
@@ -49,6 +50,7 @@ class NodeComponents(NodeBase):
 
     bootstrap: Bootstrapper | None = None
     coordinator: Coordinator | None = None
+    indexes: Indexes
     sweeper: Sweeper
     stall: StallDetector
     detector: FailureDetector
@@ -198,6 +200,7 @@ class NodeComponents(NodeBase):
         core = self.bootstrap.core if self.bootstrap is not None and self.topology is None else None
         clocks = self.coordinator.updates.now() if self.coordinator is not None else (0, 0)
         hello = own_hello(self, core, clocks)
+        hello.searches = can_search()
         hello.restoring = self.restoring
         hello.knows_busy_nodes = True
         hello.remembers_writes = hello.reuses_values = hello.reports_disk_waits = True

@@ -15,7 +15,7 @@ from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.protocol.formats.record import is_sound
 from agi.core.dht.protocol.roles import unpack_table
 from agi.core.dht.protocol.wire.snapshots import RestoreCommand, RestoredRecords
-from agi.core.dht.replica.replica import OwnWrite
+from agi.core.dht.replica.merge import OwnWrite
 from agi.core.dht.runtime.decoders import decode_request
 
 _DATA_RANGES = (b"", b"resp:port-"), (b"resp:port.", b"resp:port:"), (b"resp:port;", None)

@@ -42,7 +42,7 @@ class ScannedReplica(Protocol):
     async def scan(self, start: bytes, end: bytes, limit: int, bytes_max: int, done: PageDone) -> None:
         """Reads a page in key order."""
 
-    async def show(self, scan: Awaitable[Page], done: PageDone) -> None:
+    async def serve_scan(self, scan: Awaitable[Page], done: PageDone) -> None:
         """Passes on a page of the store once its records are synced."""
 
 
@@ -80,7 +80,7 @@ async def _in_token_order(replica: ScannedReplica, prefix: bytes, start: bytes) 
     saved = 0
     while saved >= 0:
         read = replica.store.read_tokens(0, TOKENS - 1, PAGE_KEYS, after, PAGE_BYTES, values=True)
-        page = await _page(partial(replica.show, read))
+        page = await _page(partial(replica.serve_scan, read))
         own = {key: record for key, record in page.items if key >= start and key.startswith(prefix)}
         yield own, page.complete
         if page.complete or not page.items:

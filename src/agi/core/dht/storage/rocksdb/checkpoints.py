@@ -19,16 +19,18 @@ from typing import NamedTuple, TypeVar
 import xxhash
 
 from agi.core.dht import system
-from agi.core.dht.errors import StorageError, StorageFull
+from agi.core.dht.errors import StorageError
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.checkpoints import Checkpoints
 from agi.core.dht.storage.files import BLOCK_BYTES, share
 from agi.core.dht.storage.retire import SNAPSHOTS
 from agi.core.dht.storage.retire import kept as retired_directories
-from agi.core.dht.storage.rocksdb.engine import MIB, Engine, as_storage_error, get
+from agi.core.dht.storage.rocksdb.engine import Engine, get
+from agi.core.dht.storage.rocksdb.failures import as_storage_error, is_disk_full
 from agi.core.dht.storage.rocksdb.image import StoreImage, read_part
 from agi.core.dht.storage.rocksdb.meta import stored_name, unpack_meta
+from agi.core.dht.storage.rocksdb.options import MIB
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles, number_of
 
 T = TypeVar("T")
@@ -115,7 +117,8 @@ class CheckpointDirectory(Checkpoints):
                     await in_thread(image.pin_database)  # This leaves little to pin inside the barrier.
                     async with barrier or contextlib.nullcontext():
                         await in_thread(image.pin_database)
-                        end = files.pins[image] = files.finish()  # Otherwise a linked file would keep growing.
+                        end = files.finish()  # Otherwise a linked file would keep growing.
+                        files.pins[image] = end
                     first = end if files.are_synced else number_of(files.synced)
                     pinned.unsynced.extend(files.path(number).name for number in range(first, end))
                     await in_thread(partial(image.pin_values, end if self._writable else None))
@@ -178,7 +181,8 @@ class CheckpointDirectory(Checkpoints):
     def close(self) -> None:
         """Releases the files of the temporary checkpoints."""
         while self._temporary:
-            self._temporary.popitem()[1].close()
+            _, pinned = self._temporary.popitem()
+            pinned.close()
 
     async def delete(self, name: str) -> None:
         def delete() -> None:
@@ -254,15 +258,23 @@ class CheckpointDirectory(Checkpoints):
         read = self._reader(name, file)
         if not file.endswith((".sst", ".dat")):
             return await self._run(partial(_checksum, read))
-        status = await self._run(partial(image.status, file) if image else (self._root / name / file).stat)
-        size = image.sizes.get(file) if image else status.st_size
+        size: int | None
+        if image is None:
+            status = await self._run((self._root / name / file).stat)
+            size = status.st_size
+        else:
+            status = await self._run(partial(image.status, file))
+            size = image.sizes.get(file)
         # This identity is the same for all hard links to the file.
-        version = file, status.st_dev, status.st_ino, size, status.st_mtime_ns
-        if (found := self._checksums.get(version)) is None:
+        identity = file, status.st_dev, status.st_ino, size, status.st_mtime_ns
+        checksum = self._checksums.get(identity)
+        if checksum is None:
             if len(self._checksums) >= CHECKSUMS_CACHED:
-                del self._checksums[next(iter(self._checksums))]
-            found = self._checksums[version] = await self._run(partial(_checksum, read))
-        return found
+                oldest = next(iter(self._checksums))
+                del self._checksums[oldest]
+            checksum = await self._run(partial(_checksum, read))
+            self._checksums[identity] = checksum
+        return checksum
 
     def forget_checksums(self) -> None:
         self._checksums.clear()
@@ -272,7 +284,7 @@ def _flush(engine: Engine) -> None:
     try:
         engine.flush()
     except Exception as error:
-        if not isinstance(as_storage_error(error, ""), StorageFull):  # The log still has all writes.
+        if not is_disk_full(error):  # The log still has all writes.
             raise
 
 
@@ -297,7 +309,8 @@ def _is_encrypted(checkpoint: Path, marker: str = LABEL) -> bool:
             return False
         engine = Engine(checkpoint, MIB, read_only=True)
         try:
-            keys = data_keys.decode(unpack_meta(data_keys.NAME, get(engine.meta, stored_name(data_keys.NAME))))
+            stored = get(engine.meta, stored_name(data_keys.NAME))
+            keys = data_keys.decode(unpack_meta(data_keys.NAME, stored))
         finally:
             engine.close_failed()
     except (StorageError, OSError):

@@ -9,7 +9,8 @@ from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.protocol.replication.hints import Hint, pack_hint, unpack_hint
 from agi.core.dht.storage.base import HintPage, PromisePage
 from agi.core.dht.storage.promises import check_promises, pack_promise, unpack_promise
-from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles
@@ -37,14 +38,15 @@ def purge(
         stored = dict(zip(places, map(get, places.values()), strict=True))
     except Exception as error:
         raise as_storage_error(error, "a purge failed") from error
-    there = [key for key, before in stored.items() if before is not None]
-    for key in there:
-        if (before := stored[key]) and before[0] == MARK:
+    existing = [key for key, before in stored.items() if before is not None]
+    for key in existing:
+        before = stored[key]
+        if before and before[0] == MARK:
             files.forget(before)
         writes.delete(places[key])
-    for key in sorted(there):  # The memtable takes sorted keys faster.
+    for key in sorted(existing):  # The memtable takes sorted keys faster.
         writes.delete(key, engine.keys_handle)
-    return there
+    return existing
 
 
 def put_promises(engine: Engine, writes: WriteBatch, promises: Mapping[bytes, bytes]) -> None:

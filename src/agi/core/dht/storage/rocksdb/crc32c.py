@@ -42,5 +42,8 @@ def flipped_byte(masked: int, data: bytes) -> int | None:
     for bit in reversed(range(8 * len(data))):
         if effect == syndrome:
             return bit // 8
-        effect = effect >> 1 ^ (_POLYNOMIAL if effect & 1 else 0)
+        has_carry = effect & 1
+        effect >>= 1
+        if has_carry:
+            effect ^= _POLYNOMIAL
     return None

@@ -23,15 +23,18 @@ from agi.core.dht.errors import UNREADABLE, StorageCorrupt, StorageError
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage.retire import SNAPSHOTS
 from agi.core.dht.storage.rocksdb.checkpoints import TEMPORARY
-from agi.core.dht.storage.rocksdb.engine import DAMAGED, KEYS, MIB, RECORDS, Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import DAMAGED, KEYS, RECORDS, Engine
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.manifest import manifest_of, remove_tables
+from agi.core.dht.storage.rocksdb.options import MIB
 from agi.core.dht.storage.rocksdb.table_rewrite import END, REWRITABLE, TableRewrite, chunks
 from agi.core.dht.storage.tables import Pace, RewriteHooks, TableFiles
 
 _log = structlog.get_logger("agi.core.dht.storage.rocksdb.damaged_tables")
 
-REOPEN_TIMEOUT_S = COMPACTION_TIMEOUT_S = 60.0
+REOPEN_TIMEOUT_S = 60.0
+COMPACTION_TIMEOUT_S = 60.0
 COMPACTION_POLL_S = 0.05
 _TABLE = re.compile(r"\d+\.sst")
 
@@ -78,7 +81,9 @@ class RocksDBTables(TableFiles):
     def load(self, engine: Engine, held: asyncio.Lock, recount: Callable[[], None]) -> None:
         """Loads the list of damaged tables after the store has opened. `held` keeps the store from closing or reopening
         its database, and `recount` counts its records again."""
-        self._held, self._recount, self._reopened = held, recount, asyncio.Event()
+        self._held = held
+        self._recount = recount
+        self._reopened = asyncio.Event()
         self.damaged = {}
         self._redundant = None
         if engine.compactions_paused:
@@ -88,14 +93,19 @@ class RocksDBTables(TableFiles):
 
     def note(self, error: StorageError) -> bool:
         """Notes the table that an error reports as damaged. Returns whether there is one."""
-        found = _TABLE.search(error.message) if isinstance(error, StorageCorrupt) else None
-        if found is not None and found[0] not in self.damaged:
-            _log.error("table_damaged", table=found[0], error=error.message)
-            self.damaged[found[0]] = error.message
+        if not isinstance(error, StorageCorrupt):
+            return False
+        found = _TABLE.search(error.message)
+        if found is None:
+            return False
+        table = found[0]
+        if table not in self.damaged:
+            _log.error("table_damaged", table=table, error=error.message)
+            self.damaged[table] = error.message
             with contextlib.suppress(StorageError):
                 self._update(self._engine())
             self.on_damage()
-        return found is not None
+        return True
 
     @contextlib.contextmanager
     def noting(self) -> Iterator[None]:
@@ -118,7 +128,7 @@ class RocksDBTables(TableFiles):
                 (self._directory / DAMAGED).unlink(missing_ok=True)
         engine.pause_compactions(bool(self.damaged))
 
-    def _levels(self, family: str) -> dict[str, int]:
+    def _damaged_levels(self, family: str) -> dict[str, int]:
         """Returns the level of each damaged table of a column family."""
         engine = self._engine()
         tables = engine.tables(family) if family in engine.family_names else {}
@@ -131,7 +141,7 @@ class RocksDBTables(TableFiles):
 
     async def recheck(self, pace: Pace) -> None:
         for family in self._engine().family_names:
-            for name in self._levels(family):
+            for name in self._damaged_levels(family):
                 bounds = _key_ranges(self._engine()).get(name)  # A compaction may have ended meanwhile.
                 if bounds is None or await self._is_intact(family, *bounds, pace):
                     self.damaged.pop(name, None)
@@ -150,7 +160,7 @@ class RocksDBTables(TableFiles):
         while family := await self._next_family():
             known = {*self.damaged}
             try:
-                await self._replace(family, self._levels(family), hooks)
+                await self._replace(family, self._damaged_levels(family), hooks)
             except StorageCorrupt as error:
                 self.note(error)
                 if self.damaged.keys() <= known:  # Otherwise the next attempt takes the new table into account.
@@ -167,7 +177,10 @@ class RocksDBTables(TableFiles):
         async with asyncio.timeout(COMPACTION_TIMEOUT_S), self._held:
             while self.damaged and self._engine().compacting:  # noqa: ASYNC110  # RocksDB has no event for this
                 await asyncio.sleep(COMPACTION_POLL_S)
-        return next(filter(self._levels, REWRITABLE), "")
+        for family in REWRITABLE:
+            if self._damaged_levels(family):
+                return family
+        return ""
 
     async def _replace(self, family: str, levels: dict[str, int], hooks: RewriteHooks) -> None:
         opened = self._engine()
@@ -222,7 +235,8 @@ class RocksDBTables(TableFiles):
                 _log.warning("tables_not_removed", error=str(error))
                 with contextlib.suppress(FileNotFoundError):  # RocksDB has already replaced it.
                     os.truncate(manifest, size)
-        engine = engine or open_engine()
+        if engine is None:
+            engine = open_engine()
         if self.damaged or engine.compactions_paused:
             self._update(engine)
         return engine

@@ -22,8 +22,10 @@ from agi.core.dht.storage.base import RecordStore, WritesDeferred
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.rocksdb.compaction import REWRITE_OPTIONS, parts_of
 from agi.core.dht.storage.rocksdb.damaged_tables import RocksDBTables
-from agi.core.dht.storage.rocksdb.engine import NO_FILL_CACHE, Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
+from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import LOST
 from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
@@ -121,10 +123,12 @@ class EncryptionPass:
         writes = WriteBatch(raw_mode=True)
         last = None
         for last, stored in self._slice(engine.db, start):
+            key = last[8:]
             if stored.startswith(LOST):  # It may be followed by an older record, which only its repair removes.
-                raise StorageCorrupt(f"the record of key {last[8:72]!r} was in a damaged table")
+                raise StorageCorrupt(f"the record of key {key[:64]!r} was in a damaged table")
             if stored[0] != REFERENCE and cipher.wants(stored):
-                writes.put(last, cipher.encrypt(last[8:], cipher.decrypt(last[8:], stored)))
+                record = cipher.decrypt(key, stored)
+                writes.put(last, cipher.encrypt(key, record))
         return self._end_slice(engine, writes, last)
 
     def _encrypt_hints(self, start: bytes) -> bytes | None:
@@ -137,7 +141,8 @@ class EncryptionPass:
             try:
                 hint = unpack_hint(last, packed)
                 if cipher.wants(hint.record):
-                    writes.put(last, pack_hint(cipher.encrypt_hint(cipher.decrypt_hint(hint))), engine.hints_handle)
+                    encrypted = cipher.encrypt_hint(cipher.decrypt_hint(hint))
+                    writes.put(last, pack_hint(encrypted), engine.hints_handle)
             except StorageCorrupt:
                 continue
         return self._end_slice(engine, writes, last)
@@ -161,7 +166,8 @@ class EncryptionPass:
         async with self._held:
             if self._tables.damaged:  # Compactions must stay paused.
                 raise StorageCorrupt(next(iter(self._tables.damaged.values())))
-            errors = (engine := self._engine()).numbers()["background_errors"]
+            engine = self._engine()
+            errors = engine.numbers()["background_errors"]
             try:
                 await in_thread(partial(work, engine))
             except Exception as error:

@@ -11,8 +11,9 @@ from collections.abc import Callable, Sequence
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK
-from agi.core.dht.storage.rocksdb.engine import MIB, Engine
+from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.library import WriteBatch
+from agi.core.dht.storage.rocksdb.options import MIB
 from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, walk
 
 STALE_MAX = 1024
@@ -53,14 +54,17 @@ class Expiry:
         found: list[tuple[bytes, bytes]] = []
         bound = before_ms.to_bytes(8, "big")
         start = self.floor
-        left = limit + STALE_MAX
-        room = BYTES_MAX
-        while left > 0 and room > 0:
+        entries_left = limit + STALE_MAX
+        bytes_left = BYTES_MAX
+        while entries_left > 0 and bytes_left > 0:
             stale: list[bytes] = []
             after = None
-            met = size = 0
-            for met, (entry, _value) in enumerate(walk(self._readable().expiry, start)):
-                if met >= CHUNK_ITEMS_MAX or size >= TURN_BYTES or entry[:8] >= bound or len(found) >= limit:
+            visited = 0
+            size = 0
+            for visited, (entry, _value) in enumerate(walk(self._readable().expiry, start)):
+                is_chunk_full = visited >= CHUNK_ITEMS_MAX or size >= TURN_BYTES
+                is_finished = entry[:8] >= bound or len(found) >= limit
+                if is_chunk_full or is_finished:
                     after = entry
                     break
                 key = entry[8:]
@@ -80,8 +84,8 @@ class Expiry:
             if after is None or after[:8] >= bound or len(found) >= limit:
                 break
             start = after
-            left -= met
-            room -= size
+            entries_left -= visited
+            bytes_left -= size
             await asyncio.sleep(0)
         return found
 

@@ -50,13 +50,15 @@ class StoreImage:
         """
         for _ in range(PIN_ATTEMPTS):
             before = self._position()
+            if before is None:
+                continue
+            manifest, _ = before
             try:
-                if before is not None:
-                    self._pin_database(before[0])
+                self._pin_database(manifest)
             except FileNotFoundError:
                 if self._position() == before:
                     raise
-            if before is not None and self._position() == before:
+            if self._position() == before:
                 return
         raise StorageError(f"the MANIFEST in {self._directory} is missing, or changes too quickly to be copied")
 
@@ -108,7 +110,8 @@ class StoreImage:
     def _hold(self, name: str) -> None:
         needed = 2 * (len(self._held) + 1)  # The store and the connections need the other half.
         system.raise_file_limit(needed)
-        if (allowed := system.file_limit()) is not None and allowed < needed:
+        allowed = system.file_limit()
+        if allowed is not None and allowed < needed:
             raise StorageError(
                 f"without hard links, a snapshot keeps the store's files open, which needs a limit of more than "
                 f"{allowed} open files"
@@ -120,14 +123,17 @@ class StoreImage:
         del self.sizes[name]
         if name in self._held:
             os.close(self._held.pop(name))
-        elif self._texts.pop(name, None) is None:
+        elif name in self._texts:
+            del self._texts[name]
+        else:
             (self.target / name).unlink()
 
     def status(self, name: str) -> os.stat_result:
         with self._lock:
             if name in self._held:
                 return os.fstat(self._held[name])
-            return ((self._directory if name in self._texts else self.target) / name).stat()
+            directory = self._directory if name in self._texts else self.target
+            return (directory / name).stat()
 
     def read(self, name: str, offset: int, size: int) -> bytes:
         """Returns part of a file, which is shorter at its end."""
@@ -145,7 +151,8 @@ class StoreImage:
         """Makes `target` a durable data directory. `unsynced` are the linked files that may not be on disk yet."""
         self.target.mkdir(exist_ok=True)
         copies = [*self._held, *sorted(self._texts, key=lambda name: name == "CURRENT")]  # No store opens without it.
-        for name in {*unsynced} & self.sizes.keys() - {*copies}:
+        linked = self.sizes.keys() - set(copies)
+        for name in set(unsynced) & linked:
             system.sync_path(self.target / name)
         for name in copies:
             with (self.target / name).open("wb") as copy:
@@ -158,7 +165,8 @@ class StoreImage:
         with self._lock:
             self.sizes = {}
             while self._held:
-                os.close(self._held.popitem()[1])
+                _, handle = self._held.popitem()
+                os.close(handle)
 
 
 def read_part(path: Path, offset: int, size: int) -> bytes:

@@ -33,7 +33,7 @@ class KnownKeys:
         bits = self.bits
         packed = b"".join(map(self._token_of, keys))
         for token in struct.unpack(f">{len(packed) // 8}Q", packed):
-            bits[token >> 3 & BYTES - 1] |= 1 << (token & 7)
+            bits[(token >> 3) & (BYTES - 1)] |= 1 << (token & 7)
 
     def save(self, file: Path) -> bytes:
         """Saves the bitmap for the next start. Returns the checksum to pass to `load`. Raises OSError."""

@@ -11,7 +11,8 @@ import xxhash
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import TOMBSTONE, flags_of
 from agi.core.dht.storage.rocksdb import torn_tail, wal_check
-from agi.core.dht.storage.rocksdb.engine import META, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import META
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
 from agi.core.dht.storage.rocksdb.mirror import mirrored
 from agi.core.dht.storage.rocksdb.scan import walk

@@ -53,9 +53,9 @@ class OwnFiles:
         self._current = str(directory / "CURRENT")
         self._may_roll_over = may_roll_over
         self._lock_file = (directory / "LOCK").stat()
-        self._seen = self._look()
+        self._seen = self._identify_manifest()
         self._log = self._newest_log()
-        self.is_value_file_replaced: Callable[[], bool] = bool
+        self.is_value_file_replaced: Callable[[], bool] = lambda: False
 
     def seem_replaced(self) -> bool:
         """Like `are_replaced` but looks only at CURRENT and at the files that were last known to take the writes."""
@@ -99,7 +99,7 @@ class OwnFiles:
         try:
             if stamp == before.current:
                 return before.manifest.stat().st_ino == before.inode
-            now = self._look()
+            now = self._identify_manifest()
         except (FileNotFoundError, IsADirectoryError):  # CURRENT is empty while `cp` overwrites it.
             return False
         if now.manifest == before.manifest:  # `touch` is harmless.
@@ -132,7 +132,9 @@ class OwnFiles:
             if is_unchanged and changed_at == before.listed_at:
                 return True
             with contextlib.suppress(FileNotFoundError):
-                if (now := self._newest_log()).number > before.number or (is_unchanged and now[:3] == before[:3]):
+                now = self._newest_log()
+                is_same_file = now.path == before.path and now.inode == before.inode
+                if now.number > before.number or (is_unchanged and is_same_file):
                     self._log = now
                     return True
             # If the log and the directory have both changed, the listing may have missed a new log, so try again.
@@ -142,7 +144,12 @@ class OwnFiles:
     def _newest_log(self) -> _WalFile:
         changed_at = self._directory.stat().st_mtime_ns
         names = os.listdir(self._directory)  # noqa: PTH208  # `glob` would mistake an error for an empty directory.
-        if not (logs := [(int(name[:-4]), name) for name in names if name.endswith(".log") and name[:-4].isdecimal()]):
+        logs = []
+        for name in names:
+            stem = name.removesuffix(".log")
+            if name.endswith(".log") and stem.isdecimal():
+                logs.append((int(stem), name))
+        if not logs:
             raise FileNotFoundError(f"{self._directory} has no write-ahead log")
         number, name = max(logs)
         found = (self._directory / name).stat()
@@ -154,7 +161,7 @@ class OwnFiles:
         except FileNotFoundError:  # RocksDB deletes it, but so do tools that would also delete the marker.
             return (self._directory / MARKER).exists()
 
-    def _look(self) -> _ManifestIdentity:
+    def _identify_manifest(self) -> _ManifestIdentity:
         stamp = self._stamp()
         manifest = manifest_of(self._directory)
         with open_shared(manifest) as file:

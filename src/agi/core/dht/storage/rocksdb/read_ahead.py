@@ -32,7 +32,8 @@ from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.storage.base import Page, RecordBatch
 from agi.core.dht.storage.rocksdb.compaction import versions_of
-from agi.core.dht.storage.rocksdb.engine import MIB, NO_FILL_CACHE, Engine
+from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.options import MIB, NO_FILL_CACHE
 from agi.core.dht.storage.rocksdb.scan import ABOVE_KEYS, walk
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
@@ -64,8 +65,8 @@ FREE_BYTES = 256 * MIB
 """A copy exists only while the disk has this much free space, plus twice the size of the store's records."""
 SCANS_MAX = 8
 IDLE_S = 30.0
+"""A scan counts as abandoned after this long without a page."""
 CHECK_S = 1.0
-"""A scan counts as abandoned after IDLE_S without a page."""
 
 _CHUNK = msgspec.msgpack.Decoder(tuple[tuple[int, int], dict[bytes, bytes]])
 """Part of a bucket: the offset and length of its previous part, and records by key."""
@@ -92,7 +93,8 @@ class _Scan:
         if reverse != self.reverse or not self.active:
             return False
         if reverse:
-            return low == self.low and high is not None and (self.high is None or high < self.high)
+            has_advanced = high is not None and (self.high is None or high < self.high)
+            return low == self.low and has_advanced
         return high == self.high and low > self.low
 
 
@@ -138,15 +140,22 @@ class _SortedCopy:
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's stored record if its bucket is loaded and the record is still current."""
         bucket = self.loaded.get(bisect_right(self._starts, key))
-        return None if bucket is None or self._changed[hash(key) % len(self._changed)] else bucket.get(key)
+        if bucket is None or self._changed[hash(key) % len(self._changed)]:
+            return None
+        return bucket.get(key)
 
     def buckets_of(self, scan: _Scan) -> tuple[int, ...]:
         """Returns the bucket that a scan has reached, and the next one."""
+        last = len(self._starts)
         if scan.reverse:
-            at = len(self._starts) if scan.high is None else bisect_left(self._starts, scan.high)
+            current = last if scan.high is None else bisect_left(self._starts, scan.high)
+            following = current - 1
         else:
-            at = bisect_right(self._starts, scan.low)
-        return tuple(each for each in (at, at - 1 if scan.reverse else at + 1) if 0 <= each <= len(self._starts))
+            current = bisect_right(self._starts, scan.low)
+            following = current + 1
+        if 0 <= following <= last:
+            return current, following
+        return (current,)
 
     def build(self, engine: Callable[[], Engine]) -> Iterator[int]:
         """Makes the copy `ready`, unless its range is too small. Yields the number of records read in each step."""
@@ -161,7 +170,8 @@ class _SortedCopy:
         if not inside or len(inside) * RANGE_SHARE < len(sample):
             return
         spacing = max(1, len(sample) // buckets)
-        self._starts = starts = [self._low, *inside[spacing::spacing], self._high]
+        starts = [self._low, *inside[spacing::spacing], self._high]
+        self._starts = starts
         buffers: list[dict[bytes, bytes]] = [{} for _ in range(len(starts) + 1)]
         self._tails = [(0, 0)] * len(buffers)
         chunk_keys = max(16, BUFFER_BYTES * self._records // self._size // len(buffers))
@@ -191,10 +201,12 @@ class _SortedCopy:
     async def load(self, at: int) -> None:
         """Loads a bucket. Raises OSError, msgspec.DecodeError."""
         bucket: dict[bytes, bytes] = {}
-        (offset, length) = self._tails[at]
+        offset, length = self._tails[at]
         pause_at = BUCKET_KEYS
         while length and self.ready:
-            (offset, length), records = _CHUNK.decode(system.read_at(self._file.fileno(), length, offset))
+            chunk = system.read_at(self._file.fileno(), length, offset)
+            previous_chunk, records = _CHUNK.decode(chunk)
+            offset, length = previous_chunk
             bucket |= records
             if len(bucket) > pause_at:
                 pause_at += BUCKET_KEYS
@@ -238,7 +250,10 @@ class ReadAhead:
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's record if it has been read ahead."""
-        if self._copy is None or (stored := self._copy.get(key)) is None:
+        if self._copy is None:
+            return None
+        stored = self._copy.get(key)
+        if stored is None:
             return None
         try:
             return self._verify(key, stored)
@@ -258,7 +273,7 @@ class ReadAhead:
     async def follow(self, low: bytes, high: bytes | None, reverse: bool, read: Callable[[], Awaitable[Page]]) -> Page:
         """Returns the page that `read` reads from this range, after loading its records if they have been copied."""
         earlier = [scan for scan in self._scans if scan.leads_to(low, high, reverse)]
-        scan = max(earlier, key=attrgetter("records"), default=None) or _Scan(low, high, reverse)
+        scan = max(earlier, key=attrgetter("records")) if earlier else _Scan(low, high, reverse)
         scan.low = low
         scan.high = high
         if scan.records >= LONG_KEYS:
@@ -281,7 +296,8 @@ class ReadAhead:
         if copy is None or not copy.ready:
             return
         scan.buckets = copy.buckets_of(scan)
-        for at in copy.loaded.keys() - {at for each in self._active() for at in each.buckets}:
+        needed = {at for each in self._active() for at in each.buckets}
+        for at in copy.loaded.keys() - needed:
             del copy.loaded[at]
         try:
             for at in scan.buckets:
@@ -313,10 +329,12 @@ class ReadAhead:
             return
         scan.considered = True
         fits = engine.cache_bytes < size <= min(records * RECORD_BYTES_MAX, BUCKETS_MAX * BUCKET_BYTES_MAX)
-        # While a store is being encrypted, a copy would spread its plaintext records.
-        if not fits or not self._has_room(size) or (self._cipher is not None and not self._cipher.whole):
+        if not fits or not self._has_room(size):
             return
-        self._copy = copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
+        if self._cipher is not None and not self._cipher.whole:
+            return  # While a store is being encrypted, a copy would spread its plaintext records.
+        copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
+        self._copy = copy
         try:
             steps = copy.build(self._engine)
             work = 0
@@ -326,10 +344,12 @@ class ReadAhead:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(CHECK_S):
                             await self._progress.wait()
-                elif (step := next(steps, None)) is not None:
+                    continue
+                step = next(steps, None)
+                if step is not None:
                     work += step
                     await asyncio.sleep(0)
-                elif not copy.ready:
+                elif not copy.ready:  # The scan's range is too small for a copy.
                     return
         finally:
             self._copy = None

@@ -111,7 +111,10 @@ class RecordCache:
             before = young.get(key)
             if before is None and old:
                 before = old.pop(key, None)
-            room -= size - len(before) if before is not None else size + ENTRY_OVERHEAD_BYTES
+            if before is None:
+                room -= size + ENTRY_OVERHEAD_BYTES
+            else:
+                room -= size - len(before)
             young[key] = record
         too_much = self._room - room > self._budget
         self._room = room
@@ -126,16 +129,21 @@ class RecordCache:
         while self._room < 0:
             key = next(self._old_keys, None)
             if key is None:
-                self._old = self.young
-                self.young = {}
-                keys = list(self._old)
-                self._old_keys = chain(keys[len(keys) // 2 :], reversed(keys[: len(keys) // 2]))
-                # Some scanned records are stale, and the newer ones that shadow them can now be evicted.
-                self._forget_scanned()
+                self._age()
                 continue
             record = self._old.pop(key, None)
             if record is not None:
                 self._room += len(record) + ENTRY_OVERHEAD_BYTES
+
+    def _age(self) -> None:
+        """Makes the young generation the old one, and orders its keys for eviction."""
+        self._old = self.young
+        self.young = {}
+        keys = list(self._old)
+        middle = len(keys) // 2
+        self._old_keys = chain(keys[middle:], reversed(keys[:middle]))
+        # Some scanned records are stale, and the newer ones that shadow them can now be evicted.
+        self._forget_scanned()
 
     def put_headers(self, records: Mapping[bytes, bytes]) -> None:
         """Like `put`, but caches only the headers."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from agi.core.dht.storage.base import SurvivingKeys
 from agi.core.dht.storage.rocksdb.engine import Engine
-from agi.core.dht.storage.rocksdb.table_rewrite import END, end_of_gap, read_chunk
+from agi.core.dht.storage.rocksdb.table_rewrite import END, end_of_gap, is_readable_at, read_chunk
 
 
 async def surviving_keys(engine: Callable[[], Engine], start: bytes, end: bytes, limit: int) -> SurvivingKeys:
@@ -15,7 +15,10 @@ async def surviving_keys(engine: Callable[[], Engine], start: bytes, end: bytes,
     entries, stop, error = read_chunk(engine().keys, start, end)
     if entries or error is None:
         keys = list(entries)
-        return SurvivingKeys(keys[:limit], keys[limit] if len(keys) > limit else stop)
+        following = keys[limit] if len(keys) > limit else stop
+        return SurvivingKeys(keys[:limit], following)
+
+    # The key index has a bad block at `start`, so the keys come from the records, which are in token order.
     keys = []
     position = b""
     has_gaps = False
@@ -30,6 +33,7 @@ async def surviving_keys(engine: Callable[[], Engine], start: bytes, end: bytes,
         await asyncio.sleep(0)
     keys.sort()
     for at, key in enumerate(keys):
-        if at == limit or (at and read_chunk(engine().keys, key, key + b"\0")[2] is None):
+        # Stop where the key index is readable again, because the next call can use it.
+        if at == limit or (at > 0 and is_readable_at(engine().keys, key)):
             return SurvivingKeys(keys[:at], key, has_gaps)
     return SurvivingKeys(keys, end, has_gaps)

@@ -16,7 +16,8 @@ from agi.core.dht.errors import FolderUnusable, StorageClosed, StorageCorrupt, S
 from agi.core.dht.storage import data_keys
 from agi.core.dht.storage.base import Page, RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
-from agi.core.dht.storage.rocksdb.engine import POWER_LOSS_ADVICE, Engine, as_storage_error
+from agi.core.dht.storage.rocksdb.engine import POWER_LOSS_ADVICE, Engine
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
@@ -42,7 +43,8 @@ class SnapshotStore(UnreplicatedStore):
             return
         engine, self._large = self._open_consistently()
         self._engine = engine
-        self._loop, self._refusal = asyncio.get_running_loop(), StorageError("the store is open read-only")
+        self._loop = asyncio.get_running_loop()
+        self._refusal = StorageError("the store is open read-only")
         try:
             self._count.estimate(engine)
             await data_keys.refuse_encrypted(self)
@@ -100,7 +102,9 @@ class SnapshotStore(UnreplicatedStore):
             raise as_storage_error(error, "a read failed") from error
         if record is None:
             return None
-        return self._verify(key, self._read_large(key, record) if record[0] == MARK else record)
+        if record[0] == MARK:
+            record = self._read_large(key, record)
+        return self._verify(key, record)
 
     def _read_large(self, key: bytes, reference: bytes, length: int | None = None) -> bytes:
         try:
@@ -154,7 +158,9 @@ class SnapshotStore(UnreplicatedStore):
         return dataclasses.replace(page, items=[(key, self._records.get(key, record)) for key, record in page.items])
 
     async def get_meta(self, name: str) -> bytes | None:
-        return self._meta[name] if name in self._meta else await super().get_meta(name)
+        if name in self._meta:
+            return self._meta[name]
+        return await super().get_meta(name)
 
     async def put_meta(self, name: str, value: bytes) -> None:
         self._meta[name] = value

@@ -18,9 +18,10 @@ from operator import itemgetter
 from typing import TypeAlias
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.storage.rocksdb.engine import EXPIRY, HINTS, KEYS, NO_FILL_CACHE, RECORDS, VALUES, Engine, get
+from agi.core.dht.storage.rocksdb.engine import EXPIRY, HINTS, KEYS, RECORDS, VALUES, Engine, get
 from agi.core.dht.storage.rocksdb.large_records import index_entry
 from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
+from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
 from agi.core.dht.storage.rocksdb.scan import CHUNK_BYTES_MAX, CHUNK_ITEMS_MAX, walk
 from agi.core.dht.storage.rocksdb.value_files import LOST, MARK
 from agi.core.dht.storage.tables import Pace, RewriteHooks
@@ -28,6 +29,8 @@ from agi.core.dht.storage.tables import Pace, RewriteHooks
 Entries: TypeAlias = dict[bytes, bytes]
 END = b"\xff" * 2048
 """Greater than every key."""
+_PREFIXES = 1 << 64
+"""The number of different 8-byte key prefixes."""
 REWRITABLE = (KEYS, RECORDS, VALUES, EXPIRY, HINTS)
 """The column families that can be rewritten, in order. Nothing can replace metadata and Paxos promises."""
 
@@ -50,6 +53,12 @@ def read_chunk(family: Rdict, start: bytes, end: bytes) -> tuple[Entries, bytes,
         if start < end:
             return entries, start, StorageCorrupt(error.message)
     return entries, end, None
+
+
+def is_readable_at(family: Rdict, key: bytes) -> bool:
+    """Whether a scan can start at this key without meeting a bad block."""
+    _, _, error = read_chunk(family, key, key + b"\0")
+    return error is None
 
 
 async def chunks(family: Callable[[], Rdict], start: bytes, end: bytes, pace: Pace) -> AsyncIterator[Entries]:
@@ -102,7 +111,9 @@ class TableRewrite:
             while position < end:
                 position, blocked = await self._compare(position, end)
                 if blocked:
-                    gaps.append((position, position := end_of_gap(self._live(), position)))
+                    gap_end = end_of_gap(self._live(), position)
+                    gaps.append((position, gap_end))
+                    position = gap_end
         if gaps:
             await self._fill(gaps)
         for start, end in gaps:  # Only now is every key that is still unreadable known to be deleted.
@@ -117,8 +128,11 @@ class TableRewrite:
             raise other_error
         if error is not None:
             self._note(error)
-        changes: dict[bytes, bytes | None] = dict.fromkeys(rest.keys() - live.keys())
-        self._write(changes | {key: value for key, value in live.items() if key < end and rest.get(key) != value})
+        changes: dict[bytes, bytes | None] = dict.fromkeys(rest.keys() - live.keys())  # These must stay deleted.
+        for key, value in live.items():
+            if key < end and rest.get(key) != value:
+                changes[key] = value
+        self._write(changes)
         await self._pace(_size(rest) + _size(live))
         return end, error is not None and end == live_end
 
@@ -126,13 +140,15 @@ class TableRewrite:
         """Writes the entries that another column family lists for these key ranges."""
         if self._name in (EXPIRY, HINTS):
             return
-        source = KEYS if self._name == RECORDS else RECORDS
-        listed = chunks(lambda: self._engine().family(source), b"", END, self._pace)
-        async for entries in self._all_records() if self._name == KEYS else listed:
+        if self._name == KEYS:
+            listed = self._all_records()
+        else:
+            source = KEYS if self._name == RECORDS else RECORDS
+            listed = chunks(lambda: self._engine().family(source), b"", END, self._pace)
+        async for entries in listed:
             changes: dict[bytes, bytes | None] = {}
             for key, stand_in in self._derived(entries).items():
-                at = bisect_right(gaps, key, key=itemgetter(0))
-                if at and key < gaps[at - 1][1]:
+                if _is_in_gap(key, gaps):
                     changes[key] = self._current(key, stand_in)
             self._write(changes)
 
@@ -148,7 +164,8 @@ class TableRewrite:
                 start = position
                 position = end_of_gap(self._engine().db, position)
                 async for keys in self._keys_elsewhere(_prefix(start), _prefix(position)):
-                    yield dict.fromkeys(filter(self._may_exist, [self._token_of(key) + key for key in keys]), LOST)
+                    places = [self._token_of(key) + key for key in keys]
+                    yield {place: LOST for place in places if self._may_exist(place)}
 
     def _may_exist(self, place: bytes) -> bool:
         try:
@@ -196,16 +213,29 @@ def end_of_gap(family: Rdict, start: bytes) -> bytes:
     tokens, and may skip intact blocks."""
 
     def is_readable(number: int) -> bool:
-        return number >> 64 > 0 or read_chunk(family, key := number.to_bytes(8), key + b"\0")[2] is None
+        return number >= _PREFIXES or is_readable_at(family, number.to_bytes(8))
 
-    low = _prefix(start)
+    # An exponential search passes the bad block, and a binary search then finds its end.
+    unreadable = _prefix(start)
     step = 1
-    while not is_readable(low + step):
-        low = low + step
-        step = 2 * step
-    while step := step // 2:
-        low += 0 if is_readable(low + step) else step
-    return END if low + 1 >> 64 else (low + 1).to_bytes(8)
+    while not is_readable(unreadable + step):
+        unreadable += step
+        step *= 2
+    while step > 1:
+        step //= 2
+        if not is_readable(unreadable + step):
+            unreadable += step
+    readable = unreadable + 1
+    return END if readable >= _PREFIXES else readable.to_bytes(8)
+
+
+def _is_in_gap(key: bytes, gaps: list[tuple[bytes, bytes]]) -> bool:
+    """Whether a key is in one of these sorted (start, end) ranges."""
+    following = bisect_right(gaps, key, key=itemgetter(0))
+    if following == 0:
+        return False
+    _, end = gaps[following - 1]
+    return key < end
 
 
 def _prefix(key: bytes) -> int:

@@ -136,7 +136,8 @@ def _zeroed_sectors(block: bytes, start: int, end: int) -> list[int]:
     zeroed = []
     while start < end:
         boundary = start - start % SECTOR_BYTES + SECTOR_BYTES
-        if not block[start] and block.count(0, start, boundary) == min(boundary, len(block)) - start:
+        length = min(boundary, len(block)) - start
+        if not block[start] and block.count(0, start, boundary) == length:
             zeroed.append(start // SECTOR_BYTES)
         start = boundary
     return zeroed
@@ -147,10 +148,11 @@ def _flipped_byte(block: bytes, start: int) -> int | None:
     checksum, length, _ = RECORD_HEADER.unpack_from(block, start)
     checked = block[start + _TYPE_OFFSET :]  # The checksum covers the type and the data.
     difference: int = masked_crc32c(checked[: 1 + length]) ^ checksum
-    if difference.bit_count() == 1:
+    if difference.bit_count() == 1:  # The bit is in the checksum itself.
         return start + (difference.bit_length() - 1) // 8
-    for bit in range(16):
-        if masked_crc32c(checked[: 1 + (length ^ 1 << bit)]) == checksum:
+    for bit in range(16):  # It may be in the length.
+        original_length = length ^ (1 << bit)
+        if masked_crc32c(checked[: 1 + original_length]) == checksum:
             return start + _LENGTH_OFFSET + bit // 8
     flipped = flipped_byte(checksum, checked[: 1 + length])
     return None if flipped is None else start + _TYPE_OFFSET + flipped

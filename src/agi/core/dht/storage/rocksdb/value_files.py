@@ -101,9 +101,9 @@ class ValueFiles:
         length = len(stored)
         number, offset = self._position
         if self.needs_new_file(length):
-            self._begin(number + 1)
-            number = number + 1
+            number += 1
             offset = 0
+            self._begin(number)
         written = system.write_at(self._writer, stored, offset)
         while written < length:  # A short write: if the disk is full, the next one raises.
             written += system.write_at(self._writer, memoryview(stored)[written:], offset + written)
@@ -116,7 +116,9 @@ class ValueFiles:
 
     def needs_new_file(self, length: int) -> bool:
         """Whether appending a record of this length would create a file."""
-        return self._writer < 0 or (self.written > 0 and self.written + length > self.file_bytes)
+        if self._writer < 0:
+            return True
+        return self.written > 0 and self.written + length > self.file_bytes
 
     def _begin(self, number: int) -> None:
         handle = system.open_file(self.path(number), os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
@@ -130,7 +132,8 @@ class ValueFiles:
 
     def is_replaced(self) -> bool:
         """Whether another program has deleted, replaced or truncated the active file. Raises OSError."""
-        if (active := self._active) is None:
+        active = self._active
+        if active is None:
             return False
         number, path, inode = active
         written = self.size_of(number)
@@ -179,7 +182,8 @@ class ValueFiles:
         except FileNotFoundError:
             raise StorageCorrupt(f"{self.path(number).name} is missing, and records refer to it") from None
         if len(self._readers) >= (self._readers_max or READERS_MAX):
-            os.close(self._readers.pop(next(iter(self._readers))))
+            oldest = next(iter(self._readers))
+            os.close(self._readers.pop(oldest))
         self._readers[number] = handle
         return handle
 
@@ -271,7 +275,8 @@ def listed(directory: Path) -> dict[int, Path]:
 
 def refers_to(reference: bytes, stored: bytes) -> bool:
     """Whether the record `stored` matches the checksum in `reference`."""
-    return bool(xxhash.xxh3_64_intdigest(stored) == _REFERENCE.unpack(reference)[4])
+    *_, checksum = _REFERENCE.unpack(reference)
+    return bool(xxhash.xxh3_64_intdigest(stored) == checksum)
 
 
 def with_wrong_checksum(reference: bytes) -> bytes:

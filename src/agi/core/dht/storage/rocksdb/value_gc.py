@@ -21,8 +21,9 @@ import structlog
 
 from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.runtime.tasks import in_thread
-from agi.core.dht.storage.rocksdb.engine import Engine, as_storage_error, get
-from agi.core.dht.storage.rocksdb.large_records import LargeRecords, parts
+from agi.core.dht.storage.rocksdb.engine import Engine, get
+from agi.core.dht.storage.rocksdb.failures import as_storage_error
+from agi.core.dht.storage.rocksdb.large_records import LargeRecords, split_entry
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of, refers_to
@@ -109,7 +110,8 @@ class ValueFileCollector:
                 await asyncio.wait_for(self._owed.acquire(), CHECK_S)
                 self._idle = False
             except TimeoutError:
-                self._idle = self.has_run = True
+                self._idle = True
+                self.has_run = True
             try:
                 await self._run_round(sys.maxsize if self._idle else FREED_MAX)
                 if self._idle or self._short():
@@ -126,7 +128,8 @@ class ValueFileCollector:
         """Collects those of a few random value files that have enough garbage. They are random because a new process
         does not know which were inspected before. Raises StorageError."""
         numbers = list(self._files.live)
-        await self._collect_each(random.SystemRandom().sample(numbers, min(INSPECTED_MAX, len(numbers))), 0)
+        sample = random.SystemRandom().sample(numbers, min(INSPECTED_MAX, len(numbers)))
+        await self._collect_each(sample, active_share=0)
 
     async def _collect_each(self, numbers: list[int], active_share: int) -> None:
         try:
@@ -141,7 +144,8 @@ class ValueFileCollector:
         inspected: set[int] = set()
         freed = 0
         while (freed < enough and len(inspected) < INSPECTED_MAX) or self._is_full():
-            if (number := self._next(inspected)) is None:
+            number = self._next(inspected)
+            if number is None:
                 return
             inspected.add(number)
             try:
@@ -169,8 +173,10 @@ class ValueFileCollector:
             least = max(size // SHORT_SHARE, self._cut_bytes)
         if share:
             least = max(1, size // share)
-        if size < least or number not in self._files.live or (not share and self._seen.get(number) == state):
+        if size < least or number not in self._files.live:
             return
+        if not share and self._seen.get(number) == state:
+            return  # Nothing has changed since it was last inspected.
         used = sum(length_of(reference) for _, reference in await self._used(number))
         self._seen[number] = state
         if size - used >= least and number == self._files.newest:
@@ -192,7 +198,9 @@ class ValueFileCollector:
         half = self._files.file_bytes // 2
         if self._short():
             return 0 if self._files.is_shared(number) else size - size // SHORT_SHARE
-        return max(half, size - size // IDLE_SHARE) if self._idle and not self._files.is_shared(number) else half
+        if self._idle and not self._files.is_shared(number):
+            return max(half, size - size // IDLE_SHARE)
+        return half
 
     def _is_full(self) -> bool:
         if self._short():
@@ -211,14 +219,21 @@ class ValueFileCollector:
         live = self._files.live
         seen = self._seen
         sequence = self._readable().db.latest_sequence_number()
-        others = [number for number in live if number != self._files.newest and number not in inspected]
-        others = [each for each in others if seen.get(each, (-1,))[0] != sequence or seen[each] != self._state(each)]
-        if not others:
+
+        def has_changed(number: int) -> bool:
+            state = seen.get(number)
+            if state is None or state[0] != sequence:  # This is cheaper than comparing the whole state.
+                return True
+            return state != self._state(number)
+
+        candidates = [number for number in live if number != self._files.newest and number not in inspected]
+        candidates = [number for number in candidates if has_changed(number)]
+        if not candidates:
             return None
-        emptiest = min(others, key=live.__getitem__)
+        emptiest = min(candidates, key=live.__getitem__)
         if live[emptiest] <= self._used_max(emptiest):
             return emptiest
-        return min(others, key=lambda number: seen.get(number, ()))
+        return min(candidates, key=lambda number: seen.get(number, ()))
 
     async def collect(self, number: int, used_max: int) -> bool:
         """Collects a file if it has at most `used_max` live bytes. Returns whether it did. Raises StorageError."""
@@ -238,7 +253,7 @@ class ValueFileCollector:
         self._seen[number] = state
         if size > used_max:
             return False
-        copies = bool(used)
+        has_copies = bool(used)
         while used:
             await self._copy(used, self._cut_bytes if self._short() else sys.maxsize)
             if used:
@@ -247,7 +262,7 @@ class ValueFileCollector:
                     self._writable()  # As below.
                     self._files.cut_after(used[-1][1])
         await self._synced()  # No reference to the old file may survive a power failure.
-        if copies:
+        if has_copies:
             self._writable()  # Raises after a failed write, since the WAL may then lack the copies.
         async with self._held:
             self._files.forget_file(number)
@@ -308,7 +323,7 @@ class ValueFileCollector:
                     following = position
                     break
                 size += len(entry)
-                (place, _, before) = parts(entry)
+                place, _, before = split_entry(entry)
                 reference = entry[:REFERENCE_BYTES]
                 if get(engine.db, place) == reference:
                     used.append((place, reference))

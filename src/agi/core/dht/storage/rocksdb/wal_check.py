@@ -54,7 +54,10 @@ def check(directory: Path) -> None:
         with path.open("rb") as log:
             number = 0
             has_gap = False
-            while not log.tell() % BLOCK_BYTES and (block := log.read(BLOCK_BYTES)):  # The last block may be growing.
+            while log.tell() % BLOCK_BYTES == 0:  # Stop after a partial block, because it may be growing.
+                block = log.read(BLOCK_BYTES)
+                if not block:
+                    break
                 if has_gap and block.strip(b"\0"):
                     raise _gap_error(path)
                 has_gap |= _check_block(path, number, block)
