@@ -16,7 +16,7 @@ import numpy as np
 from agi.core.dht import errors
 from agi.core.dht.client import NewItem
 from agi.core.dht.client.api.base import core_of
-from agi.core.dht.client.core.base import new_op
+from agi.core.dht.client.core.operations import new_op
 from agi.core.dht.protocol.formats import metadata
 from agi.core.dht.protocol.registers.consensus import ADD, COUNTER_MAX, IF_VERSION, PUT, WRITE_INTENT
 from lab.swarm.caller import Caller

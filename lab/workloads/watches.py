@@ -35,8 +35,9 @@ from agi.core.dht.testing.targeted_faults import SOWER, WATCHERS
 from agi.core.dht.types import Consistency
 from agi.core.dht.watch.feeds import INLINE_BYTES, FeedPace
 from agi.core.dht.watch.inbox import WatchEvent
+from agi.core.dht.watch.interfaces import WatchIntervals
+from agi.core.dht.watch.manager import WatchManager
 from agi.core.dht.watch.reader import LiveCopy
-from agi.core.dht.watch.subscriptions import WatchIntervals, WatchManager
 from lab.workloads.caches import CacheReader
 from lab.workloads.plain_keys import HostProgram, Recorder
 

@@ -466,7 +466,7 @@ async def test_close_fails_calls_made_while_it_releases_its_locks() -> None:
         cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaReadReply) else None)
         calls = []
         async with asyncio.timeout(WAIT_S):
-            while client._core._held is None:  # Further calls are now held back.
+            while client._core._hold_timer is None:  # Further calls are now held back.
                 calls.append(asyncio.create_task(client.get("k")))
                 await asyncio.sleep(0)
         calls.append(asyncio.create_task(client.get("k")))  # This one begins only after `close`.

@@ -66,14 +66,14 @@ def paced(record_bytes: int) -> tuple[Pacing, list[Batch]]:
 
 def test_small_reads_are_sent_unchanged() -> None:
     pacing, sent = paced(100)
-    assert not pacing.takes(batch(1000, Heard())) and not sent
-    assert not Pacing(lambda part: None, RecordSizes()).takes(batch(10_000, Heard()))
+    assert not pacing.queue_if_large(batch(1000, Heard())) and not sent
+    assert not Pacing(lambda part: None, RecordSizes()).queue_if_large(batch(10_000, Heard()))
 
 
 def test_large_reads_go_in_parts_within_the_window() -> None:
     pacing, sent = paced(MIB)
     sink = Heard()
-    assert pacing.takes(batch(64, sink))
+    assert pacing.queue_if_large(batch(64, sink))
     most = PART_BYTES // MIB
     assert [len(part.keys) for part in sent] == [most] * (WINDOW_BYTES // (most * MIB))
     seen = 0
@@ -87,14 +87,14 @@ def test_large_reads_go_in_parts_within_the_window() -> None:
             part.part(range(1, len(part.keys))).fail(Unavailable("late"))
         seen += 1
     assert sorted(sink.places + sink.failed) == list(range(64)) and sink.failed
-    assert pacing.in_flight == 0 and pacing.takes(batch(1, sink)) and len(sent) == seen + 1
+    assert pacing.in_flight == 0 and pacing.queue_if_large(batch(1, sink)) and len(sent) == seen + 1
 
 
 def test_retried_rest_of_a_part_shares_its_window() -> None:
     pacing, sent = paced(MIB)
-    assert pacing.takes(batch(3, Heard())) and len(sent) == 1
+    assert pacing.queue_if_large(batch(3, Heard())) and len(sent) == 1
     rest = sent[0].part([1, 2])
-    assert not pacing.takes(rest)
+    assert not pacing.queue_if_large(rest)
     in_flight = pacing.in_flight
     sent[0].part([0]).ok([None])
     assert pacing.in_flight == in_flight
@@ -105,10 +105,10 @@ def test_retried_rest_of_a_part_shares_its_window() -> None:
 def test_one_part_is_always_allowed_and_queued_parts_keep_their_deadline() -> None:
     pacing, sent = paced(8 * MIB)
     early, late = Heard(), Heard()
-    assert pacing.takes(batch(2, early, deadline=1.0)) and pacing.takes(batch(2, late, deadline=9.0))
+    assert pacing.queue_if_large(batch(2, early, deadline=1.0)) and pacing.queue_if_large(batch(2, late, deadline=9.0))
     assert [len(part.keys) for part in sent] == [1, 1]
     assert pacing.withdraw_late(0.5) == []
-    assert pacing.takes(batch(1, early, deadline=1.0))
+    assert pacing.queue_if_large(batch(1, early, deadline=1.0))
     assert [part.deadline for part in pacing.withdraw_late(2.0)] == [1.0]
     assert [(part.deadline, len(part.keys)) for part in pacing.batches()] == [(9.0, 2)]
     pacing.forget_all()
@@ -119,7 +119,7 @@ def test_parts_that_finish_synchronously_do_not_recurse() -> None:
     sink = Heard()
     pacing = Pacing(lambda part: part.fail(Unavailable("no node is reachable")), RecordSizes())
     pacing.sizes.learn([b"x" * 4 * MIB])
-    assert pacing.takes(batch(5000, sink))
+    assert pacing.queue_if_large(batch(5000, sink))
     assert len(sink.failed) == 5000 and pacing.in_flight == 0
 
 

@@ -176,7 +176,7 @@ async def _make_unanswered_calls(cluster: Cluster, client: DHTClient) -> None:
     drop = cluster.rule(lambda src, dst, m: LOST if isinstance(m, ReplicaReadReply | GetReply) else None)
     calls = [asyncio.create_task(client.get("k"))]
     async with asyncio.timeout(WAIT_S):
-        while client._core._held is None:
+        while client._core._hold_timer is None:
             await asyncio.sleep(0)
             calls.append(asyncio.create_task(client.get("k")))
     assert {type(error) for error in await asyncio.gather(*calls, return_exceptions=True)} == {TimedOut}

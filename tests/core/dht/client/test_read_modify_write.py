@@ -11,7 +11,7 @@ from cluster import LOST, WAIT_S, Cluster
 from waiting import until
 
 from agi.core.dht import DHTClient, InvalidTTL, InvalidValue, OutcomeUnknown, Unavailable
-from agi.core.dht.client.core import read_modify_write
+from agi.core.dht.client.core import read_modify_write, record_reads
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.protocol.registers.consensus import PUT
 from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead, Update, UpdateReply
@@ -170,7 +170,7 @@ async def test_functions_run_again_after_the_write_of_another_client() -> None:
 
 
 async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    read, has_read, go_on = ClientCore.read_quorum, asyncio.Event(), asyncio.Event()
+    read, has_read, go_on = record_reads.read_quorum, asyncio.Event(), asyncio.Event()
 
     async def read_slowly(self: ClientCore, key: str, timeout: float) -> bytes | None:
         record = await read(self, key, timeout)
@@ -181,7 +181,7 @@ async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch
     def refuse(value: bytes | None) -> bytes:
         raise KeyError(value)
 
-    monkeypatch.setattr(ClientCore, "read_quorum", read_slowly)
+    monkeypatch.setattr(record_reads, "read_quorum", read_slowly)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("log", b"old")

@@ -16,6 +16,7 @@ from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, OutcomeUnknown, SyncDHTClient
 from agi.core.dht.client.batching.direct_puts import DirectPuts
+from agi.core.dht.client.core import record_reads
 from agi.core.dht.client.sync import fast_path
 from agi.core.dht.client.sync.bridge import runner_of
 from agi.core.dht.client.sync.fast_path import LONE_CALLS, BlockingCalls
@@ -123,7 +124,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
 ) -> None:
     old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
     client.put("wide", old, consistency="ALL")
-    wrong = runner_of(client)(client._core.read_quorum("wide", HANG_S))
+    wrong = runner_of(client)(record_reads.read_quorum(client._core, "wide", HANG_S))
     client.put("wide", new, consistency="ALL")
     calls = _loop_calls(client, monkeypatch)
 

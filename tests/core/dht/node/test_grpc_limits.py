@@ -20,7 +20,6 @@ from agi.core.dht.node.lifecycle.ports import Ports
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 from agi.core.dht.transport.descriptors import DESCRIPTORS_PER_GRPC_CONNECTION
-from agi.core.dht.watch import subscriptions
 
 pytestmark = pytest.mark.real_time
 OWN_CONNECTION = ("grpc.use_local_subchannel_pool", 1)
@@ -43,7 +42,7 @@ async def test_every_connection_may_watch_the_health(monkeypatch: pytest.MonkeyP
 
 async def test_waiting_workers_leave_room_for_calls_and_watches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "CALLS_MAX", 1)
-    monkeypatch.setattr(subscriptions, "WATCHES_MAX", 1)
+    monkeypatch.setattr("agi.core.dht.watch.manager.WATCHES_MAX", 1)
     monkeypatch.setattr(queues, "WAITERS_MAX", 2)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
 

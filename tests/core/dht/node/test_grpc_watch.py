@@ -17,7 +17,6 @@ from wine import large_grpc_messages
 from agi.core.dht.node.handlers import watch_relay
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
-from agi.core.dht.watch import subscriptions
 
 pytestmark = pytest.mark.real_time
 
@@ -49,7 +48,7 @@ async def test_a_watch_reports_every_change_in_the_cluster() -> None:
 
 async def test_watches_leave_room_for_other_calls_and_have_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.node.grpc.service.CALLS_MAX", 2)
-    monkeypatch.setattr(subscriptions, "WATCHES_MAX", 3)
+    monkeypatch.setattr("agi.core.dht.watch.manager.WATCHES_MAX", 3)
     async with Cluster(1, factor=1) as cluster, serving(cluster.node(0)) as served:
         streams = [_watch(served, key="k") for _ in range(3)]
         for stream in streams:

@@ -14,7 +14,7 @@ from samples import SAMPLES
 from agi.core.dht.errors import StorageFull
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit import AuditLog
-from agi.core.dht.watch.subscriptions import WatchIntervals
+from agi.core.dht.watch.interfaces import WatchIntervals
 
 
 async def test_every_client_message_has_an_audit_entry(tmp_path: Path) -> None:

@@ -13,9 +13,11 @@ from agi.core.dht.replica.replica import Replica
 from agi.core.dht.ring.transition import majority
 from agi.core.dht.watch import reconcile
 from agi.core.dht.watch.cache_entries import CachedValue, CacheEntries, InFlightRead
+from agi.core.dht.watch.feed_state import Feed
 from agi.core.dht.watch.feeds import Feeds
+from agi.core.dht.watch.manager import WatchManager
 from agi.core.dht.watch.reconcile import NOTHING, Reconciler
-from agi.core.dht.watch.subscriptions import Feed, Subscription, WatchManager
+from agi.core.dht.watch.subscriptions import Subscription
 
 
 def _first_net_alone(bug: Any) -> AbstractContextManager[Any]:

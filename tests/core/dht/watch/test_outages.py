@@ -18,10 +18,10 @@ from agi.core.dht.protocol.wire.messages import Changes, Get, Message, ReplicaRe
 from agi.core.dht.protocol.wire.node_messages import ArcList, ArcSums
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.watch.feeds import INLINE_BYTES, FeedPace
+from agi.core.dht.watch.interfaces import WatchIntervals
 from agi.core.dht.watch.ranges import of_prefix
 from agi.core.dht.watch.reader import CopiedValues
 from agi.core.dht.watch.reconcile import READ_KEYS
-from agi.core.dht.watch.subscriptions import WatchIntervals
 
 DATA = {f"k{number}": b"v" for number in range(50)}
 

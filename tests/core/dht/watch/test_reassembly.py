@@ -11,8 +11,8 @@ from cluster import CLOCK
 from agi.core.dht.parts.large import MARK
 from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.watch import reassembly
+from agi.core.dht.watch.interfaces import WatchIntervals
 from agi.core.dht.watch.reader import CopiedValues
-from agi.core.dht.watch.subscriptions import WatchIntervals
 
 
 @pytest.mark.parametrize("is_deleted", [True, False])

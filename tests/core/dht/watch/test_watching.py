@@ -45,9 +45,10 @@ from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.watch import subscriptions as following
 from agi.core.dht.watch.feeds import FeedPace
+from agi.core.dht.watch.interfaces import WatchIntervals
 from agi.core.dht.watch.reader import Watch
 from agi.core.dht.watch.reconcile import READ_KEYS, VERIFY_INTERVAL_S
-from agi.core.dht.watch.subscriptions import WatchIntervals
+from agi.core.dht.watch.start_timeout import StartTimeout
 
 
 @pytest.fixture
@@ -480,7 +481,7 @@ async def test_arguments_are_checked_immediately(cluster: Cluster) -> None:
 
 
 async def test_one_client_has_a_limit_of_watches(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(following, "WATCHES_MAX", 1)
+    monkeypatch.setattr("agi.core.dht.watch.manager.WATCHES_MAX", 1)
     client = await cluster.client()
     async with client.watch("a"):
         with pytest.raises(Overloaded, match="close some"):
@@ -809,7 +810,7 @@ async def test_nested_helper_tasks_get_a_change_once(cluster: Cluster) -> None:
 
 
 def test_regular_stalls_delay_the_timeout_of_an_unreadable_key_but_do_not_restart_it() -> None:
-    timeout, error = following.StartTimeout(2, now=0), Unavailable("no quorum").to_wire()
+    timeout, error = StartTimeout(2, now=0), Unavailable("no quorum").to_wire()
     with pytest.raises(Unavailable, match="could not read its initial state"):
         for tick in range(100):
             now = tick / 10 + tick // 10 * 5  # After each second of work, the process stalls for five.

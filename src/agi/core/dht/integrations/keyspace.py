@@ -32,7 +32,7 @@ from agi.core.dht.client.api.multi_key import stored_values
 from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.client.batching.state_machine import DELETE, GET, PUT, BatchKind
-from agi.core.dht.client.core.base import new_op
+from agi.core.dht.client.core.operations import new_op
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,

@@ -197,7 +197,7 @@ class CacheEntries:
         """Handles a replica's complete list of its keys in the key range `span`. Invalidates cached keys that are
         missing from it, because they may have been deleted and garbage-collected."""
         there = set(listed)
-        (start, end) = span
+        start, end = span
         for key in [key for key in (*self._entries, *self._reading) if start <= key < end and key not in there]:
             self.on_change(key, None)
 

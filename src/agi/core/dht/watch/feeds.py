@@ -26,13 +26,12 @@ from collections.abc import Callable, Collection, Coroutine, Iterable
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt
 from agi.core.dht.observability.metrics import Metrics
 from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, HELD, REGISTER
 from agi.core.dht.protocol.wire.messages import (
-    BATCH_LEAST,
     Changes,
     Follow,
     Followed,
@@ -45,6 +44,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.storage.base import Page
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.sessions import PeerSession, deliver
+from agi.core.dht.watch.client_feed import Backlog, ClientFeed, KeyRange
 from agi.core.dht.watch.ranges import Range, Ranges, is_range
 from agi.core.dht.watch.reconcile import may_have_changed, stamp_of
 
@@ -57,8 +57,6 @@ INLINE_BYTES = 4096
 if it needs it."""
 RETRY_S = 0.1
 POLL_INTERVAL_S = 0.5
-
-KeyRange: TypeAlias = tuple[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,153 +115,6 @@ class LivePage(Protocol):
     async def scan(self, done: Callable[[Page, WireError | None], None]) -> None: ...
 
 
-class Backlog:
-    """The changes that a feed must send before it answers a client's progress request (probe): those that were unsent
-    or unacknowledged when it began to process the probe. Later changes and overflows add nothing, so the probe is
-    answered even if the client never catches up with the writers.
-
-    Attributes:
-        keys, spans: the keys and key ranges that remain. The keys are sent before any others.
-        unacked: the keys and ranges in each unacknowledged batch, which return to the backlog if the batch is lost.
-        last: the number of the last batch that the client needs.
-        epoch: the node's topology epoch at the start.
-    """
-
-    __slots__ = ("epoch", "keys", "last", "spans", "unacked")
-
-    def __init__(self, feed: ClientFeed, unsettled: Iterable[bytes], epoch: int) -> None:
-        self.keys, self.spans = feed.dirty.copy(), feed.ahead.copy()
-        if feed.ahead:  # The scan may miss these.
-            self.keys.update(dict.fromkeys(filter(feed.will_pass, unsettled)))
-        self.unacked = {
-            number: ([], [span]) if span else (keys, []) for number, (keys, span) in feed.sent.batches.items()
-        }
-        self.last = feed.sent.last
-        self.epoch = epoch
-
-    def note_sent(self, number: int, keys: list[bytes], span: KeyRange | None) -> None:
-        if span is None:
-            keys = [key for key in keys if key in self.keys]
-            spans = []
-            for key in keys:
-                del self.keys[key]
-        else:
-            low, high = span
-            keys = []
-            spans = _non_empty_spans((max(start, low), min(end, high)) for start, end in self.spans)
-            below = _non_empty_spans((start, min(end, low)) for start, end in self.spans)
-            self.spans = below + _non_empty_spans((max(start, high), end) for start, end in self.spans)
-        if keys or spans:
-            self.unacked[number] = (keys, spans)
-            self.last = number
-
-    def note_lost(self, number: int) -> None:
-        keys, spans = self.unacked.pop(number, ([], []))
-        self.keys.update(dict.fromkeys(keys))
-        self.spans += spans
-
-
-class SendWindow:
-    """The batches of changes that a feed has sent, and that its client has not acknowledged yet.
-
-    Attributes:
-        batches: each batch's keys and, for a scan page, the key range that it covers, by sequence number.
-        keys: the number of keys in those batches. A small batch counts as BATCH_LEAST.
-        last: the sequence number of the last batch that was sent.
-        waits_since: when the oldest batch began to wait for its acknowledgement.
-    """
-
-    __slots__ = ("batches", "keys", "last", "waits_since")
-
-    def __init__(self) -> None:
-        self.batches: dict[int, tuple[list[bytes], KeyRange | None]] = {}
-        self.keys = self.last = 0
-        self.waits_since = 0.0
-
-    def add(self, keys: list[bytes], span: KeyRange | None, now: float) -> int:
-        """Adds the next batch, and returns its sequence number."""
-        if not self.batches:
-            self.waits_since = now
-        self.last += 1
-        self.batches[self.last] = keys, span
-        self.keys += max(len(keys), BATCH_LEAST)
-        return self.last
-
-    def remove(self, number: int) -> bool:
-        """Removes a batch, and returns whether it was still there."""
-        if (batch := self.batches.pop(number, None)) is not None:
-            self.keys -= max(len(batch[0]), BATCH_LEAST)
-        return batch is not None
-
-    def clear(self) -> dict[int, tuple[list[bytes], KeyRange | None]]:
-        """Removes and returns all batches."""
-        batches = self.batches
-        self.batches = {}
-        self.keys = 0
-        return batches
-
-
-class ClientFeed:
-    """A node's state for one watch of one client: the changes that it still has to send, and those awaiting
-    acknowledgement.
-
-    Attributes:
-        name: a random id. A new id tells the client that the node lost this state, so changes may have been missed.
-        dirty: the changed keys that have not been sent yet, oldest first.
-        sent: the unacknowledged batches.
-        ahead: the key ranges still to be scanned, for the initial snapshot or because `dirty` overflowed.
-        living: that scan may omit deleted and expired records.
-        reading: a page of that scan is being read, so the scan's position is unknown.
-        lost: `dirty` overflowed during that read, so the scan restarts after the page.
-        full: the client cannot accept more changes for now.
-        probe: the number of the client's last request to be told once all earlier changes are sent.
-        asked: the client is waiting for the answer.
-        backlog: what must be sent before the answer, or None until the probe is processed. It is kept after the
-            answer, because the client repeats the probe if it had to drop a batch.
-    """
-
-    __slots__ = (
-        "ahead", "asked", "backlog", "dirty", "full", "key", "left_at", "link", "listing", "living", "lost", "name",
-        "probe", "range", "reading", "sent", "session", "turn", "waits",
-    )  # fmt: skip
-
-    def __init__(self, key: tuple[Any, int], name: int, span: Range) -> None:
-        self.key = key
-        self.name = name
-        self.range = span
-        self.session: PeerSession | None = None
-        self.link: Link | None = None
-        self.left_at = 0.0
-        self.dirty: dict[bytes, None] = {}
-        self.sent = SendWindow()
-        self.listing = self.probe = 0
-        self.ahead: list[KeyRange] = []
-        self.full = self.living = self.reading = self.lost = self.turn = self.waits = self.asked = False
-        self.backlog: Backlog | None = None
-
-    def will_pass(self, key: bytes) -> bool:
-        return any(start <= key < end for start, end in self.ahead)
-
-    def rescan(self) -> None:
-        """Discards the changed keys and scans the whole range instead. A scan in progress continues and wraps around,
-        so that a client that is always behind still reaches the end of the range."""
-        start = self.range.start
-        end = self.range.end
-        at = self.ahead[0][0] if self.ahead else start
-        self.dirty.clear()
-        self.ahead = [(at, end), (start, at)] if at > start else [(start, end)]
-
-    def requeue_unacked(self) -> None:
-        """Queues the changes that the watching client has not acknowledged, so that they are sent again."""
-        for number, (keys, span) in self.sent.clear().items():
-            if span is not None:
-                self.ahead.append(span)
-            else:
-                self.dirty.update(dict.fromkeys(keys))
-            if self.backlog is not None:
-                self.backlog.note_lost(number)
-
-
 class FeedTable(dict[tuple[Any, int], ClientFeed]):
     """A node's feeds by client and number, and the limit on them. A client counts until its last feed is dropped, even
     if it has disconnected."""
@@ -283,7 +134,8 @@ class FeedTable(dict[tuple[Any, int], ClientFeed]):
 
     def remove(self, feed: ClientFeed) -> None:
         del self[feed.key]
-        self.per_client[client := feed.key[0]] -= 1
+        client, _ = feed.key
+        self.per_client[client] -= 1
         if not self.per_client[client]:
             del self.per_client[client]
 
@@ -326,12 +178,13 @@ class Feeds:
         self._by_span: dict[KeyRange, Range] = {}
         self._feeds = FeedTable()
         self._by_link: dict[Link, dict[ClientFeed, None]] = {}
-        self._owing: dict[ClientFeed, None] = {}
+        self._may_time_out: dict[ClientFeed, None] = {}
         """The watches whose client is disconnected or has not acknowledged some changes. Only these can time out."""
         self._awake: dict[ClientFeed, None] = {}
         self._behind: set[ClientFeed] = set()
         """The feeds of caches that have more than `keys_max` unsent keys."""
-        self._woken_at = self._checked_at = 0.0
+        self._woken_at = 0.0
+        self._checked_at = 0.0
 
     def __len__(self) -> int:
         return len(self._feeds)
@@ -354,14 +207,16 @@ class Feeds:
                 span = span.outer
 
     def _note(self, feed: ClientFeed, key: bytes, prompt: bool) -> None:
-        if feed.lost or (feed.ahead and not feed.reading and feed.will_pass(key)):
+        if feed.lost:  # The whole range will be scanned again.
+            return
+        if feed.ahead and not feed.reading and feed.will_pass(key):
             return
         feed.dirty[key] = None
         self._bound(feed)
         if prompt:
             self._wake(feed)
-        elif not feed.waits:
-            feed.waits = True
+        elif not feed.has_lazy_timer:
+            feed.has_lazy_timer = True
             asyncio.get_running_loop().call_later(self.pace.lazy_s, self._wake_late, feed)
 
     def _bound(self, feed: ClientFeed) -> None:
@@ -389,11 +244,12 @@ class Feeds:
         feed.sent.clear()
         feed.asked = False
         feed.backlog = None
-        self._tell(feed, Followed(feed.key[1], feed.name))
-        self._send_changes(feed, self._depart(feed, []), [], [])  # Tells the client where the batch numbers continue.
+        self._send_message(feed, Followed(feed.key[1], feed.name))
+        number = self._record_sent(feed, [])
+        self._send_changes(feed, number, [], [])  # Tells the client where the batch numbers continue.
 
     def _wake_late(self, feed: ClientFeed) -> None:
-        feed.waits = False
+        feed.has_lazy_timer = False
         self._wake(feed)
 
     # --- sending
@@ -411,13 +267,16 @@ class Feeds:
         self._awake = {}
         batches: dict[tuple[bytes, ...], list[tuple[ClientFeed, int]]] = {}
         for feed in awake:
-            if feed.link is None or feed.reading or feed.full or feed.sent.keys >= self.pace.window:
+            is_blocked = feed.full or feed.sent.keys >= self.pace.window
+            if feed.link is None or feed.reading or is_blocked:
                 continue
             if feed.asked and feed.backlog is None:
                 feed.backlog = Backlog(feed, self._replica.unsettled(), self._epoch())
-            waiting = (feed.backlog and feed.backlog.keys) or feed.dirty
-            feed.turn = not feed.turn
-            if feed.ahead and (feed.turn or not waiting):
+            waiting = feed.dirty
+            if feed.backlog is not None and feed.backlog.keys:
+                waiting = feed.backlog.keys
+            feed.is_scan_turn = not feed.is_scan_turn
+            if feed.ahead and (feed.is_scan_turn or not waiting):
                 feed.reading = True
                 self._own(self._read_page(feed), "feed")
             elif waiting:
@@ -426,19 +285,20 @@ class Feeds:
                     feed.dirty.pop(key, None)
                 if len(feed.dirty) <= self.pace.keys_max:
                     self._behind.discard(feed)
-                batches.setdefault(tuple(keys), []).append((feed, self._depart(feed, keys)))
+                number = self._record_sent(feed, keys)
+                batches.setdefault(tuple(keys), []).append((feed, number))
             self._answer(feed)
         for batch, feeds in batches.items():
             keys = list(batch)
             self._replica.read(keys, partial(self._send, keys, feeds, self._woken_at), bytes_max=BATCH_BYTES)
 
-    def _depart(self, feed: ClientFeed, keys: list[bytes], span: KeyRange | None = None) -> int:
+    def _record_sent(self, feed: ClientFeed, keys: list[bytes], span: KeyRange | None = None) -> int:
         """Records a batch of changes as awaiting the watching client's acknowledgement, and returns its sequence
         number."""
         number = feed.sent.add(keys, span, self._clock.monotonic())
         if feed.backlog is not None:
             feed.backlog.note_sent(number, keys, span)
-        self._owing[feed] = None
+        self._may_time_out[feed] = None
         return number
 
     def _send(
@@ -460,10 +320,11 @@ class Feeds:
                     self._bound(feed)
                 asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
             return
-        shown = [*map(_wire_record, records), *[b""] * (len(keys) - len(records))]
+        wire_records = [_wire_record(record) for record in records]
+        wire_records += [b""] * (len(keys) - len(records))  # The client reads the records that did not fit.
         self._metrics.watch_delay.observe(self._clock.monotonic() - since, len(feeds))
         for feed, number in feeds:
-            self._send_changes(feed, number, keys, shown)
+            self._send_changes(feed, number, keys, wire_records)
 
     def _send_changes(
         self,
@@ -477,7 +338,7 @@ class Feeds:
         if feed.session is not None and not feed.session.sees_transaction_state:  # The client then reads the key (X25).
             records = [_header_of(record) if record and record[FLAGS] & HELD else record for record in records]
         first = next(iter(feed.sent.batches), number)
-        self._tell(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
+        self._send_message(feed, Changes(feed.key[1], feed.name, number, keys, records, span, self._epoch(), first))
         if feed.dirty or feed.ahead or feed.asked:
             self._wake(feed)
 
@@ -502,28 +363,31 @@ class Feeds:
             asyncio.get_running_loop().call_later(RETRY_S, self._wake, feed)
         else:
             keys = [key for key, _ in page.items]
-            reached = end if page.complete or not (keys or page.next) else page.next or keys[-1] + b"\0"
+            reached = _end_of_page(page, end)
             feed.ahead[0] = (reached, end)
             if reached >= end:
                 del feed.ahead[0]
-                feed.living &= bool(feed.ahead) or feed.lost
+                if not feed.ahead and not feed.lost:  # Only the scan for the initial state may omit deletions.
+                    feed.living = False
         if feed.lost:
             feed.lost = False
             feed.rescan()
         elif feed.ahead:
             feed.dirty = {key: None for key in feed.dirty if not feed.will_pass(key)}
         if error is None:
-            number = self._depart(feed, keys, (start, reached))
+            number = self._record_sent(feed, keys, (start, reached))
             self._send_changes(feed, number, keys, [_wire_record(record) for _, record in page.items], (start, reached))
 
     def _answer(self, feed: ClientFeed) -> None:
         """Answers the client's progress request (probe) if all earlier changes have now been sent."""
         backlog = feed.backlog
-        if feed.asked and backlog is not None and not backlog.keys and not backlog.spans:
+        if not feed.asked or backlog is None:
+            return
+        if not backlog.keys and not backlog.spans:
             feed.asked = False
-            self._tell(feed, Followed(feed.key[1], feed.name, feed.probe, backlog.last, None, backlog.epoch))
+            self._send_message(feed, Followed(feed.key[1], feed.name, feed.probe, backlog.last, None, backlog.epoch))
 
-    def _tell(self, feed: ClientFeed, message: Message) -> None:
+    def _send_message(self, feed: ClientFeed, message: Message) -> None:
         if feed.link is not None and feed.session is not None:
             # A message that cannot be sent now is resent after a reconnect or after `again_s`.
             deliver(partial(feed.session.send, feed.link), message, peer=feed.link.peer)
@@ -563,7 +427,8 @@ class Feeds:
                 feed.backlog = None
             feed.asked = True
         # Count a page that is being read, although it has no batch number yet.
-        link.send(Followed(request.id, feed.name, batch=feed.sent.last + feed.reading, asked_at=request.asked_at))
+        last_batch = feed.sent.last + feed.reading
+        link.send(Followed(request.id, feed.name, batch=last_batch, asked_at=request.asked_at))
         self._wake(feed)
 
     def _begin(self, session: PeerSession, number: int, span: KeyRange) -> ClientFeed:
@@ -573,8 +438,10 @@ class Feeds:
         self._drop(self._feeds.get((session.key, number)))
         around = self._by_span.get(span)
         if around is None:
-            around = self._by_span[span] = self._ranges.add(*span)
-        self._feeds.add(feed := ClientFeed((session.key, number), self._rng.getrandbits(48), around))
+            around = self._ranges.add(*span)
+            self._by_span[span] = around
+        feed = ClientFeed((session.key, number), self._rng.getrandbits(48), around)
+        self._feeds.add(feed)
         around.watchers[feed] = None
         self._replica.feeds = self
         return feed
@@ -606,33 +473,36 @@ class Feeds:
         gone = [feed for link in session.links for feed in self._by_link.get(link, ())]
         for feed in gone:
             if not allows(feed.range.start, feed.range.end):
-                self._tell(feed, Followed(feed.key[1], error=error.to_wire()))
+                self._send_message(feed, Followed(feed.key[1], error=error.to_wire()))
                 self._drop(feed)
 
     def link_closed(self, link: Link) -> None:
         for feed in self._by_link.pop(link, ()):
             feed.session = feed.link = None
             feed.left_at = self._clock.monotonic()
-            self._owing[feed] = None
+            self._may_time_out[feed] = None
 
     def tick(self, now: float) -> None:
         """Drops the watches of clients that have not reconnected in time, and resends unacknowledged changes."""
-        if now < self._checked_at + POLL_INTERVAL_S or not self._owing:
+        if now < self._checked_at + POLL_INTERVAL_S or not self._may_time_out:
             return
         self._checked_at = now
-        for feed in list(self._owing):
+        for feed in list(self._may_time_out):
             if feed.link is None:
                 if now > feed.left_at + self.pace.keep_s:
                     self._drop(feed)
             elif not feed.sent.batches:
-                del self._owing[feed]
+                del self._may_time_out[feed]
             elif not feed.full and now > feed.sent.waits_since + self.pace.again_s:
                 feed.requeue_unacked()
                 self._bound(feed)
                 self._wake(feed)
 
     def _forget_link(self, feed: ClientFeed) -> None:
-        if feed.link is not None and (others := self._by_link.get(feed.link)) is not None:
+        if feed.link is None:
+            return
+        others = self._by_link.get(feed.link)
+        if others is not None:
             others.pop(feed, None)
             if not others:
                 del self._by_link[feed.link]
@@ -643,7 +513,7 @@ class Feeds:
         self._forget_link(feed)
         feed.session = feed.link = None
         self._feeds.remove(feed)
-        self._owing.pop(feed, None)
+        self._may_time_out.pop(feed, None)
         self._behind.discard(feed)
         around = feed.range
         del around.watchers[feed]
@@ -654,8 +524,16 @@ class Feeds:
             self._replica.feeds = None
 
 
-def _non_empty_spans(spans: Iterable[KeyRange]) -> list[KeyRange]:
-    return [(start, end) for start, end in spans if start < end]
+def _end_of_page(page: Page, end: bytes) -> bytes:
+    """Returns the key at which a scan up to `end` continues after this page, or `end` if it is finished."""
+    if page.complete:
+        return end
+    if page.next:
+        return page.next
+    if page.items:
+        last_key, _ = page.items[-1]
+        return last_key + b"\0"
+    return end
 
 
 def _wire_record(record: bytes | None) -> bytes | None:

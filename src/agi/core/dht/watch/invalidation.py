@@ -10,8 +10,10 @@ from collections.abc import Iterable
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.watch.cache_entries import CacheEntries
+from agi.core.dht.watch.feed_state import Feed
+from agi.core.dht.watch.manager import WatchManager
 from agi.core.dht.watch.reconcile import Reconciler
-from agi.core.dht.watch.subscriptions import Feed, Subscription, WatchManager
+from agi.core.dht.watch.subscriptions import Subscription
 
 IDLE_S = 10.0
 """After this long without a read of the client's cache, the client checks its cache subscription at each node only as

@@ -11,7 +11,7 @@ from agi.core.dht.parts import large
 from agi.core.dht.parts.reassembly import MANIFESTS, Oversized, ReadRecords, reassemble
 from agi.core.dht.protocol.formats.record import hlc_of
 from agi.core.dht.watch.inbox import Events, Inbox, WatchEvent
-from agi.core.dht.watch.subscriptions import WatchManager
+from agi.core.dht.watch.manager import WatchManager
 
 RETRY_S = 0.2
 
@@ -39,7 +39,8 @@ class Reassembler:
         self._limited = limited
         self._retry_for_s = timeout_s
         self._queue = Events()
-        self._queue.most = inbox.most = manager.intervals.ready_max
+        self._queue.most = manager.intervals.ready_max
+        inbox.most = manager.intervals.ready_max
         self._task: asyncio.Task[None] | None = None
         self._is_queueing = False
         self._taken = 0
@@ -53,7 +54,8 @@ class Reassembler:
         return self._inbox.full or self._queue.full
 
     def on_change(self, key: bytes, version: int, value: bytes | None) -> None:
-        if self._is_queueing or (value is not None and value.startswith(MANIFESTS) and self._read is not None):
+        needs_reassembly = self._read is not None and value is not None and value.startswith(MANIFESTS)
+        if self._is_queueing or needs_reassembly:
             self._queue.on_change(key, version, value)
             self._start()
         else:
@@ -103,13 +105,15 @@ class Reassembler:
                 self._taken += 1
                 await self._deliver(self._queue.take())
                 while self._catch_ups and self._catch_ups[0][0] <= self._taken:
-                    self._forward_caught_up(self._catch_ups.popleft()[1])
+                    _, since = self._catch_ups.popleft()
+                    self._forward_caught_up(since)
                 if self._queue.has_room():
                     self._manager.has_room(self)
         except DHTError as error:
             self.failed(error)
         finally:
-            self._task, self._is_queueing = None, bool(self._queue or self._ahead)
+            self._task = None
+            self._is_queueing = bool(self._queue or self._ahead)
 
     def _forward_complete(self) -> None:
         self._retry_for_s = inf  # A running watch survives node failures.
@@ -120,7 +124,8 @@ class Reassembler:
         delivered ahead of the subscription (`_ahead`) by then: the subscription would have reported the value by now if
         it still existed."""
         for key in [key for key, (_, read_at) in self._ahead.items() if read_at <= since]:
-            self._inbox.on_change(key.encode(), self._ahead.pop(key)[0], None)
+            version, _ = self._ahead.pop(key)
+            self._inbox.on_change(key.encode(), version, None)
         self._inbox.caught_up(since)
 
     async def _deliver(self, event: WatchEvent) -> None:

@@ -22,7 +22,8 @@ from dataclasses import dataclass
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
 from agi.core.dht.client.batching.options import CallOptions
-from agi.core.dht.client.core.base import conflicting_record
+from agi.core.dht.client.core import record_reads
+from agi.core.dht.client.core.operations import conflicting_record
 from agi.core.dht.errors import (
     AccessDenied,
     BatchError,
@@ -238,7 +239,7 @@ class ChunkStore:
         until = core.clock.monotonic() + seconds
         turn = secrets.token_bytes(8) if terms.version is None else b""
         try:
-            record = await core.read_quorum(key, seconds)
+            record = await record_reads.read_quorum(core, key, seconds)
         except AccessDenied:
             if stored is None:
                 raise

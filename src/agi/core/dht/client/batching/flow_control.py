@@ -48,9 +48,9 @@ class CountingSink:
         self._count(len(failed), False)
 
     def _count(self, keys: int, has_succeeded: bool) -> None:
-        left = self._left
-        self._left = self._left - keys
-        if self._left <= 0 < left:
+        was_in_flight = self._left > 0
+        self._left -= keys
+        if was_in_flight and self._left <= 0:
             self._ended(has_succeeded)
 
 
@@ -72,12 +72,13 @@ class Pacing:
         self._renewed: deque[Batch] = deque()
         """The batches of calls that get more time while they progress, latest progress last. They take turns with
         the others, because in one queue either kind could starve the other."""
-        self._is_turn_of_renewed = self._sending = False
-        self._parts = 0
+        self._is_turn_of_renewed = False
+        self._is_sending = False
+        self._parts_in_flight = 0
         self.sizes = sizes
         self.in_flight = 0.0
 
-    def takes(self, batch: Batch) -> bool:
+    def queue_if_large(self, batch: Batch) -> bool:
         """Queues a read whose expected reply is large, to be sent in parts. Returns whether it did. A retry of such a
         part reuses its share of the in-flight byte limit."""
         keys = len(batch.keys)
@@ -85,7 +86,7 @@ class Pacing:
         if keys * record_bytes < PACED_BYTES or batch.wants_summaries or isinstance(batch.sink, CountingSink):
             return False
         self._waiting.append(batch)
-        self._go_on()
+        self._send_waiting()
         return True
 
     def withdraw_late(self, now: float) -> list[Batch]:
@@ -95,7 +96,9 @@ class Pacing:
         renewed = progressed.union(self._renewed)
         in_time = [batch for batch in batches if batch.deadline > now]
         self._waiting = deque(batch for batch in in_time if batch not in renewed)
-        self._renewed = deque(sorted((each for each in in_time if each in renewed), key=progressed.__contains__))
+        renewed_in_time = [batch for batch in in_time if batch in renewed]
+        renewed_in_time.sort(key=lambda batch: batch in progressed)
+        self._renewed = deque(renewed_in_time)
         return [batch for batch in batches if batch.deadline <= now]
 
     def batches(self) -> list[Batch]:
@@ -106,31 +109,47 @@ class Pacing:
         self._waiting.clear()
         self._renewed.clear()
 
-    def _go_on(self) -> None:
-        if self._sending:  # If a part completes synchronously, the loop below sends the next one.
+    def _next_queue(self) -> deque[Batch]:
+        """Returns the queue whose turn it is, or the other one if that is empty."""
+        if self._is_turn_of_renewed and self._renewed:
+            return self._renewed
+        if self._waiting:
+            return self._waiting
+        return self._renewed
+
+    def _send_waiting(self) -> None:
+        """Sends queued reads, part by part, until the window is full."""
+        if self._is_sending:  # If a part completes synchronously, the loop below sends the next one.
             return
-        self._sending = True
+        self._is_sending = True
         try:
-            while queue := (self._is_turn_of_renewed and self._renewed) or self._waiting or self._renewed:
+            while queue := self._next_queue():
                 # Each part is split off only now, because the replies so far have corrected the estimate.
-                count = min(len(queue[0].keys), max(1, int(PART_BYTES / max(1.0, self.sizes.mean_bytes))))
-                expected = count * self.sizes.mean_bytes
-                if self._parts and self.in_flight + expected > WINDOW_BYTES:
+                keys_per_reply = max(1, int(PART_BYTES / max(1.0, self.sizes.mean_bytes)))
+                count = min(len(queue[0].keys), keys_per_reply)
+                expected_bytes = count * self.sizes.mean_bytes
+                if self._parts_in_flight and self.in_flight + expected_bytes > WINDOW_BYTES:
                     break
                 batch = queue.popleft()
                 self._is_turn_of_renewed = queue is self._waiting
                 if count < len(batch.keys):
                     queue.appendleft(batch.part(range(count, len(batch.keys))))
                     batch = batch.part(range(count))
-                renew_deadline(batch)
-                self._parts += 1
-                self.in_flight += expected
-                batch.sink = CountingSink(batch.sink, len(batch.keys), partial(self._ended, expected))
-                self._send(batch)
+                self._send_part(batch, expected_bytes)
         finally:
-            self._sending = False
+            self._is_sending = False
 
-    def _ended(self, expected: float, has_succeeded: bool) -> None:
-        self._parts -= 1
-        self.in_flight = self.in_flight - expected if self._parts else 0.0
-        self._go_on()
+    def _send_part(self, batch: Batch, expected_bytes: float) -> None:
+        renew_deadline(batch)
+        self._parts_in_flight += 1
+        self.in_flight += expected_bytes
+        batch.sink = CountingSink(batch.sink, len(batch.keys), partial(self._part_ended, expected_bytes))
+        self._send(batch)
+
+    def _part_ended(self, expected_bytes: float, has_succeeded: bool) -> None:
+        self._parts_in_flight -= 1
+        if self._parts_in_flight:
+            self.in_flight -= expected_bytes
+        else:
+            self.in_flight = 0.0  # Rounding errors must not accumulate.
+        self._send_waiting()

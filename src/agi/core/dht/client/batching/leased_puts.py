@@ -24,7 +24,8 @@ def assign_versions(batch: Batch, lease: WriteLease, node: Remote, clock: Clock,
     That is for a lease that has already ended, and for older nodes."""
     now = clock.monotonic()
     may_be_slow = batch.failures.errors or sum(map(len, batch.values)) > BYTES_MAX
-    if batch.kind is PUT and (now >= lease.until or (may_be_slow and not batch.needs_node_versions)):
+    is_at_risk = now >= lease.until or (may_be_slow and not batch.needs_node_versions)
+    if batch.kind is PUT and is_at_risk:
         versions = Versions(rng.getrandbits(64), clock)  # A writer id of its own, because they go back in time.
         batch.stamp = versions.stamp([node], len(batch.keys), batch.options.ttl_ms, min(now, lease.until))
         batch.is_rewrite = False
@@ -34,7 +35,9 @@ def set_deadline(message: Get | Put | Delete | Update, lease: WriteLease, node: 
     """Sets a deadline on the message, so that the coordinator refuses its unconditional puts once the lease has ended
     by the coordinator's clock."""
     wall_ms = node.wall_ms_at(clock.boottime())
-    end_ms = wall_ms and wall_ms + int((lease.until - clock.monotonic()) * 1000)
+    end_ms = 0  # No deadline, while the node's clock is unknown.
+    if wall_ms:
+        end_ms = wall_ms + int((lease.until - clock.monotonic()) * 1000)
     if isinstance(message, Put) and not message.versions:
         message.deadline_ms = end_ms
     elif isinstance(message, Update):

@@ -33,32 +33,41 @@ class LinkWaits:
         """Keeps the parts of a batch that must wait. Returns the rest, which one of `nodes` can coordinate."""
         cluster = self._cluster
         left_s = batch.deadline - now
-        if not (cluster.resting or cluster.linking) or not (
-            missing := cluster.missing_deciders(batch.keys, nodes, avoid)
-        ):
+        if not cluster.resting and not cluster.linking:
+            return batch
+        missing = cluster.missing_deciders(batch.keys, nodes, avoid)
+        if not missing:
             return batch
         cluster.need(missing.values())
         self._connect()
         if left_s < 2 * SILENT_S:  # The call would time out before the client could find that a node is gone.
             missing = {index: name for index, name in missing.items() if cluster.nodes[name].busy_until > now}
-        places: dict[str | None, list[int]] = {}
+        places_by_node: dict[str | None, list[int]] = {}  # The keys that need not wait are under None.
         for index in range(len(batch.keys)):
-            places.setdefault(missing.get(index), []).append(index)
-        parts = {name: batch if len(places) == 1 else batch.part(found) for name, found in places.items()}
-        for name, part in parts.items():
-            if name is not None:
-                self.batches[part] = _LinkWait(name, avoid, now, batch.deadline - min(REPLY_S, left_s / 4))
-        return parts.get(None)
+            places_by_node.setdefault(missing.get(index), []).append(index)
+        until = batch.deadline - min(REPLY_S, left_s / 4)
+        rest = None
+        for name, places in places_by_node.items():
+            part = batch if len(places_by_node) == 1 else batch.part(places)
+            if name is None:
+                rest = part
+            else:
+                self.batches[part] = _LinkWait(name, avoid, now, until)
+        return rest
 
     def release(self, now: float) -> list[tuple[Batch, Collection[str]]]:
         """Returns the batches whose node is linked or gone, with the nodes to avoid. Fails those without time left."""
         released = []
         for batch, wait in list(self.batches.items()):
+            is_half_over = 2 * now >= wait.since + batch.deadline
+            give_up_at = batch.deadline if batch.prolonged else wait.until
             if wait.node_id not in self._cluster.linking:
-                released.append((batch, self.batches.pop(batch).avoid))
-            elif 2 * now >= wait.since + batch.deadline and self._is_unexplained(wait):  # Half of its time has passed.
-                released.append((batch, (*self.batches.pop(batch).avoid, wait.node_id)))
-            elif now >= (batch.deadline if batch.prolonged else wait.until):
+                del self.batches[batch]
+                released.append((batch, wait.avoid))
+            elif is_half_over and self._is_unexplained(wait):
+                del self.batches[batch]
+                released.append((batch, (*wait.avoid, wait.node_id)))
+            elif now >= give_up_at:
                 del self.batches[batch]
                 batch.fail(TimedOut(f"timed out waiting for the key's coordinator, {wait.node_id}, to accept a link"))
         return released

@@ -72,7 +72,8 @@ class Futures:
             count += 1
             if not self.futures[place].done():
                 self.futures[place].set_exception(error)
-        self._calls.ended(self._operation, self._ended(count, not is_transient(error)) - self.made, count)
+        now = self._ended(count, not is_transient(error))
+        self._calls.ended(self._operation, now - self.made, count)
         self._calls.failed(self._operation, error, count)
 
 
@@ -110,16 +111,16 @@ class OwnWrites:
         self._keys = list(keys)
         self._caches = list(caches)
 
-    def _tell(self) -> None:
-        for kept in self._caches:
-            kept.wrote(self._keys)
+    def _invalidate(self) -> None:
+        for cache in self._caches:
+            cache.wrote(self._keys)
 
     def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
-        self._tell()
+        self._invalidate()
         self._sink.ok(places, results)
 
     def fail(self, places: Iterable[int], error: DHTError) -> None:
-        self._tell()
+        self._invalidate()
         self._sink.fail(places, error)
 
 

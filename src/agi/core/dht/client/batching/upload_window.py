@@ -31,7 +31,10 @@ class UploadWindow:
 
     def holds_back(self, batch: Batch) -> bool:
         """Returns whether a batch of puts was queued. If not, it may be sent now."""
-        if batch.has_upload_share or (size := _size_of(batch)) < BULK_VALUE_BYTES:
+        if batch.has_upload_share:
+            return False
+        size = _size_of(batch)
+        if size < BULK_VALUE_BYTES:
             return False
         if self._waiting or not self._has_room(size):
             self._waiting.append((batch, batch.deadline - self._now()))
@@ -46,7 +49,7 @@ class UploadWindow:
         """Removes and returns the queued batches whose deadline has passed."""
         late = [batch for batch, _ in self._waiting if batch.deadline <= now]
         if late:
-            self._waiting = deque(each for each in self._waiting if each[0].deadline > now)
+            self._waiting = deque((batch, left_s) for batch, left_s in self._waiting if batch.deadline > now)
             self._send_waiting()
         return late
 

@@ -20,8 +20,9 @@ APART_MS = 2500
 """The maximum skew between replicas, and between their versions and wall clocks, at which the client computes a value's
 expiry time itself."""
 TTL_ERROR_MS = 50
+"""The client computes an expiry time only if it knows the replicas' wall clocks to within this time."""
 TTL_ERROR_SHARE = 0.01
-"""It also has to know their wall clocks to within this time, or this share of the TTL."""
+"""The error that is allowed instead for a long TTL, as a share of it."""
 
 
 class Versions:
@@ -49,22 +50,35 @@ class Versions:
     def stamp(self, nodes: Sequence[Remote], count: int, ttl_ms: int, now: float) -> Stamp | None:
         """Returns None if the nodes' clocks are unknown, or not known well enough for a TTL. A coordinator then assigns
         the versions."""
-        shown = sorted([node.version_at(now) for node in nodes])
-        if not shown[0]:
+        clocks = sorted([node.version_at(now) for node in nodes])
+        if not clocks[0]:
             return None
-        first = max(shown[(len(shown) - 1) // 2], self.last + 1, self.sibling.last + 1)
+        # The lower median is the highest time that a majority has reached.
+        first = max(clocks[(len(clocks) - 1) // 2], self.last + 1, self.sibling.last + 1)
         expires_ms = 0
         if ttl_ms:
-            boottime = self._clock.boottime()
-            walls = [node.wall.bounds(boottime) for node in nodes]
-            wall_ms = int(1000 * max([high for _, high in walls]))
-            known_ms = max(physical_ms(max(first, shown[-1])), int(1000 * max(walls)[0]))
-            latest_ms = max(known_ms, wall_ms)  # The value may outlive its TTL, but never expires early.
-            excess_ms = latest_ms - known_ms - max(TTL_ERROR_MS, TTL_ERROR_SHARE * ttl_ms)
-            if excess_ms > 0 and excess_ms > min(ROUND_TRIP_MS_MAX, *[1000 * node.wall.round_trip_s for node in nodes]):
+            start_ms = self._ttl_start_ms(nodes, ttl_ms, lowest=clocks[0], highest=max(first, clocks[-1]))
+            if start_ms is None:
                 return None
-            if latest_ms - min(physical_ms(shown[0]), wall_ms) > APART_MS:
-                return None
-            expires_ms = latest_ms + ttl_ms
+            expires_ms = start_ms + ttl_ms
         self.last = first + count - 1
         return Stamp(list(range(first, first + count)), self._writer, expires_ms)
+
+    def _ttl_start_ms(self, nodes: Sequence[Remote], ttl_ms: int, *, lowest: int, highest: int) -> int | None:
+        """Returns the latest time that any of the nodes may have now, so that a value may outlive its TTL but never
+        expires early. Returns None if that time is too uncertain. `lowest` and `highest` bound the versions in use."""
+        boottime = self._clock.boottime()
+        walls = [node.wall.bounds(boottime) for node in nodes]
+        wall_at_least_ms = int(1000 * max([low for low, _ in walls]))
+        wall_at_most_ms = int(1000 * max([high for _, high in walls]))
+        reached_ms = max(physical_ms(highest), wall_at_least_ms)
+        latest_ms = max(reached_ms, wall_at_most_ms)
+        excess_ms = latest_ms - reached_ms - max(TTL_ERROR_MS, TTL_ERROR_SHARE * ttl_ms)
+        if excess_ms > 0:
+            round_trip_ms = min(ROUND_TRIP_MS_MAX, *[1000 * node.wall.round_trip_s for node in nodes])
+            if excess_ms > round_trip_ms:
+                return None
+        skew_ms = latest_ms - min(physical_ms(lowest), wall_at_most_ms)
+        if skew_ms > APART_MS:
+            return None
+        return latest_ms

@@ -35,7 +35,8 @@ _current: ContextVar[dict[object, WriteLease] | None] = ContextVar(
 def writing_under_lease(lease: WriteLease, core: object) -> Iterator[None]:
     """Makes the writes that the block sends through `core` depend on a lease. Each `put` must pass a timeout, because a
     `put` without options joins a batch that all callers share."""
-    before = _current.set(held := {core: lease})
+    held = {core: lease}
+    before = _current.set(held)
     try:
         yield
     finally:

@@ -29,9 +29,13 @@ class ClockEstimate:
         if known_low <= high and low <= known_high:
             low = max(low, known_low)
             high = min(high, known_high)
-        self._known, self.round_trip_s = (low, high, now), min(self.round_trip_s, took_s)
+        self._known = (low, high, now)  # One assignment, because other threads read it.
+        self.round_trip_s = min(self.round_trip_s, took_s)
 
     def bounds(self, now: float) -> tuple[float, float]:
         """Returns the earliest and the latest that the clock may show, or zeros if it is unknown."""
         low, high, at = self._known
-        return (low + (now - at) * (1 - DRIFT), high + (now - at) * (1 + DRIFT)) if low else (0.0, 0.0)
+        if not low:
+            return 0.0, 0.0
+        elapsed_s = now - at
+        return low + elapsed_s * (1 - DRIFT), high + elapsed_s * (1 + DRIFT)

@@ -123,7 +123,8 @@ class Dialer:
             link, hello = await greet_at(address)
         if not link.closed:
             self._links[link] = None
-        return Greeted(link, hello, now := self._clock.monotonic(), now - began)
+        now = self._clock.monotonic()
+        return Greeted(link, hello, now, now - began)
 
     def dial(self, address: str, timeout_s: float = HANDSHAKE_S_MAX) -> Dial:
         """Starts a handshake. The caller takes its link, or passes it to `discard`."""
@@ -142,7 +143,8 @@ class Dialer:
         on until a member takes it from `seeds`, or until `drop_seeds`."""
         discard(self.seeds.pop(address, None))
         is_directory = address.startswith(SCHEME)  # Starting its node has a deadline of its own.
-        dial = self.seeds[address] = self.dial(address, timeout_s if is_directory else HANDSHAKE_S_MAX)
+        dial = self.dial(address, timeout_s if is_directory else HANDSHAKE_S_MAX)
+        self.seeds[address] = dial
         await asyncio.wait([dial], timeout=None if is_directory else timeout_s)
         if not dial.done() or dial.cancelled() or dial.exception() is not None:
             if self.seeds.get(address) is dial:
@@ -195,5 +197,8 @@ class _Handler:
 
 def discard(dial: Dial | None) -> None:
     """Stops a handshake, or closes its link."""
-    if dial is not None and not dial.cancel() and not dial.cancelled() and dial.exception() is None:
+    if dial is None:
+        return
+    was_running = dial.cancel()
+    if not was_running and not dial.cancelled() and dial.exception() is None:
         dial.result().link.close()

@@ -53,7 +53,8 @@ def consensus_patience_s(timeout_s: float, *, may_meet_intent: bool) -> float:
     """Returns for how long a consensus operation stays with a coordinator that only answers pings. That leaves time for
     another coordinator, unless the operation may have to wait for a write intent anywhere."""
     spare_s = timeout_s - INTENT_WAIT_S
-    return max(spare_s / 2, min(spare_s, 2 * INTENT_WAIT_S), INTENT_WAIT_S * may_meet_intent)
+    least_s = INTENT_WAIT_S if may_meet_intent else 0.0
+    return max(spare_s / 2, min(spare_s, 2 * INTENT_WAIT_S), least_s)
 
 
 class Liveness:
@@ -73,9 +74,15 @@ class Liveness:
         self._witnesses: dict[Remote, float] = {}
         """Since when each witness has owed an answer."""
         self._quiet_since: dict[str, float] = {}
-        self._asked_at = self._known_at = self._doubted_at = -math.inf
-        """When the last question was sent, when the last answered one was, and when an answer was last needed."""
+        """Since when each node that the next answer will judge has been silent."""
+        self._asked_at = -math.inf
+        """When the last question was sent."""
+        self._known_at = -math.inf
+        """When the last answered question was sent."""
+        self._doubted_at = -math.inf
+        """When an answer was last needed."""
         self._answer_s = 0.0
+        """How long the last answer took."""
 
     @property
     def silent_s(self) -> float:
@@ -116,8 +123,10 @@ class Liveness:
         others = [other for other in self._cluster.up if other is not node and other.health is not SILENT]
         witnesses = [other for other in others if other.hello.knows_busy_nodes]
         if not witnesses:
-            expects_witness = not others and not self._cluster.linking <= {node.node_id}
-            return now >= max(doubt_since, self._ticks.stalled_at + half_s) + half_s and not expects_witness
+            is_linking_to_others = not self._cluster.linking <= {node.node_id}
+            if not others and is_linking_to_others:  # A witness may soon be connected.
+                return False
+            return now >= max(doubt_since, self._ticks.stalled_at + half_s) + half_s
         self._doubted_at = now
         self._quiet_since[node.node_id] = min(quiet_since, self._quiet_since.get(node.node_id, math.inf))
         # Questions become rarer, unless there is a new witness to ask in place of silent ones.
@@ -145,17 +154,21 @@ class Liveness:
 
     def without_witness_s(self, now: float) -> float:
         """Returns how long a verdict has been pending because no witness answers."""
-        return now - min(self._questions.values(), default=now) if now < self._doubted_at + SILENT_S else 0.0
+        if now >= self._doubted_at + SILENT_S:
+            return 0.0
+        return now - min(self._questions.values(), default=now)
 
     def _ask(self, witnesses: list[Remote], now: float) -> None:
         self._questions = {number: at for number, at in self._questions.items() if at > now - ANSWER_S_MAX}
         witnesses.sort(key=_heard, reverse=True)
         number = self._number()
-        for witness in witnesses[: KEPT if self._questions else 1]:
+        count = KEPT if self._questions else 1  # More witnesses are asked while an earlier question is unanswered.
+        for witness in witnesses[:count]:
             self._witnesses.setdefault(witness, now)
             with contextlib.suppress(TransportError, Overloaded):
                 witness.send(encode(Query(number, BUSY, 0)))
-        self._questions[number] = self._asked_at = now
+        self._questions[number] = now
+        self._asked_at = now
 
     def take_reply(self, witness: Remote, reply: QueryReply, now: float) -> bool:
         """Applies a witness's answer. Returns False if the reply is to something else."""
@@ -167,18 +180,21 @@ class Liveness:
         self._answer_s = now - asked_at
         busy = msgpack_decoder(dict[str, Delays])(reply.body) if reply.error is None else {}
         for name, delays in busy.items():
-            if (node := self._cluster.nodes.get(name)) is None or (
-                node.health is SILENT and name not in self._quiet_since
-            ):
+            node = self._cluster.nodes.get(name)
+            if node is None:
+                continue
+            if node.health is SILENT and name not in self._quiet_since:
                 continue
             waited_s = asked_at - max(node.heard, self._quiet_since.get(name, asked_at))
             delay_s = delays.reply_s if node.links else delays.link_s
-            if delay_s and waited_s < SILENT_S + DELAY_FACTOR * (delay_s + self._answer_s):
+            explained_s = SILENT_S + DELAY_FACTOR * (delay_s + self._answer_s)
+            if delay_s and waited_s < explained_s:
                 node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s / 2)))
                 self._cluster.note(node, HealthEvent.HEARD)
         self._quiet_since.clear()
         for node, since in self._witnesses.items():  # Calls must not fail over to a node that is gone too.
-            if node.links and max(node.heard, node.busy_until) < since <= asked_at - self.silent_s:
+            has_been_silent = max(node.heard, node.busy_until) < since
+            if node.links and has_been_silent and since <= asked_at - self.silent_s:
                 self._cluster.note(node, HealthEvent.FELL_SILENT)
         self._witnesses.clear()
         return True

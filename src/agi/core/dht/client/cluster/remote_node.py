@@ -37,12 +37,13 @@ class TransferTime:
     """The total time that a set of links has spent transferring slow messages. Overlapping transfers count once."""
 
     def __init__(self) -> None:
-        self.total_s = self._until = 0.0
+        self.total_s = 0.0
+        self._until = 0.0
 
     def add(self, since: float, now: float) -> float:
         """Adds an interval that ends now, and returns by how much the total has grown."""
         added_s = now - max(since, self._until)
-        self.total_s = self.total_s + added_s
+        self.total_s += added_s
         self._until = now
         return added_s
 
@@ -73,14 +74,21 @@ class Remote:
         self.draining: list[Link] = []
         self.disk_id = ""
         self.hello = _NO_HELLO
-        self.heard = self._asked = 0.0
+        self.heard = 0.0
+        self._pinged_at = 0.0
         self.transfers = TransferTime()
         self.health = SERVING
-        self.searches = self.filters = self.filters_match_lists = self.keywords = False
+        self.searches = False
+        self.filters = False
+        self.filters_match_lists = False
+        self.keywords = False
         self.busy_until = 0.0
         self.hlc = 0
-        self.wall, self.uptime = ClockEstimate(), ClockEstimate()
-        self._boottime = self._version = (0, 0.0)
+        self.wall = ClockEstimate()
+        self.uptime = ClockEstimate()
+        # Each is a reading, and the monotonic time at which it arrived.
+        self._boottime = (0, 0.0)
+        self._version = (0, 0.0)
 
     @property
     def run_id(self) -> str:
@@ -110,11 +118,11 @@ class Remote:
 
     def answers_ping(self, now: float) -> bool:
         """Whether the node has answered the last ping. If not, pings it, at most once per tick."""
-        if self._asked > self.heard and self.links and not self.links[0].unanswered:
+        if self._pinged_at > self.heard and self.links and not self.links[0].unanswered:
             self.heard = now
             return True
-        if self._asked < now:
-            self._asked = now
+        if self._pinged_at < now:
+            self._pinged_at = now
             with contextlib.suppress(LinkClosed, Overloaded):
                 self.send(_PING)
         return False
@@ -159,7 +167,7 @@ class Remote:
     def version_at(self, now: float) -> int:
         """Returns a close lower bound on the node's hybrid logical clock; 0 if unknown."""
         known, read_at = self._version
-        return known and known + int((now - read_at) * HLC_PER_S)
+        return known + int((now - read_at) * HLC_PER_S) if known else 0
 
     def wall_ms_at(self, boottime: float) -> int:
         """Returns a time that the node's wall clock has reached; 0 if unknown. Its versions may be far ahead."""

@@ -35,7 +35,8 @@ class WriteOnceCache:
     """
 
     def __init__(self, prefixes: Iterable[str], bytes_max: int, clock: Clock) -> None:
-        self.prefixes = self._cached_prefixes = prefixes_of(prefixes)
+        self._cached_prefixes = prefixes_of(prefixes)
+        self.prefixes = self._cached_prefixes
         size = whole_number(bytes_max)
         if size is None or size < 0:
             raise InvalidRequest(f"once_bytes must be a non-negative integer; got {bytes_max!r:.40}")
@@ -116,5 +117,6 @@ class WriteOnceCache:
                 self.node_up(other)
 
     def close_table(self) -> None:
-        self._reader = self.node = None
+        self._reader = None
+        self.node = None
         self.prefixes = self._cached_prefixes

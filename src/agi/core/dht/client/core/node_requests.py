@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -16,6 +16,13 @@ from agi.core.dht.transport.base import Link
 Answer = QueryReply | ScanReply | NearestReply | LockWaitReply
 
 
+class _PendingRequest(NamedTuple):
+    node_id: str
+    future: asyncio.Future[Answer]
+    timeout: asyncio.Timeout
+    link: Link
+
+
 class NodeRequests:
     """A client's pending unbatched requests, matched to their replies by message id.
 
@@ -25,16 +32,17 @@ class NodeRequests:
 
     def __init__(self, number: Callable[[], int]) -> None:
         self._number = number
-        self._pending: dict[int, tuple[str, asyncio.Future[Answer], asyncio.Timeout, Link]] = {}
+        self._pending: dict[int, _PendingRequest] = {}
 
     async def call(self, link: Link, name: str, message: Query | Scan | Nearest | LockWait, timeout_s: float) -> Answer:
         """Sends a request and returns the reply. `name` is the node id, or empty if not known yet. Raises
         Unavailable."""
-        message.id = number = self._number()
+        number = self._number()
+        message.id = number
         future: asyncio.Future[Answer] = asyncio.get_running_loop().create_future()
         try:
             async with asyncio.timeout(timeout_s) as timeout:
-                self._pending[number] = (name, future, timeout, link)
+                self._pending[number] = _PendingRequest(name, future, timeout, link)
                 link.send(message)
                 return await future
         except TimeoutError:
@@ -47,34 +55,37 @@ class NodeRequests:
     ) -> Any:
         """Sends a query (node/handlers/queries.py) and returns the decoded response. Raises Unavailable, or the node's
         error."""
-        return decode_reply(await self.call(link, name, Query(0, what, int(timeout_s * 1000), key, etag), timeout_s))
+        request = Query(0, what, int(timeout_s * 1000), key, etag)
+        return decode_reply(await self.call(link, name, request, timeout_s))
 
     def take_reply(self, answer: Answer) -> None:
-        _, future, *_ = self._pending.get(answer.id, ("", None))
-        if future is not None and not future.done():
-            future.set_result(answer)
+        request = self._pending.get(answer.id)
+        if request is not None and not request.future.done():
+            request.future.set_result(answer)
 
     def extend_deadlines(self, name: str, seconds: float) -> None:
         """Postpones by `seconds` the deadlines of the pending requests to a node."""
-        for node, _, timeout, _ in self._pending.values():
-            if node == name and not timeout.expired() and (when := timeout.when()) is not None:
-                timeout.reschedule(when + seconds)
+        for request in self._pending.values():
+            if request.node_id != name or request.timeout.expired():
+                continue
+            if (deadline := request.timeout.when()) is not None:
+                request.timeout.reschedule(deadline + seconds)
 
     def has_pending(self, name: str) -> bool:
         """Returns whether a request to this node is pending."""
-        return any(node == name for node, *_ in self._pending.values())
+        return any(request.node_id == name for request in self._pending.values())
 
     def fail_link(self, closed: Link) -> None:
         """Fails the pending requests on a link that has closed."""
-        for _, future, _, link in self._pending.values():
-            if link is closed and not future.done():
-                future.set_exception(Unavailable(f"{link.peer} closed the link before it answered"))
+        for request in self._pending.values():
+            if request.link is closed and not request.future.done():
+                request.future.set_exception(Unavailable(f"{closed.peer} closed the link before it answered"))
 
     def fail(self, error: DHTError, name: str | None = None) -> None:
         """Fails the pending requests to one node, or to all nodes, because no reply can arrive."""
-        for node, future, *_ in list(self._pending.values()):
-            if name in (None, node) and not future.done():
-                future.set_exception(error)
+        for request in list(self._pending.values()):
+            if name in (None, request.node_id) and not request.future.done():
+                request.future.set_exception(error)
 
 
 def decode_reply(reply: Answer) -> Any:

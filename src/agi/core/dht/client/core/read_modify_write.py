@@ -51,8 +51,9 @@ RESULTS_BYTES_MAX = 2 * VALUE_BYTES_MAX
 caller receives it."""
 
 REMEMBERED_BYTES = 4 * 1024 * 1024
+"""The size limit of the cache of recent values."""
 REMEMBERED_VALUE_BYTES = 256 * 1024
-"""The size limit of the cache of recent values, and of one value in it."""
+"""Larger values are not cached."""
 
 
 class _KnownValue(NamedTuple):
@@ -216,7 +217,8 @@ class Updates:
                 async with asyncio.timeout(2 * WAKE_S):  # This process stalled, so allow a grace period.
                     await asyncio.shield(ended)
         finally:
-            if ended.cancel() and update.writes and self._in_flight is not None:
+            has_given_up = ended.cancel()
+            if has_given_up and update.writes and self._in_flight is not None:
                 _withdraw(self._in_flight)
 
     async def _work(self) -> None:
@@ -235,12 +237,17 @@ class Updates:
         result."""
         known = self._memory.take(self._key) or self._current
         self._current = None
-        sure = len(self._waiting) if known is None else 0
-        base = await self._read_for_all() if known is None else (known.version, known.value)
-        if base is None:
-            return
-        version, value = base
-        taken, after = self._apply(value, sure)
+        value: bytes | None
+        if known is None:
+            queued_before_read = len(self._waiting)
+            found = await self._read_for_all()
+            if found is None:
+                return
+            version, value = found
+        else:
+            queued_before_read = 0
+            version, value = known
+        taken, after = self._apply(value, queued_before_read)
         began = self._clock.monotonic()
         writers = [update for update in taken if update.writes]
         timeout = max((update.left_s(self.call_clock.now()) for update in writers), default=0.0)
@@ -295,16 +302,18 @@ class Updates:
         except Exception as error:  # noqa: BLE001  # Re-raised in every waiting caller.
             for update in present:
                 self._waiting.popleft()
-                update.end(error if timeout else update.conflict or error)
+                if not timeout and update.conflict is not None:
+                    update.end(update.conflict)
+                else:
+                    update.end(error)
             return None
         return (0, None) if found is None else (hlc_of(found), found[HEADER:])
 
-    def _apply(self, value: bytes | None, sure: int) -> tuple[list[_Update], bytes | None]:
+    def _apply(self, value: bytes | None, queued_before_read: int) -> tuple[list[_Update], bytes | None]:
         """Runs the queued update functions on a key's value, in order. Returns the updates that must wait for the
         write, and the value to write.
 
-        `sure` is the number of updates that were queued before `value` was read. For later updates, `value` may be
-        stale.
+        `value` is up to date for the first `queued_before_read` updates. For later ones, it may be stale.
         """
         taken: list[_Update] = []
         size = 0
@@ -312,11 +321,12 @@ class Updates:
         waiting = self._waiting
         while waiting and size <= RESULTS_BYTES_MAX and self._clock.monotonic() <= until:
             update = waiting.popleft()
-            sure -= 1
+            queued_before_read -= 1
             if update.ended.done():
                 continue  # Its caller has stopped waiting.
             value = update.apply(value)
-            if update.writes or taken or sure < 0:
+            may_have_seen_stale = queued_before_read < 0
+            if update.writes or taken or may_have_seen_stale:
                 taken.append(update)
                 size += len(value or b"")
             else:
@@ -334,7 +344,9 @@ class Updates:
 def _withdraw(op: Op) -> None:
     """Keeps further attempts of a write from taking effect, because one of its callers has given up. They still learn
     whether an earlier one did (R4). If not, they report a conflict, and the other callers' updates run again."""
-    op.condition, op.expected, op.value = IF_EQUALS, secrets.token_bytes(16), b""
+    op.condition = IF_EQUALS
+    op.expected = secrets.token_bytes(16)  # No key has this value.
+    op.value = b""
 
 
 def _ttl_after(writers: list[_Update]) -> float | timedelta | None:

@@ -21,7 +21,7 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S
-from agi.core.dht.watch.subscriptions import WatchManager
+from agi.core.dht.watch.manager import WatchManager
 
 _log = logging.getLogger("agi.core.dht.client")
 
@@ -82,7 +82,9 @@ class TopologyTracker:
         cluster for one of its own."""
         topology = await self._topology_at(address, greet_s)
         if len(topology["members"]) == 1 and len(self._cluster.given) > 1:
-            topology = await self._find_former_cluster(topology["members"][0], address, greet_s) or topology
+            former = await self._find_former_cluster(topology["members"][0], address, greet_s)
+            if former is not None:
+                topology = former
         if self._cluster.is_foreign_cluster(topology):
             raise ProtocolMismatch(f"the node at {address} belongs to another cluster than before")
         self.adopt(topology)
@@ -104,8 +106,14 @@ class TopologyTracker:
 
         seeds = [seed for seed in self._cluster.given if seed != address and not seed.startswith(SCHEME)]
         for topology in await asyncio.gather(*map(ask, seeds)):
-            members = topology["members"] if topology is not None else []
-            same = [m for m in members if m["node_id"] == alone["node_id"] or m["address"] == alone["address"]]
+            if topology is None:
+                continue
+            members = topology["members"]
+            same = [
+                member
+                for member in members
+                if member["node_id"] == alone["node_id"] or member["address"] == alone["address"]
+            ]
             if len(members) > 1 and any(member["disk_id"] != alone["disk_id"] for member in same):
                 return topology
         return None
@@ -178,20 +186,28 @@ class TopologyTracker:
 
     def _stats_node(self) -> Remote | None:
         """Returns a connected node that accepts call statistics, or None. Older versions do not advertise support."""
-        if not (name := self._cluster.topology.get("counts_calls", "")):
+        name = self._cluster.topology.get("counts_calls", "")
+        if not name or not self._cluster.up:
             return None
-        return next((node for node in self._cluster.up if node.node_id == name), next(iter(self._cluster.up), None))
+        for node in self._cluster.up:
+            if node.node_id == name:
+                return node
+        return self._cluster.up[0]
 
     def send_final_stats(self) -> None:
         """Sends the final statistics without waiting for a reply, so that short-lived processes are counted too."""
         node = self._stats_node()
-        if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):
+        if node is None:
+            return
+        if report := self._reports.packed_for(node.node_id, self._is_up):
             with contextlib.suppress(TransportError, Overloaded):
                 node.links[0].send(Query(0, "topology", 1000, report, self._etag))
 
     async def report(self) -> None:
         """Sends the call statistics that no node has acknowledged yet, and waits for the reply. Raises Unavailable."""
         node = self._stats_node()
-        if node is not None and (report := self._reports.packed_for(node.node_id, self._is_up)):
+        if node is None:
+            return
+        if report := self._reports.packed_for(node.node_id, self._is_up):
             answer = await self._session.query(node.node_id, "topology", report)
             self._reports.answered(node.node_id, answer.get("calls_counted", 0))

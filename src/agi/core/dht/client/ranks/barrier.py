@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agi.core.dht.client.api.base import KeyValueClient, core_of
+from agi.core.dht.client.core import record_reads
 from agi.core.dht.client.ranks.environment import Rank
 from agi.core.dht.client.ranks.patient import KeyFollower, patiently
 from agi.core.dht.client.ranks.tree import (
@@ -156,7 +157,7 @@ class Barrier:
         keys = {child: self._key(child, "up") for child in children}
         if known := [child for child in children if child in self._large_arrivals]:
             known_keys = [encode_key(keys[child]) for child in known]
-            summaries = await patiently(self._client, partial(core.read_quorum_summaries, known_keys))
+            summaries = await patiently(self._client, partial(record_reads.read_quorum_summaries, core, known_keys))
             for child, summary in zip(known, summaries, strict=True):
                 if summary is None or hlc_of(summary) == self._large_arrivals[child]:
                     del keys[child]
@@ -186,7 +187,9 @@ class Barrier:
         """Replaces a release that has expired or was overwritten. Returns whether it was overwritten."""
         key = self._key(self._rank.number, "down")
         core = core_of(self._client)
-        stored = await patiently(self._client, lambda timeout: core.read_summary(key, timeout, Consistency.QUORUM))
+        stored = await patiently(
+            self._client, lambda timeout: record_reads.read_summary(core, key, timeout, Consistency.QUORUM)
+        )
         if stored is None or stored.version > self._version:
             is_overwritten = stored is not None
             await self._challenge_anew()

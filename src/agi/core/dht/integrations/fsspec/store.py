@@ -24,6 +24,7 @@ from agi.core.dht.client.api.base import core_of
 from agi.core.dht.client.api.chunk_store import ChunkStore, WriteTerms
 from agi.core.dht.client.api.large_values import LargeValues, ValueReader, ValueWriter
 from agi.core.dht.client.api.scan import next_summaries, start_scan
+from agi.core.dht.client.core import record_reads
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.errors import (
     AccessDenied,
@@ -129,7 +130,7 @@ class FileStore(KeepsValues):
 
     async def summary(self, path: str) -> Entry | None:
         """Like `entry`, but does not read the content. Only `size_of` can use the entry's value."""
-        return await self._look_up(path, ClientCore.read_summary)
+        return await self._look_up(path, record_reads.read_summary)
 
     async def _look_up(
         self, path: str, read: Callable[[ClientCore, str, float | None], Awaitable[Entry | None]]

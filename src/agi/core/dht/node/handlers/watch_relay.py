@@ -18,9 +18,10 @@ from agi.core.dht.ring import Ring
 from agi.core.dht.ring.transition import JointRing, JointSet
 from agi.core.dht.transport.peers import Peer
 from agi.core.dht.watch.inbox import Events
+from agi.core.dht.watch.interfaces import FollowedNode, RangeListener
+from agi.core.dht.watch.manager import WatchManager
 from agi.core.dht.watch.ranges import of_key, of_prefix
 from agi.core.dht.watch.reconcile import Sets
-from agi.core.dht.watch.subscriptions import FollowedNode, RangeListener, WatchManager
 
 CHANGES_S = 20.0
 """How long a caller's request for the next watch events waits before it returns none."""
@@ -181,7 +182,7 @@ class RelayedWatches:
         elif isinstance(message, Changes | Followed):
             self.watch_manager.take(own, own, message)
 
-    # --- the cluster interface of watch/subscriptions.py
+    # --- the cluster interface of watch/interfaces.py
 
     @property
     def nodes(self) -> Mapping[str, FollowedNode]:
