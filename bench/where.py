@@ -50,6 +50,7 @@ PARTS = {
         "protocol/formats/record",
         "protocol/hlc",
         "protocol/registers/consensus",
+        "protocol/registers/rounds",
         "runtime/clock",
     ),
     "client: calls and batches": ("client/",),

@@ -14,7 +14,7 @@ from agi.core.dht.protocol.formats.chunked_list import (
     members_of,
     packed,
 )
-from agi.core.dht.protocol.registers import queues
+from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
     ChunkStored,
@@ -67,7 +67,7 @@ class PiecesAndHead:
         return answer
 
     def _once(self, command: QueueCommand) -> QueueAnswer:
-        self.value, told = queues.apply_encoded(self.value, pack(command), self.now_ms)
+        self.value, told = queue_transitions.apply_encoded(self.value, pack(command), self.now_ms)
         answer = answer_of(told)
         for piece in answer.gone:
             self.pieces.pop(piece, None)

@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from agi.core.dht.errors import InvalidRequest, ProtocolMismatch, StaleEpoch
 from agi.core.dht.protocol.formats.record import HEADER, REGISTERED, TOMBSTONE, hlc_of, pack, shrink
 from agi.core.dht.protocol.replication import antientropy as exchanges
+from agi.core.dht.protocol.replication import antientropy_responder as responder
 from agi.core.dht.protocol.replication import merkle
 from agi.core.dht.protocol.replication.antientropy import (
     Ask,
@@ -28,6 +29,8 @@ from agi.core.dht.protocol.replication.antientropy import (
     SendRecords,
     Settled,
     Span,
+)
+from agi.core.dht.protocol.replication.antientropy_responder import (
     answer_nodes,
     answer_records,
     answer_root,
@@ -213,8 +216,11 @@ def test_both_replicas_end_up_with_the_newer_record_of_each_key(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(exchanges, "RECORDS_MAX", records_max)
         patch.setattr(exchanges, "LEAVES_MAX", leaves_max)
+        patch.setattr(responder, "LEAVES_MAX", leaves_max)
         patch.setattr(exchanges, "NODES_MAX", 20)
+        patch.setattr(responder, "NODES_MAX", 20)
         patch.setattr(exchanges, "SEND_KEYS_MAX", 3)
+        patch.setattr(responder, "SEND_KEYS_MAX", 3)
         patch.setattr(exchanges, "SEND_BYTES", 300)
         mine, other = Replica(content(one)), Replica(content(two))
         wanted = merged(mine.records, other.records)

@@ -35,6 +35,7 @@ from agi.core.dht import (
 from agi.core.dht.client.api.queue_store import ClientQueueStore
 from agi.core.dht.client.queues import follower, handles
 from agi.core.dht.client.queues.periodic import new_schedule
+from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
@@ -280,13 +281,13 @@ async def test_workers_that_choose_together_keep_the_order_of_added_and_submitte
 
 def test_the_order_of_added_and_submitted_jobs_needs_the_head_record() -> None:
     """J6."""
-    with mock.patch.object(head, "_count_at_front", lambda *_: 1), pytest.raises(AssertionError):
+    with mock.patch.object(queue_transitions, "_count_at_front", lambda *_: 1), pytest.raises(AssertionError):
         test_workers_that_choose_together_keep_the_order_of_added_and_submitted_jobs()
 
 
 @in_virtual_time()
 async def test_limits_hold_on_nodes_that_ignore_the_new_fields(cluster: Cluster) -> None:
-    queue, running, peaks, apply = (await cluster.client()).queue("jobs"), set(), [], head._next
+    queue, running, peaks, apply = (await cluster.client()).queue("jobs"), set(), [], queue_transitions._next_jobs
 
     def older(state, command, *rest):
         command.within = command.discard = None
@@ -299,7 +300,7 @@ async def test_limits_hold_on_nodes_that_ignore_the_new_fields(cluster: Cluster)
         running.remove(body)
 
     await queue.set_limits(running=1)
-    with mock.patch.dict(head._CHANGES, {head.NextJobs: older}):
+    with mock.patch.dict(queue_transitions._CHANGES, {head.NextJobs: older}):
         await queue.cancel_many(await queue.submit_many([b""] * 20))
         async with working(queue, function, concurrency=4), working((await cluster.client()).queue("jobs"), function):
             for number in range(60):

@@ -18,7 +18,8 @@ from agi.core.dht.client.queues import worker as workers
 from agi.core.dht.errors import InvalidRequest, Overloaded, Unavailable
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.protocol.registers import slot_table
-from agi.core.dht.protocol.registers.queues import ADDED, AddJobs, JobsDue, NextJobs, WorkersLeft, changed, head_of
+from agi.core.dht.protocol.registers.queue_transitions import changed
+from agi.core.dht.protocol.registers.queues import ADDED, AddJobs, JobsDue, NextJobs, WorkersLeft, head_of
 from agi.core.dht.protocol.registers.slot_table import Slot
 from agi.core.dht.queues import slots
 from agi.core.dht.queues.operations import QueueSteps

@@ -15,6 +15,7 @@ from queue_scenarios import run_all
 from agi.core.dht import Transaction
 from agi.core.dht.client.queues.attempts import Attempt
 from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.registers.queue_transitions import changed
 from agi.core.dht.protocol.registers.queues import (
     ADDED,
     AddJobs,
@@ -22,7 +23,6 @@ from agi.core.dht.protocol.registers.queues import (
     QueueHead,
     StoredJob,
     WorkersLeft,
-    changed,
     head_of,
     pack,
 )

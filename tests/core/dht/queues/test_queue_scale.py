@@ -25,6 +25,7 @@ from agi.core.dht.client.queues.lease_keeper import KeptLease
 from agi.core.dht.client.queues.queue import manager_of
 from agi.core.dht.node import queue_counts
 from agi.core.dht.node.queue_store import NodeQueueStore
+from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.lanes import Lanes
@@ -143,7 +144,7 @@ def test_a_sweep_runs_although_the_reply_that_assigned_it_is_lost(older: str) ->
         return answer
 
     def apply(state, *rest):
-        head._next(state, *rest)
+        queue_transitions._next_jobs(state, *rest)
         if older == "node":
             state.sweep_request = b""
 
@@ -157,17 +158,19 @@ def test_a_sweep_runs_although_the_reply_that_assigned_it_is_lost(older: str) ->
 
     with (
         mock.patch.object(ClientQueueStore, "_change", lose_reply),
-        mock.patch.dict(head._CHANGES, {head.NextJobs: apply}),
+        mock.patch.dict(queue_transitions._CHANGES, {head.NextJobs: apply}),
     ):
         run()
 
 
 def test_only_the_request_that_started_a_sweep_is_told_of_it() -> None:
     command = head.NextJobs("worker", [1], request=b"first")
-    value, answer = head.changed(head.pack(head.QueueHead(due_ms=1)), command, 10)
+    value, answer = queue_transitions.changed(head.pack(head.QueueHead(due_ms=1)), command, 10)
     repeats = [msgspec.structs.replace(command, request=request) for request in (b"first", b"second", b"")]
-    assert [head.changed(value, each, 11)[1].sweep for each in repeats] == [answer.sweep, 0, 0]
-    assert not head.changed(head.changed(value, head.JobsDue(0, answer.sweep), 12)[0], command, 13)[1].sweep
+    assert [queue_transitions.changed(value, each, 11)[1].sweep for each in repeats] == [answer.sweep, 0, 0]
+    assert not queue_transitions.changed(
+        queue_transitions.changed(value, head.JobsDue(0, answer.sweep), 12)[0], command, 13
+    )[1].sweep
 
 
 @pytest.mark.parametrize("deaths", [0, 1, 5, 999])

@@ -15,7 +15,8 @@ from agi.core.dht.coordinator.linked import LinkResolver
 from agi.core.dht.coordinator.one_round import OneRoundCommits
 from agi.core.dht.protocol.registers import linked
 from agi.core.dht.protocol.registers.commit_all import DECLINED
-from agi.core.dht.protocol.registers.consensus import Round, State
+from agi.core.dht.protocol.registers.consensus import State
+from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.replica import acceptor
 from agi.core.dht.replica.replica import Replica
 from agi.core.dht.transport.peers import Peer

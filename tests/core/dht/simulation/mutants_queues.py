@@ -30,7 +30,7 @@ from agi.core.dht.client.queues.work_loop import WorkLoop
 from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.protocol.formats import chunked_list
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment
-from agi.core.dht.protocol.registers import queues as queue
+from agi.core.dht.protocol.registers import queue_transitions as queue
 from agi.core.dht.protocol.registers import slot_table
 from agi.core.dht.protocol.registers.queues import (
     AddJobs,
@@ -157,7 +157,7 @@ def addition_unknown() -> AbstractContextManager[Any]:
 
     def careless(head: QueueHead, *rest: Any) -> None:
         head.added = []
-        queue._add(head, *rest)
+        queue._add_jobs(head, *rest)
 
     return mock.patch.dict(queue._CHANGES, {AddJobs: careless})
 
@@ -216,7 +216,9 @@ def named_before_stored() -> AbstractContextManager[Any]:
 
 def piece_goes_early() -> AbstractContextManager[Any]:
     """Q4: a chunk is kept while it contains a running job. Here it is deleted with its last waiting job."""
-    return mock.patch.object(queue, "_unnamed", lambda head, pieces: sorted(pieces - {run.id for run in head.runs}))
+    return mock.patch.object(
+        queue, "_unreferenced", lambda head, pieces: sorted(pieces - {run.id for run in head.runs})
+    )
 
 
 def begun_pieces_move() -> AbstractContextManager[Any]:
@@ -254,7 +256,7 @@ def late_writer_deletes() -> AbstractContextManager[Any]:
     def careless(head: QueueHead, command: ChunkStored, now_ms: int, answer: Any) -> None:
         if head.moves != command.name:
             answer.gone.append(command.new.id)
-        queue._apply_chunk_stored(head, command, now_ms, answer)
+        queue._chunk_stored(head, command, now_ms, answer)
 
     return mock.patch.dict(queue._CHANGES, {ChunkStored: careless})
 
@@ -357,7 +359,7 @@ def other_queues_are_blamed() -> AbstractContextManager[Any]:
     """Q13: a crash is excused for the jobs of all queues in the process. Here only for those of one worker."""
 
     def careless(head: QueueHead, command: NextJobs, *rest: Any) -> None:
-        queue._next(head, msgspec.structs.replace(command, shared=False), *rest)
+        queue._next_jobs(head, msgspec.structs.replace(command, shared=False), *rest)
 
     return mock.patch.dict(queue._CHANGES, {NextJobs: careless})
 

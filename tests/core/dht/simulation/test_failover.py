@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from agi.core.dht.coordinator import consensus
 from agi.core.dht.coordinator.phases import RoundPhases
 from agi.core.dht.protocol.registers import exactly_once, lineage
 from agi.core.dht.protocol.registers.consensus import Done

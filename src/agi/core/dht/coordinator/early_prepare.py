@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from agi.core.dht.protocol.registers.consensus import Round
+from agi.core.dht.protocol.registers.rounds import Round
 
 HOLD_S = 0.5
 """How long the promises wait for an operation. They must be used before the replicas take them for abandoned."""

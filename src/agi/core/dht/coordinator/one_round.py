@@ -43,7 +43,6 @@ from agi.core.dht.protocol.registers.commit_all import (
 from agi.core.dht.protocol.registers.consensus import (
     BALLOT_BYTES,
     NAME_BYTES,
-    Round,
     State,
     next_ballot,
     register_of,
@@ -52,6 +51,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.lineage import displaced_by, origin_of
 from agi.core.dht.protocol.registers.linked import with_link
+from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.protocol.space import KEY_OVERHEAD, demand_of_transaction
 from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterAccept, RegisterAccepted, WireError
 from agi.core.dht.replica.acceptor import Refusals

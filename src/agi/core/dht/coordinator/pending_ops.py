@@ -14,10 +14,11 @@ from itertools import islice
 from typing import Protocol, TypeAlias
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown
-from agi.core.dht.protocol.registers.consensus import LOOK, Round, State
+from agi.core.dht.protocol.registers.consensus import LOOK, State
 from agi.core.dht.protocol.registers.exactly_once import Attempt
 from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
+from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
 from agi.core.dht.protocol.registers.transactions import Blocked
 from agi.core.dht.protocol.timers import TimerWheel

@@ -41,7 +41,8 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.protocol.formats.omitted_values import completed, lacks_value, with_value
 from agi.core.dht.protocol.hlc import HLC_MAX
-from agi.core.dht.protocol.registers.consensus import LOOK, Round
+from agi.core.dht.protocol.registers.consensus import LOOK
+from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.protocol.replication.quorum import halves, may_blame_one_key
 from agi.core.dht.protocol.space import SpaceDemand
 from agi.core.dht.protocol.wire.messages import (

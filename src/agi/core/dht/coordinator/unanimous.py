@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from agi.core.dht.coordinator.pending_ops import PendingOp, PendingOps
 from agi.core.dht.errors import OutcomeUnknown
-from agi.core.dht.protocol.registers.consensus import Round
+from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.protocol.wire.messages import OpResult
 
 

@@ -46,8 +46,8 @@ class Admission:
         self._least = least
         self._limit = float(least)
         self._rate = 0.0
-        self._done = 0
-        self._since = 0.0
+        self._window_done = 0
+        self._window_start = 0.0
         self._backlog_since: float | None = None
         self._strict = False
         self._calm_since = 0.0
@@ -76,14 +76,17 @@ class Admission:
         """Records that work has ended. `done` means that it was executed, successfully or not. Work that was rejected
         or timed out does not count towards throughput."""
         before = self.pending
-        self.pending = self.pending - count
+        self.pending = before - count
         if before > self._limit / 2 >= self.pending:
             self._calm_since = now
-        self._done += count if done else 0
-        elapsed = now - self._since
+        if done:
+            self._window_done += count
+        elapsed = now - self._window_start
         if elapsed >= WINDOW_S:
             # Weight the average by time, so that the gap before a burst of completions counts in full.
-            self._rate += (1 - exp(-elapsed / self._delay_s)) * (self._done / elapsed - self._rate)
+            weight = 1 - exp(-elapsed / self._delay_s)
+            window_rate = self._window_done / elapsed
+            self._rate += weight * (window_rate - self._rate)
             self._limit = max(self._least, self._rate * self._delay_s)
-            self._done = 0
-            self._since = now
+            self._window_done = 0
+            self._window_start = now

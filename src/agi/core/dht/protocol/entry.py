@@ -88,7 +88,9 @@ class _HiddenAttribute:
         raise AttributeError("an entry from a client's scan is not a dataclass")
 
 
-def _item(index: int, name: str) -> Any:
+def _pair_property(index: int, name: str) -> Any:
+    """Returns a property that reads a scanned entry's tuple, and turns the entry into a `DHTEntry` when assigned."""
+
     def assign(entry: Any, new: object) -> None:
         state = dict(zip(_FIELDS, _fields_of(entry), strict=True))
         del entry._header
@@ -107,8 +109,8 @@ class ScannedEntry(DHTEntry):
 
     _header: bytes
     __dataclass_fields__: Any = _HiddenAttribute()  # type: ignore[misc]  # a class variable of every dataclass
-    key = _item(0, "key")
-    value = _item(1, "value")
+    key = _pair_property(0, "key")
+    value = _pair_property(1, "value")
     version: Any = cached_property(lambda entry: hlc_of(entry._header))
     created_at: Any = cached_property(lambda entry: created_ms_of(entry._header) / 1000)
     updated_at: Any = cached_property(lambda entry: physical_ms(hlc_of(entry._header)) / 1000)

@@ -38,7 +38,7 @@ def node_hash(node_id: str) -> int:
 def writer_id(node_id: str, boot: int) -> int:
     """Returns a 64-bit id of a node's process, which breaks ties between writes with equal timestamps. It includes the
     boot counter, so that no version is reused after a crash with the clock set back (V1)."""
-    return node_hash(node_id) << 32 | boot & 0xFFFFFFFF
+    return (node_hash(node_id) << 32) | (boot & 0xFFFFFFFF)
 
 
 def clock_bounds(others_ms: Sequence[float], skew_ms: int) -> tuple[float, float]:
@@ -53,9 +53,10 @@ def clock_bounds(others_ms: Sequence[float], skew_ms: int) -> tuple[float, float
         return -inf, inf
     known = sorted(others_ms)
     tolerance = skew_ms / 2
-    most = (len(known) + 1) // 2 + 1
-    low = known[-most] - tolerance if most <= len(known) else -inf
-    return low, known[len(known) // 2] + tolerance
+    majority = (len(known) + 1) // 2 + 1  # Of all nodes, including this one.
+    lowest = known[-majority] - tolerance if majority <= len(known) else -inf
+    highest = known[len(known) // 2] + tolerance
+    return lowest, highest
 
 
 class HLC:

@@ -36,8 +36,10 @@ class Laggards:
 
     def observe(self, name: str, seconds: float, now: float) -> None:
         """Notes the latency of a reply, or how long a node had been silent when the caller gave up on it."""
-        if (sums := self._window.get(name)) is None:
-            sums = self._window[name] = [0.0, 0]
+        sums = self._window.get(name)
+        if sums is None:
+            sums = [0.0, 0]
+            self._window[name] = sums
         sums[0] += seconds if seconds < SAMPLE_MAX_S else SAMPLE_MAX_S
         sums[1] += 1
         is_relapse = seconds > MARGIN_S and self._strikes.get(name) == STRIKES and name not in self.avoided
@@ -51,12 +53,18 @@ class Laggards:
         means = {name: total / count for name, (total, count) in window.copy().items() if count}
         avoided = {name: verdict for name, verdict in self.avoided.items() if verdict[1] > now}
         for name, mean in means.items():
-            if name not in avoided and (others := [other for each, other in means.items() if each != name]):
-                lags = mean > FACTOR * statistics.median_low(others) + MARGIN_S
-                self._strikes[name] = min(STRIKES, max(0, self._strikes.get(name, 0) + (1 if lags else -1)))
-                if self._strikes[name] == STRIKES:
-                    avoided[name] = mean, now + AVOID_S
-        while len(avoided) > max(1, (len(self._strikes) - 1) // 2):
-            del avoided[mildest := min(avoided, key=avoided.__getitem__)]
+            if name in avoided:
+                continue
+            other_means = [other_mean for other, other_mean in means.items() if other != name]
+            if not other_means:
+                continue
+            lags = mean > FACTOR * statistics.median_low(other_means) + MARGIN_S
+            strikes = self._strikes.get(name, 0) + (1 if lags else -1)
+            self._strikes[name] = min(STRIKES, max(0, strikes))
+            if self._strikes[name] == STRIKES:
+                avoided[name] = mean, now + AVOID_S
+        while len(avoided) > max(1, (len(self._strikes) - 1) // 2):  # Only a minority may be avoided.
+            mildest = min(avoided, key=avoided.__getitem__)
+            del avoided[mildest]
             self._strikes[mildest] = 0
         self.avoided = avoided

@@ -34,7 +34,10 @@ def quantile(ordered: Sequence[float], share: float) -> float:
     >>> quantile([1.0, 2.0, 3.0, 4.0], 0.5), quantile([1.0, 2.0, 3.0, 4.0], 1), quantile([], 0.5)
     (3.0, 4.0, 0.0)
     """
-    return ordered[min(len(ordered) - 1, int(len(ordered) * share))] if ordered else 0.0
+    if not ordered:
+        return 0.0
+    index = min(len(ordered) - 1, int(len(ordered) * share))
+    return ordered[index]
 
 
 def quantile_ms(ordered_s: Sequence[float], share: float) -> float:

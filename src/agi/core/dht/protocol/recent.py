@@ -12,7 +12,8 @@ class RecentMap(Generic[K, V]):
     """Keeps at least the newest entries whose costs add up to `generation_cost`, and at most twice as much."""
 
     def __init__(self, generation_cost: int) -> None:
-        self._generation_cost = self._room = generation_cost
+        self._generation_cost = generation_cost
+        self._room = generation_cost
         self._new: dict[K, V] = {}
         self._old: dict[K, V] = {}
 

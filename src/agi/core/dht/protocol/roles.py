@@ -12,8 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from functools import reduce
-from operator import or_
 from typing import TypeVar
 
 import msgspec
@@ -163,7 +161,10 @@ def permissions_of(who: Principal, table: Table) -> Permissions:
         role = table.roles.get(name, Role())
         return Permissions(own(role.read), own(role.write), own(role.lock))
 
-    return reduce(or_, map(permissions, who.roles), Permissions())
+    union = Permissions()
+    for name in who.roles:
+        union |= permissions(name)
+    return union
 
 
 def is_revoked(who: Principal, table: Table) -> bool:

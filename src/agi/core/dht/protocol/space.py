@@ -54,8 +54,9 @@ larger write counts as moving data."""
 IGNORED_GROWTH_BYTES = 16
 """A value that grows by no more than this, as a counter does, counts as replaced."""
 _CHECK_ROOM = pack(CHECK_ROOM)
+"""The command by which a queue asks whether its store is full."""
 _CHECKED_ROOM = 5 * 1024 * 1024
-"""The command by which a queue asks whether its store is full, and its demand: a little more than the largest job."""
+"""That command's demand: a little more than the largest job."""
 
 _QUEUE_KEY = re.compile(rb"queue:[^:]+:(?:~(?:high|normal|low):)?(head\Z|~tickets\Z|~paused\Z|~?[a-z-]+(?=:))")
 _COMPLETION_MARK = re.compile(rb"queue:[^:]+:job-done:")
@@ -64,8 +65,9 @@ _WORKER_KEY_KINDS = frozenset(
 )
 """The kinds of key that are written to take, finish and hold back jobs (queues/keys.py)."""
 _REDIS_PART_PREFIXES = (b"resp:node:", b"resp:piece:")
+"""The keys of a large Redis collection's parts begin with one of these."""
 _REDIS_MANIFEST = re.compile(rb"\0agi\.dht\.redis\x01[HSZLx]")
-"""The keys of a large Redis collection's parts, and the start of its manifest (parts/redis_trees.py)."""
+"""The start of a large Redis collection's manifest (parts/redis_trees.py)."""
 
 
 class SpaceDemand(NamedTuple):
@@ -90,7 +92,10 @@ class SpaceDemand(NamedTuple):
     def without(self, stored: SpaceDemand) -> SpaceDemand:
         """Returns what is left of a transaction's demand once the part `stored` has been written. If the whole
         transaction adds data, the remainder also counts as adding data, so that both are admitted by the same rule."""
-        growth = max(self.growth - max(stored.growth, 0), IGNORED_GROWTH_BYTES + 1) if self.adds else self.growth
+        growth = self.growth
+        if self.adds:
+            remaining = self.growth - max(stored.growth, 0)
+            growth = max(remaining, IGNORED_GROWTH_BYTES + 1)
         return SpaceDemand(growth, self.size - stored.size)
 
 
@@ -136,7 +141,8 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
     if (queue_key := _QUEUE_KEY.match(key)) is not None:
         kind = queue_key[1]
         # Only producers create a head record or an idempotency key, and workers then record their progress there.
-        if kind in _WORKER_KEY_KINDS or (kind in (b"head", b"job-key") and old is not None):
+        records_progress = kind in (b"head", b"job-key") and old is not None
+        if kind in _WORKER_KEY_KINDS or records_progress:
             return FREES_SPACE
         if kind == b"~state" and old is not None and size <= SMALL_BYTES:
             return FREES_SPACE  # A submitted job starts, ends or is cancelled.
@@ -151,9 +157,16 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
     elif key.startswith(_REDIS_PART_PREFIXES) and is_moved(new):
         # One removal may rewrite many parts, so none counts as small.
         return SpaceDemand(-1, max(size, SMALL_BYTES + 1))
-    elif old is not None and (manifest := _REDIS_MANIFEST.match(new)) and is_moved(new[manifest.end() :]):
+    elif old is not None and _is_moved_manifest(new):
         return SpaceDemand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
-    return SpaceDemand(size if old is None else len(new) - len(old), size)
+    growth = size if old is None else len(new) - len(old)
+    return SpaceDemand(growth, size)
+
+
+def _is_moved_manifest(value: bytes) -> bool:
+    """Whether a value is the manifest of a large Redis collection, and is marked as adding no data."""
+    manifest = _REDIS_MANIFEST.match(value)
+    return manifest is not None and is_moved(value[manifest.end() :])
 
 
 def _stored_bytes(key: bytes, value: bytes) -> int:
@@ -185,7 +198,9 @@ def demand_of_transaction(changes: Iterable[tuple[bytes, bytes | None, bytes | N
     if any(demand.adds for demand in demands.values()):
         return SpaceDemand(growth, size)
     # Several counters may each gain a digit. Completing a job frees more than that.
-    return SpaceDemand(min(growth, -1 if any(map(_COMPLETION_MARK.match, demands)) else IGNORED_GROWTH_BYTES), size)
+    completes_job = any(_COMPLETION_MARK.match(key) for key in demands)
+    growth_max = -1 if completes_job else IGNORED_GROWTH_BYTES
+    return SpaceDemand(min(growth, growth_max), size)
 
 
 def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> SpaceDemand:
@@ -197,7 +212,9 @@ def demand_of_record(key: bytes, stored: bytes | None, record: bytes) -> SpaceDe
     new = _values(after)
     if is_register(record):  # Reads and the later steps of a transaction write the same values again.
         new = [value for value in new if value not in _values(before)]
-    return demand_of_change(key, before.value, max(new, key=len)) if new else FREES_SPACE
+    if not new:
+        return FREES_SPACE
+    return demand_of_change(key, before.value, max(new, key=len))
 
 
 def is_deletion(record: bytes) -> bool:
@@ -206,9 +223,13 @@ def is_deletion(record: bytes) -> bool:
 
 
 def _values(state: State) -> list[bytes]:
-    intended = None if state.intent is None else state.intent.value
-    undone = None if state.link is None or state.link.undo is None else state.link.undo.value
-    return [value for value in (state.value, intended, undone) if value is not None]
+    """Returns all values that a state stores: the current one, its intent's, and the one that a rollback restores."""
+    values = [state.value]
+    if state.intent is not None:
+        values.append(state.intent.value)
+    if state.link is not None and state.link.undo is not None:
+        values.append(state.link.undo.value)
+    return [value for value in values if value is not None]
 
 
 def growth_bound(op: Op) -> int:
@@ -217,18 +238,23 @@ def growth_bound(op: Op) -> int:
         return 0
     if op.tx is not None and op.tx.demand is not None:
         return max(op.tx.demand)
-    return _CHECKED_ROOM if op.kind == QUEUE and op.value == _CHECK_ROOM else _stored_bytes(op.key, op.value)
+    if op.kind == QUEUE and op.value == _CHECK_ROOM:
+        return _CHECKED_ROOM
+    return _stored_bytes(op.key, op.value)
 
 
 def demand_of_op(op: Op, stored: bytes | None, now_ms: int) -> SpaceDemand:
     """Returns the demand of a consensus operation, were it applied to this record. Raises StorageCorrupt."""
     if op.kind == QUEUE:
         size = growth_bound(op)
-        return SpaceDemand(size, size) if op.value == _CHECK_ROOM or adds_inline_jobs(op.value) else FREES_SPACE
+        needs_room = op.value == _CHECK_ROOM or adds_inline_jobs(op.value)
+        return SpaceDemand(size, size) if needs_room else FREES_SPACE
     before = replace(state_of(stored), intent=None, link=None)
     if op.tx is None:
         after, _ = apply(op, op.key, before, now_ms, lambda above: above + 1)
         return demand_of_change(op.key, before.value, after.value)
     if op.tx.demand is not None:
         return SpaceDemand(*op.tx.demand)
-    return FREES_SPACE if op.tx.keeps or op.tx.deletes else demand_of_change(op.key, before.value, op.value)
+    if op.tx.keeps or op.tx.deletes:
+        return FREES_SPACE
+    return demand_of_change(op.key, before.value, op.value)

@@ -22,8 +22,10 @@ class TimerWheel(Generic[T]):
         self._tick_s = tick_s
         self._slots: dict[int, list[T]] = {}
         self._next = int(now / tick_s)
+        """The first slot that `advance` has not returned yet."""
         self._first = 0
-        self._wake: Callable[[], object] = bool
+        """The slot until which the owner sleeps, or 0 once it has been woken."""
+        self._wake: Callable[[], object] = lambda: None
 
     def add(self, deadline: float, item: T) -> None:
         """Schedules `item`, so that `advance` returns it once `deadline` has passed."""

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from agi.core.dht.protocol.replication.antientropy import answer_nodes, answer_records, answer_root, spans_of, tokens_of
+from agi.core.dht.protocol.replication.antientropy_responder import (
+    answer_nodes,
+    answer_records,
+    answer_root,
+    spans_of,
+    tokens_of,
+)
 from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.protocol.wire.node_messages import (
     ArcRead,

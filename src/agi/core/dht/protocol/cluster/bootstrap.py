@@ -22,9 +22,9 @@ configured, each entry must be a single node. Any of these observations disprove
 
  a. An entry has reached two nodes.
  b. Only this node was found, under a name that is neither its own address nor one of this machine's. That is how a
- service that has just started looks to its first node.
+    service that has just started looks to its first node.
  c. Other nodes see this node under an entry that reaches only other nodes from here, so the answers depend on which
- node asks.
+    node asks.
 
 If the lists contain one such name, then whatever it resolves to at each node, either one of the three holds at every
 node or all sets U have a node in common (tests/core/dht/membership/test_bootstrap_names.py searches for a
@@ -50,7 +50,7 @@ from agi.core.dht.ring.hosts import labelled
 from agi.core.dht.ring.topology import Member, Topology, unpack
 from agi.core.dht.ring.transition import has_quorum, least_spare
 
-_HERE = frozenset(("127.0.0.1", "127.0.1.1", "::1"))
+_LOOPBACK_HOSTS = frozenset(("127.0.0.1", "127.0.1.1", "::1"))
 """The addresses of `localhost` and of a machine's own name in /etc/hosts. They never reach more than one machine."""
 NAMES_SHOWN = 10
 LOST = "lost:"
@@ -184,12 +184,13 @@ class Bootstrap:
     def _missing(self) -> list[str]:
         """Returns the configured peer addresses that keep the cluster from forming, because no node or an incompatible
         node replied there. This node need not reach its own address."""
-        return [
-            entry
-            for entry in self.addresses
-            if (entry != self._me.address and not self._reached(entry))
-            or not self._incompatible.isdisjoint(self.places(entry))
-        ]
+        missing = []
+        for entry in self.addresses:
+            is_silent = entry != self._me.address and not self._reached(entry)
+            is_incompatible = not self._incompatible.isdisjoint(self.places(entry))
+            if is_silent or is_incompatible:
+                missing.append(entry)
+        return missing
 
     @property
     def members_seen(self) -> list[tuple[str, str]]:
@@ -203,7 +204,8 @@ class Bootstrap:
     def _discovery_state(self) -> tuple[bool, list[tuple[str, str]]]:
         if self._cached_discovery is None:
             seen = sorted((member.node_id, member.disk_id) for member in self._members())
-            self._cached_discovery = not self._missing() and self._doubt() is None, seen
+            is_settled = not self._missing() and self._reason_to_wait() is None
+            self._cached_discovery = is_settled, seen
         return self._cached_discovery
 
     @property
@@ -226,8 +228,11 @@ class Bootstrap:
         if self._restored is None:
             return members
         # Restored data is placed by the backup's racks and zones, wherever the nodes run now.
-        pairs = ((member, self._restored.by_id.get(member.node_id, member)) for member in members)
-        return [msgspec.structs.replace(now, rack=before.rack, zone=before.zone) for now, before in pairs]
+        placed = []
+        for member in members:
+            in_backup = self._restored.by_id.get(member.node_id, member)
+            placed.append(msgspec.structs.replace(member, rack=in_backup.rack, zone=in_backup.zone))
+        return placed
 
     def _founders(self) -> list[Member]:
         """Returns the members of the first topology. They get host labels (T15) unless an older node takes part, which
@@ -238,11 +243,9 @@ class Bootstrap:
             return labelled([], self._members())
         return self._members()
 
-    def _doubt(self) -> NotYet | None:
+    def _reason_to_wait(self) -> NotYet | None:
         """Returns why the set of discovered nodes may be incomplete and what an operator can do about it, or None if it
         is complete."""
-        names = sorted((self._me.node_id, *self._hellos))
-        shown = _listed(names)
         if others := self._reached(self._me.address) - {self._me.node_id}:
             return _refused(
                 f"{self._me.address}, which this node advertises, reaches {_listed(sorted(others))} too: give each "
@@ -253,7 +256,8 @@ class Bootstrap:
                 "this node was restored with all data of a cluster, so it must first start alone: run "
                 "`agi-dht serve` without --peers, and the other nodes then join it"
             )
-        if strangers := [hello.name for hello in self._hellos.values() if hello.restored != self.restored]:
+        strangers = [hello.name for hello in self._hellos.values() if hello.restored != self.restored]
+        if strangers:
             empty = strangers[0] if self.restored else self._me.node_id
             return _refused(
                 f"{_listed(strangers)} and this node do not come from one backup: run `agi-dht restore-folder` on the "
@@ -263,20 +267,34 @@ class Bootstrap:
         if self._restored is not None:
             return self._backup_mismatch(self._restored)
         if self._expected:
-            if len(names) > self._expected:
-                return _refused(
-                    f"found {len(names)} nodes, more than the {self._expected} of cluster.expected_nodes: {shown}. "
-                    "Correct the number, or stop those that do not belong here"
-                )
-            if len(names) < self._expected:
-                return NotYet(f"found {len(names)} of {self._expected} expected nodes: {shown}", incomplete=True)
-            return self._wait_for_silent_addresses()
+            return self._check_expected_count()
+        return self._check_one_node_per_entry()
+
+    def _check_expected_count(self) -> NotYet | None:
+        """Returns a reason to wait unless exactly the expected number of nodes was found."""
+        names = sorted((self._me.node_id, *self._hellos))
+        shown = _listed(names)
+        if len(names) > self._expected:
+            return _refused(
+                f"found {len(names)} nodes, more than the {self._expected} of cluster.expected_nodes: {shown}. "
+                "Correct the number, or stop those that do not belong here"
+            )
+        if len(names) < self._expected:
+            return NotYet(f"found {len(names)} of {self._expected} expected nodes: {shown}", incomplete=True)
+        return self._wait_for_silent_addresses()
+
+    def _check_one_node_per_entry(self) -> NotYet | None:
+        """Returns a refusal if an entry may be a name for several nodes, by the observations a, b and c in the module's
+        docstring."""
         advice = "set cluster.expected_nodes to how many nodes form the cluster"
         entries = self.addresses
         for entry in entries:
-            if len(reached := self._reached(entry)) > 1:
+            reached = self._reached(entry)
+            if len(reached) > 1:
                 return _refused(f"{entry} is one name for several nodes ({_listed(sorted(reached))}): {advice}")
-        ambiguous = [e for e in entries if e != self._me.address and not _is_one_machine(e, self.places(e))]
+        ambiguous = [
+            entry for entry in entries if entry != self._me.address and not _is_one_machine(entry, self.places(entry))
+        ]
         if ambiguous and not self._hellos:
             return _refused(
                 f"{ambiguous[0]} reaches only this node so far, and may be one name for several: {advice}, "
@@ -291,7 +309,8 @@ class Bootstrap:
         behind them. A cluster that is being scaled up looks like that to its new nodes while the old ones are down."""
         for entry in self.addresses:
             for ipv6 in (False, True):  # A node may have an address of each family, and listen on only one.
-                places = [p for p in self.places(entry) if p.startswith("[") == ipv6 and p not in self._without]
+                of_family = [place for place in self.places(entry) if place.startswith("[") == ipv6]
+                places = [place for place in of_family if place not in self._without]
                 silent = [place for place in places if place not in self._heard]
                 if self._expected <= len(silent) < len(places):
                     return NotYet(
@@ -310,22 +329,27 @@ class Bootstrap:
         """Returns how the discovered nodes differ from the backup's members in anything that affects key placement, or
         None if they match."""
         lost = self._lost(before)
-        wanted, found = ({(m.node_id, m.weight) for m in each} for each in (before.members, [*self._members(), *lost]))
-        if missing := sorted(before.by_id.keys() - {name for name, *_ in found}):
+        wanted = {(member.node_id, member.weight) for member in before.members}
+        found = {(member.node_id, member.weight) for member in (*self._members(), *lost)}
+        missing = sorted(before.by_id.keys() - {name for name, _ in found})
+        if missing:
             return NotYet(
                 f"waiting for {_listed(missing)}, whose data belongs to the backup too. If the copy of {missing[0]} is "
                 f"lost, start it on an empty directory: `--node-id {missing[0]} --replace {missing[0]}`",
                 incomplete=True,
             )
         if wanted != found:
-            other = sorted({name for name, *_ in wanted ^ found})
+            other = sorted({name for name, _ in wanted ^ found})
             return _refused(
                 f"{_listed(other)}: not as in the backup. A restored cluster must start with exactly the backup's "
                 "nodes, with the same weights; add other nodes afterwards"
             )
-        left = before.by_id.keys() - {member.node_id for member in lost}
-        if lost and (least_spare(before.ring(), frozenset(left)) < 0 or not has_quorum(before.voters, left)):
-            names = [member.node_id for member in lost]
+        if not lost:
+            return None
+        names = [member.node_id for member in lost]
+        surviving = before.by_id.keys() - set(names)
+        have_quorums = least_spare(before.ring(), frozenset(surviving)) >= 0 and has_quorum(before.voters, surviving)
+        if not have_quorums:
             return _refused(f"the copies of {_listed(names)} are lost, and with them too many replicas of some keys")
         return None
 
@@ -333,7 +357,8 @@ class Bootstrap:
         """Returns placeholders for the backup's members whose copies are lost. Their disk ids and addresses match no
         real node."""
         missing = sorted(before.by_id.keys() - {self._me.node_id, *self._hellos})
-        if len(set(missing) - self._empty) > len(self._without):
+        unaccounted = set(missing) - self._empty
+        if len(unaccounted) > len(self._without):  # Too few were declared dead, so some may yet appear.
             missing = sorted(self._empty.intersection(missing))
         lost = [before.by_id[name] for name in missing]
         return [
@@ -400,7 +425,7 @@ class Bootstrap:
         if node_hash(hello.name) == node_hash(self._me.node_id):
             raise ClusterError(f"the ids {hello.name!r} and {self._me.node_id!r} share a hash: choose another node id")
         if hello.topology:
-            return self._formed(address, unpack(hello.topology))
+            return self._on_running_cluster(address, unpack(hello.topology))
         if self._restored is not None and hello.replaces == hello.name and hello.name in self._restored.by_id:
             # An empty node must not found the cluster in place of a lost copy, or reads could miss writes.
             self._empty.add(hello.name)
@@ -411,7 +436,7 @@ class Bootstrap:
         self._peer_lists[hello.name] = tuple(hello.peers)
         return None
 
-    def _formed(self, address: str, topology: Topology) -> StoreTopology | None:
+    def _on_running_cluster(self, address: str, topology: Topology) -> StoreTopology | None:
         mine = topology.by_id.get(self._me.node_id)
         if self._restored is not None and (mine is None or mine.disk_id != self._me.disk_id):
             raise ClusterError(
@@ -437,7 +462,7 @@ class Bootstrap:
             )
         return StoreTopology(topology)
 
-    def _why(self, entry: str) -> str:
+    def _errors_of(self, entry: str) -> str:
         """Returns the latest errors in contacting a configured peer address, to explain why bootstrap is waiting for
         it."""
         places = self.places(entry)
@@ -456,7 +481,7 @@ class Bootstrap:
         or keep waiting. Raises BootstrapConflict if the nodes' votes can never agree."""
         missing = self._missing()
         if missing:
-            errors = "; ".join(f"{entry}: {self._why(entry)}" for entry in missing)
+            errors = "; ".join(f"{entry}: {self._errors_of(entry)}" for entry in missing)
             here = {self._me.node_id}
             others = [entry for entry in self.addresses if entry != self._me.address and self._reached(entry) != here]
             reason = f"waiting for {len(missing)} of {len(others)} configured peers ({errors})"
@@ -473,7 +498,7 @@ class Bootstrap:
     def _vote_if_all_see_same_nodes(self, seen: list[tuple[str, str]]) -> StoreVote | NotYet:
         """Votes for the first topology once every node has finished discovery with the same result, and otherwise
         returns why to wait. It waits because a vote cannot be taken back."""
-        if (doubt := self._doubt()) is not None:
+        if (doubt := self._reason_to_wait()) is not None:
             return doubt
         unsure = [
             hello.name for hello in self._hellos.values() if not hello.settled or sorted(hello.members_seen) != seen
@@ -522,7 +547,7 @@ def _is_one_machine(entry: str, places: Collection[str]) -> bool:
     try:
         ip_address(host)
     except ValueError:
-        return bool(places) and all(_host(place) in _HERE for place in places)
+        return bool(places) and all(_host(place) in _LOOPBACK_HOSTS for place in places)
     return True
 
 
@@ -533,4 +558,5 @@ def _host(address: str) -> str:
 
 def _listed(names: list[str]) -> str:
     more = len(names) - NAMES_SHOWN
-    return ", ".join(names[:NAMES_SHOWN]) + (f" and {more} more" if more > 0 else "")
+    shown = ", ".join(names[:NAMES_SHOWN])
+    return f"{shown} and {more} more" if more > 0 else shown

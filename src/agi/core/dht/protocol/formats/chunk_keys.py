@@ -15,7 +15,8 @@ _PLACE = re.compile(rb"large:(?:piece|work):[0-9a-f]{32}:")
 def place_of(part: bytes) -> bytes:
     """Given the key of a chunk or work record, returns the prefix that it shares with all others that belong to the
     same user key. Returns b"" for any other key."""
-    return found[0] if (found := _PLACE.match(part)) else b""
+    found = _PLACE.match(part)
+    return b"" if found is None else found[0]
 
 
 def owner_of(part: bytes) -> bytes | None:
@@ -26,4 +27,7 @@ def owner_of(part: bytes) -> bytes | None:
     (b'ann:a', b'ann:a', None)
     """
     found = _PART.fullmatch(part)
-    return None if found is None else (found[1] or found[2]).replace(b"%3A", b":").replace(b"%25", b"%")
+    if found is None:
+        return None
+    escaped_key = found[1] or found[2]  # The first group matches in a chunk's key, and the second in a work record's.
+    return escaped_key.replace(b"%3A", b":").replace(b"%25", b"%")

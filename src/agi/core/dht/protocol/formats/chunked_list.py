@@ -16,12 +16,14 @@ from collections.abc import Callable, Container, Iterable
 import msgspec
 
 MEMBERS = 0
+"""The level of a segment whose elements are inline, in the list's head record."""
 PIECE = 1
-"""Where a segment of a list stores its elements: inline in the list's head record (MEMBERS), or in a separate chunk
-record (PIECE). From level 2 up, the chunk is an index of segments one level lower."""
+"""The level of a segment whose elements are in a separate chunk record. From level 2 up, the chunk is an index of
+segments one level lower."""
 INLINE_MEMBERS = 128
+"""Once a list's head record holds this many elements inline, they move to a separate chunk record."""
 INLINE_BYTES = 16 * 1024
-"""Once a list's head record holds this many elements or bytes inline, they move to a separate chunk record."""
+"""They also move once they exceed this size."""
 FOLD = 32
 """How many adjacent segments move from a list's head record into one index chunk when the head has too many."""
 ENDS = 8
@@ -68,7 +70,10 @@ def mark_as_moved(chunk: bytes) -> bytes:
     """
     if chunk.startswith(_ARRAY_16):
         return _ARRAY_32 + b"\0\0" + chunk[1:]
-    return chunk if is_moved(chunk) else _ARRAY_32 + (chunk[0] & 0x0F).to_bytes(4) + chunk[1:]
+    if is_moved(chunk):
+        return chunk
+    length = chunk[0] & 0x0F  # The shortest form has the length in its only byte.
+    return _ARRAY_32 + length.to_bytes(4) + chunk[1:]
 
 
 def is_moved(chunk: bytes) -> bool:
@@ -114,24 +119,36 @@ def put_in_place(runs: list[Segment], old: list[Segment], new: Segment) -> bool:
     exactly those of its elements that remain (Q6).
     """
     if len(old) > 1 or old[0].level != MEMBERS:
-        names = [run.named() for run in old]
-        for place in range(len(runs) - len(names) + 1):
-            if runs[place].id == names[0].id and [run.named() for run in runs[place : place + len(names)]] == names:
-                runs[place : place + len(names)] = [new]
-                return True
-        return False
-    was = old[0]
+        return _replace_with_index(runs, old, new)
+    return _replace_inline(runs, old[0], new)
+
+
+def _replace_with_index(runs: list[Segment], old: list[Segment], new: Segment) -> bool:
+    """Replaces adjacent segments, provided that none of them has changed."""
+    names = [run.named() for run in old]
+    for start in range(len(runs) - len(names) + 1):
+        if runs[start].id != names[0].id:
+            continue
+        end = start + len(names)
+        if [run.named() for run in runs[start:end]] == names:
+            runs[start:end] = [new]
+            return True
+    return False
+
+
+def _replace_inline(runs: list[Segment], spilled: Segment, new: Segment) -> bool:
+    """Replaces those elements of the inline segment `spilled` that are still in the list."""
     for place, run in enumerate(runs):
-        low = max(run.start, was.start)
-        high = min(run.start + run.count, was.start + was.count)
-        if run.level != MEMBERS or run.id != was.id or low >= high:
+        low = max(run.start, spilled.start)
+        high = min(run.start + run.count, spilled.start + spilled.count)
+        if run.level != MEMBERS or run.id != spilled.id or low >= high:
             continue
         first = low - run.start
-        begin = low - was.start
+        start_in_chunk = low - spilled.start
         count = high - low
         before = Segment(first, MEMBERS, run.id, run.start, run.members[:first])
         after = Segment(run.count - first - count, MEMBERS, run.id, high, run.members[first + count :])
-        parts = [before, Segment(count, PIECE, new.id, begin), after]
+        parts = [before, Segment(count, PIECE, new.id, start_in_chunk), after]
         runs[place : place + 1] = [part for part in parts if part.count]
         return True
     return False
@@ -151,12 +168,15 @@ def excess(runs: list[Segment], pinned: Callable[[], Container[bytes]] = tuple) 
     """Returns the segments that should move out of the list's head record to keep it small: one inline segment, or
     adjacent segments for an index chunk. Empty if the head is small enough. `pinned` returns the chunks that must
     stay out of an index."""
-    if len(runs) >= 2 * ENDS + FOLD and (many := _neighbours(runs, pinned())):
-        return many
+    if len(runs) >= 2 * ENDS + FOLD:
+        neighbours = _neighbours(runs, pinned())
+        if neighbours:
+            return neighbours
     inline = [run for run in runs if run.level == MEMBERS]
     sizes = [sum(map(len, run.members)) for run in inline]
     if sum(sizes) > INLINE_BYTES or count_of(inline) >= INLINE_MEMBERS:
-        return [inline[sizes.index(max(sizes))]]
+        largest = inline[sizes.index(max(sizes))]
+        return [largest]
     return []
 
 
@@ -185,11 +205,15 @@ def packed(old: list[Segment], new_id: Callable[[], bytes]) -> tuple[dict[bytes,
     held = []
     for run in old:
         if run.level == MEMBERS:
-            chunks[chunk := new_id()] = encode_chunk(run.members)
-            held.append(Segment(run.count, PIECE, chunk))
+            chunk = encode_chunk(run.members)
+            chunk_id = new_id()
+            chunks[chunk_id] = chunk
+            held.append(Segment(run.count, PIECE, chunk_id))
         else:
             held.append(run)
     if len(held) == 1:
         return chunks, held[0]
-    chunks[index := new_id()] = _encode(held)
-    return chunks, Segment(count_of(held), held[0].level + 1, index)
+    index = _encode(held)
+    index_id = new_id()
+    chunks[index_id] = index
+    return chunks, Segment(count_of(held), held[0].level + 1, index_id)

@@ -57,7 +57,9 @@ def _with_extensions(value: Any) -> Any:
         return msgspec.msgpack.Ext(_DATE, value.isoformat().encode())
     if isinstance(value, list):
         return [*map(_with_extensions, value)]
-    return {name: _with_extensions(each) for name, each in value.items()} if isinstance(value, dict) else value
+    if isinstance(value, dict):
+        return {name: _with_extensions(each) for name, each in value.items()}
+    return value
 
 
 def from_numpy(value: Any) -> Any:
@@ -102,9 +104,11 @@ def field_of(value: Any, name: str, depth: int = 0) -> Field:
 
 def name_of(name: object) -> str:
     """Validates the name of a field. Raises InvalidRequest."""
-    if not isinstance(name, str) or name == NESTED or not (name.isascii() or _is_encodable(name)):
-        raise InvalidRequest(f"the name of a field must be a str of valid Unicode; got {name!r:.40}")
-    return str.__str__(name)
+    if isinstance(name, str) and name != NESTED:
+        is_valid_unicode = name.isascii() or _is_encodable(name)
+        if is_valid_unicode:
+            return str.__str__(name)
+    raise InvalidRequest(f"the name of a field must be a str of valid Unicode; got {name!r:.40}")
 
 
 def _is_encodable(text: str) -> bool:
@@ -130,7 +134,10 @@ def pack_fields(fields: Mapping[str, Any]) -> bytes:
     nested: dict[str, Field] = {}
     for name, given in fields.items():
         value = field_of(given, name)
-        (flat if isinstance(value, _SCALARS) else nested)[name_of(name)] = value
+        if isinstance(value, _SCALARS):
+            flat[name_of(name)] = value
+        else:
+            nested[name_of(name)] = value
     if nested:
         flat[NESTED] = encode(nested).decode("latin-1")
     return _encode(flat)

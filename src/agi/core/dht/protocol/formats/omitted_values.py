@@ -66,14 +66,27 @@ def completed(
         if record is None or not lacks_value(key, record):
             result.append(record)
             continue
-        known = [copy for other in others if (copy := other[index]) is not None]
-        if whole := next(filter(None, (with_value(key, record, copy) for copy in known)), None):
+        reported = [other[index] for other in others]
+        copies = [copy for copy in reported if copy is not None]
+        if whole := _with_value_of_any(key, record, copies):
             result.append(whole)
-        elif any(copy[:HEADER] > record and _as_stored(copy[:HEADER]) != _as_stored(record) for copy in known):
+        elif any(_is_newer(copy[:HEADER], record) for copy in copies):
             result.append(record)
         else:
             return None
     return result
+
+
+def _with_value_of_any(key: bytes, header: bytes, copies: Iterable[bytes]) -> bytes | None:
+    for copy in copies:
+        if whole := with_value(key, header, copy):
+            return whole
+    return None
+
+
+def _is_newer(header: bytes, other: bytes) -> bool:
+    """Whether a header sorts above another, and not just because its replica has flagged it."""
+    return header > other and _as_stored(header) != _as_stored(other)
 
 
 def _as_stored(record: bytes) -> bytes:

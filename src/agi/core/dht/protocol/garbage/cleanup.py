@@ -15,7 +15,7 @@ from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HELD, REGISTER,
 from agi.core.dht.protocol.registers.consensus import expiry_of, fenced_until_ms
 
 CELL_BITS = 48
-CELL_COUNT = 1 << 64 - CELL_BITS
+CELL_COUNT = 1 << (64 - CELL_BITS)
 RUN_CELLS = 256
 """Maximum number of adjacent cells in one token range that `due` returns."""
 
@@ -66,11 +66,12 @@ class CleanupIndex:
                     runs[-1][1] = cell
                     continue
             runs.append([cell, cell])
-        return [(first << CELL_BITS, (last + 1 << CELL_BITS) - 1) for first, last in runs]
+        return [(first << CELL_BITS, ((last + 1) << CELL_BITS) - 1) for first, last in runs]
 
     def due_fraction(self, now_ms: int) -> float:
         """Returns the fraction of the cells in this index that are due for a scan at `now_ms`."""
-        return sum(map(now_ms.__ge__, self.cells.values())) / max(1, len(self.cells))
+        due_count = sum(map(now_ms.__ge__, self.cells.values()))  # Faster than a generator, for up to 65,536 cells.
+        return due_count / max(1, len(self.cells))
 
     def due_times(self, until_ms: int) -> list[int]:
         """Returns the due times of the cells that must be scanned by this time."""

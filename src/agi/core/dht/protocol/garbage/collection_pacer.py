@@ -34,10 +34,11 @@ def count_throttled_keys(ops: list[Op]) -> int:
     version add none. A batch that touches a lock counts as 0, because a lease renewal must be answered in time."""
     if any(op.key.startswith(LOCK_PREFIX) for op in ops):
         return 0
-    adding = (
-        op for op in ops if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION
-    )
-    return sum(1 if op.tx is None else max(1, len(op.tx.keys)) for op in adding)
+    keys = 0
+    for op in ops:
+        if op.kind in (PUT, ADD, ADD_IN_WINDOW, COMMIT, COMMIT_ALL) and op.condition != IF_VERSION:
+            keys += 1 if op.tx is None else max(1, len(op.tx.keys))
+    return keys
 
 
 def may_throttle(keys: list[bytes]) -> bool:
@@ -68,7 +69,8 @@ class CollectionPacer:
     """
 
     def __init__(self) -> None:
-        self.active = self.has_garbage = False
+        self.active = False
+        self.has_garbage = False
         self.began = -inf
         self.delayed = 0
         self._at_cycle_start: _StoreCounts | None = None
@@ -92,7 +94,7 @@ class CollectionPacer:
     @property
     def is_due(self) -> bool:
         """Whether the store has grown enough for an early cycle."""
-        return self._has_grown(0.25, 0)
+        return self._has_grown(share=0.25, credit=0)
 
     @property
     def is_urgent(self) -> bool:
@@ -112,7 +114,7 @@ class CollectionPacer:
     @property
     def is_behind(self) -> bool:
         """Whether writers are being slowed down."""
-        return self.active and self._has_grown(0.5, 1 / REMOVALS_PER_WRITE)
+        return self.active and self._has_grown(share=0.5, credit=1 / REMOVALS_PER_WRITE)
 
     def delay_s(self, keys: int, now: float, longest_s: float) -> float:
         """Returns by how long to delay the reply to a write of this many keys."""

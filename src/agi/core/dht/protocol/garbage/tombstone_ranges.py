@@ -116,16 +116,21 @@ class Gaps:
         last = bisect_left(lows, gap.high)
         if first and gaps[first - 1].high > gap.low:
             first -= 1
-        del gaps[first:last], lows[first:last]
+        self._remove(first, last)
         # The range absorbs its neighbours on both sides if they are adjacent and small.
-        if first and len(merged := joined(gaps[first - 1], gap)) == 1:
-            first -= 1
-            (gap,) = merged
-            del gaps[first], lows[first]
-        if first < len(gaps) and len(merged := joined(gap, gaps[first])) == 1:
-            (gap,) = merged
-            del gaps[first], lows[first]
-        is_bridge = 0 < first < len(gaps) and (gaps[first - 1].high, lows[first]) == (gap.low, gap.high)
+        if first:
+            merged = joined(gaps[first - 1], gap)
+            if len(merged) == 1:
+                gap = merged[0]
+                first -= 1
+                self._remove(first, first + 1)
+        if first < len(gaps):
+            merged = joined(gap, gaps[first])
+            if len(merged) == 1:
+                gap = merged[0]
+                self._remove(first, first + 1)
+        has_neighbours = 0 < first < len(gaps)
+        is_bridge = has_neighbours and gaps[first - 1].high == gap.low and lows[first] == gap.high
         if gap.keys < KEYS_LEAST and not is_bridge:
             return
         if len(gaps) >= GAPS_MAX:  # Scans rebuild the ranges that still matter, so no eviction order is kept.
@@ -134,6 +139,10 @@ class Gaps:
             first = 0
         gaps.insert(first, gap)
         lows.insert(first, gap.low)
+
+    def _remove(self, start: int, end: int) -> None:
+        del self._gaps[start:end]
+        del self._lows[start:end]
 
     def touch(self, records: Mapping[bytes, bytes]) -> None:
         """Splits the cached ranges of dead keys around keys that were just written and may be live again. An empty
@@ -145,7 +154,9 @@ class Gaps:
     def _split(self, records: Mapping[bytes, bytes]) -> None:
         lows = self._lows
         gaps = self._gaps
-        if not lows or not records or min(records) >= gaps[-1].high or max(records) < lows[0]:
+        if not lows or not records:
+            return
+        if min(records) >= gaps[-1].high or max(records) < lows[0]:
             return  # The whole batch lies outside the cached ranges.
         for key, record in records.items():
             index = bisect_right(lows, key) - 1
@@ -172,6 +183,5 @@ def joined(left: Gap, right: Gap) -> list[Gap]:
         return [left, right]
     registers = left.registers + right.registers
     expires_ms = max(left.expires_ms, right.expires_ms)
-    return [
-        Gap(left.low, right.high, keys, registers, expires_ms, max(left.registers_expire_ms, right.registers_expire_ms))
-    ]
+    registers_expire_ms = max(left.registers_expire_ms, right.registers_expire_ms)
+    return [Gap(left.low, right.high, keys, registers, expires_ms, registers_expire_ms)]

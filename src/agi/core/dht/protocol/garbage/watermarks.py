@@ -62,7 +62,7 @@ NONE = Watermark()
 def promise_of(sealed: int) -> bytes:
     """Returns a Paxos promise that refuses every ballot up to and including the millisecond of `sealed`, the version up
     to which garbage collection has blocked new writes."""
-    return (REGISTERED | sealed & ~LATER).to_bytes(8, "big") + _MAX_PROPOSER
+    return (REGISTERED | (sealed & ~LATER)).to_bytes(8, "big") + _MAX_PROPOSER
 
 
 class Watermarks:
@@ -144,10 +144,12 @@ class Watermarks:
             if watermark == NONE:
                 continue
             # Joining equal neighbours keeps the map from fragmenting round after round.
-            if merged and merged[-1][1] == first - 1 and merged[-1][2] == watermark:
-                merged[-1] = (merged[-1][0], end - 1, watermark)
-            else:
-                merged.append((first, end - 1, watermark))
+            if merged:
+                previous_first, previous_last, previous_watermark = merged[-1]
+                if previous_last == first - 1 and previous_watermark == watermark:
+                    merged[-1] = (previous_first, end - 1, watermark)
+                    continue
+            merged.append((first, end - 1, watermark))
         return Watermarks(merged)
 
     def check_successor_of(self, old: Watermarks) -> None:
@@ -190,4 +192,6 @@ def is_dead_at(record: bytes, watermark: int) -> bool:
     if record[:8] > watermark.to_bytes(8, "big"):
         return False
     flags = record[FLAGS]
-    return bool(flags & TOMBSTONE or (flags & EXPIRES and expires_ms_of(record) <= physical_ms(watermark)))
+    if flags & TOMBSTONE:
+        return True
+    return bool(flags & EXPIRES) and expires_ms_of(record) <= physical_ms(watermark)

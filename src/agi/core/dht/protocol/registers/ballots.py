@@ -49,8 +49,10 @@ class Ballots:
 
     def pause_s(self, key: bytes, wall_ms: int, now: float) -> float:
         """Returns how long a new round of this key must wait so that ballots do not outrun the clock."""
-        if self._caught_up_at <= now or wall_ms > self.ms or not self._is_millisecond_used(key):
-            return 0.0  # The round may take another millisecond early, or needs none.
+        if self._caught_up_at <= now:
+            return 0.0  # The round may take another millisecond early.
+        if wall_ms > self.ms or not self._is_millisecond_used(key):
+            return 0.0  # It need not take one.
         return self._caught_up_at - now
 
     def begin(self, key: bytes, wall_ms: int, now: float) -> bytes:
@@ -74,8 +76,10 @@ class Ballots:
         if is_register(stored):
             round_ = round_of(stored)
             is_mine = int.from_bytes(round_[8:], "big") == self._proposer
-            if is_mine and round_ >= promise and (following := next_ballot(stored[:BALLOT_BYTES])):
-                return following
+            if is_mine and round_ >= promise:
+                following = next_ballot(stored[:BALLOT_BYTES])
+                if following is not None:
+                    return following
             promise = max(promise, round_)
         self.advance_past(promise)
         following = next_ballot(self.begin(key, wall_ms, now))

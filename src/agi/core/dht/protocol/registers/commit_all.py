@@ -1,6 +1,7 @@
 """Decodes a COMMIT_ALL, and applies the whole transaction to the states of its keys (X12).
 
-A COMMIT_ALL is a single operation that carries all of a transaction's read versions and writes.
+A COMMIT_ALL is a single operation that carries all of a transaction's read versions and writes. It gets new states
+for all of its written keys, or for none.
 
 Rule numbers such as X12 refer to docs/protocol.md.
 """
@@ -52,17 +53,22 @@ def parse(op: Op) -> OneRoundTransaction:
         parts = _decode(op.value)
     except UNREADABLE as error:
         raise InvalidRequest(f"a one-phase commit cannot be decoded: {error}") from None
-    if not 0 < op.delta <= len(parts) == len(keys) == len(set(keys)) or keys[0] != op.key or not all(keys):
+    write_count = op.delta
+    has_valid_counts = 0 < write_count <= len(keys) and len(parts) == len(keys)
+    has_distinct_keys = len(set(keys)) == len(keys) and all(keys)
+    if not has_valid_counts or not has_distinct_keys or keys[0] != op.key:
         raise InvalidRequest("a one-phase commit must list each key once, starting with its anchor")
     transaction = OneRoundTransaction({}, {})
     for index, (key, (version, new)) in enumerate(zip(keys, parts, strict=True)):
-        if (new is not None) != (index < op.delta):
-            raise InvalidRequest(f"a one-phase commit must write exactly its first {op.delta} keys")
+        is_written = new is not None
+        if is_written != (index < write_count):
+            raise InvalidRequest(f"a one-phase commit must write exactly its first {write_count} keys")
         transaction.versions[key] = version
         if new is None:
             continue
         value, ttl_ms, expires_ms = new
-        write = Op(op.name, key, COMMIT, IF_VERSION if version else IF_ABSENT, value or b"", version, ttl_ms=ttl_ms)
+        condition = IF_VERSION if version else IF_ABSENT
+        write = Op(op.name, key, COMMIT, condition, value or b"", version, ttl_ms=ttl_ms)
         write.expires_ms = expires_ms
         write.fence = op.fence
         write.since = op.since
@@ -113,4 +119,5 @@ def _check_read(version: int, state: State, now_ms: int) -> OpResult | None:
         return CONFLICT
     if state.value is not None and 0 < state.expires_ms <= now_ms:
         return DECLINED  # A round has to choose the expiry first (V4).
-    return None if version == (0 if state.value is None else state.version) else CONFLICT
+    current_version = 0 if state.value is None else state.version
+    return None if version == current_version else CONFLICT

@@ -107,9 +107,8 @@ class Proposal:
         COMMITTED, ABORTED, or PAST if that does not tell either. The commit must no longer be able to succeed."""
         base = self.base
         floor = base.floor()
-        history = self._lineage.extended(
-            Op(step.name, key, COMMIT_ALL, since=step.since), base.ballot, base.state, floor
-        )
+        commit = Op(step.name, key, COMMIT_ALL, since=step.since)
+        history = self._lineage.extended(commit, base.ballot, base.state, floor)
         if committed_in_one_phase(step.name, history):
             return COMMITTED
         return ABORTED if forgotten_up_to(history, floor) <= step.since else PAST
@@ -137,7 +136,8 @@ def decide(attempt: Attempt, state: State, base: Base, lineage: Lineage, *, is_s
     may_have_run_elsewhere = is_stale or op.retry
     floor = base.floor() if may_have_run_elsewhere or sent_version else 0
     result = outcome(op, state, base.state, attempt.newest_seen, sent_version, floor, late=is_stale)
-    if result is None or result.error not in (OUTCOME_FORGOTTEN, RETRY_NOT_EXECUTED) or not base.ballot:
+    is_history_too_short = result is not None and result.error in (OUTCOME_FORGOTTEN, RETRY_NOT_EXECUTED)
+    if not is_history_too_short or not base.ballot:
         return result
 
     # If only this coordinator has had the operation, its version is at least the one that was first proposed.
@@ -157,7 +157,8 @@ def outcome(
     # Both histories are searched, because this round's operations displace old entries.
     history = base.done
     name = op.name
-    for entry in history if state is base else (*history, *state.done):
+    entries = history if state is base else (*history, *state.done)
+    for entry in entries:
         if entry.name == name:
             return _recorded_result(entry, state)
 
@@ -184,7 +185,8 @@ def _recorded_result(entry: Done, state: State) -> OpResult:
     if entry.version > 0:
         return OpResult(entry.version, entry.number)
     current_version = state.version if state.value is not None else 0
-    return OpResult(current_version, 0, None, (entry.number, "an earlier attempt of this operation was refused", 0, 0))
+    refusal = (entry.number, "an earlier attempt of this operation was refused", 0, 0)
+    return OpResult(current_version, 0, None, refusal)
 
 
 def newest_of(state: State) -> Done:

@@ -1,5 +1,8 @@
 """Fencing tokens: how an operation changes a key's fence, and when a key may forget it (L3, L5).
 
+Once a key remembers a lock's token, it refuses every lower token of that lock. The first fenced write also ties the key
+to its lock, so that writes fenced by any other lock are refused.
+
 Rule numbers such as L3 refer to docs/protocol.md.
 """
 
@@ -67,7 +70,10 @@ def _highest_token(known: KeyFence | None, lock: bytes) -> int:
     """Returns the highest token of this lock that a key remembers, or 0."""
     if isinstance(known, ReadFence):
         return known.tokens.get(lock, 0)
-    return known[1] if known is not None and known[0] == lock else 0
+    if known is None:
+        return 0
+    known_lock, token = known
+    return token if known_lock == lock else 0
 
 
 def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> KeyFence:
@@ -83,7 +89,8 @@ def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> 
         tokens = {} if known is None else known.tokens
         tokens[lock] = token
         highest_first = sorted(tokens.items(), key=lambda reader: -reader[1])
-        return ReadFence(*highest_first[0], tuple(highest_first[1:READERS_MAX]))
+        others = tuple(highest_first[1:READERS_MAX])
+        return ReadFence(*highest_first[0], others)
     if known[0] == lock:
         return fence
     if reads:  # No holder of this lock can write the key, so its token need not be kept.

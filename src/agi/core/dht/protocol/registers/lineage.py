@@ -38,10 +38,14 @@ def displaced_by(before: State, after: State) -> list[Done]:
 
 def origin_of(base_ballot: bytes, base_state: State, proposal: State, displaced: list[Done], now_ms: int) -> bytes:
     """Encodes a proposal's step of the lineage. Returns empty bytes if no retry is likely to need it."""
-    if len(proposal.done) < WINDOW or physical_ms(abs(proposal.done[0].version)) < now_ms - HOT_MS:
+    if len(proposal.done) < WINDOW:
+        return b""
+    oldest_ms = physical_ms(abs(proposal.done[0].version))
+    if oldest_ms < now_ms - HOT_MS:
         return b""
     # A history that is not full has lost nothing, so the lineage ends there.
-    return _encode((base_ballot if len(base_state.done) >= WINDOW else b"", displaced))
+    parent_ballot = base_ballot if len(base_state.done) >= WINDOW else b""
+    return _encode((parent_ballot, displaced))
 
 
 class Lineage:
@@ -61,18 +65,22 @@ class Lineage:
         if len(state.done) < WINDOW:
             return state
         oldest = abs(state.done[0].version)
-        own = list[Done]()
-        while oldest > max(since, op.since) and not own and (origin := self._origins.get(ballot + op.key)):
+        own: list[Done] = []
+        while oldest > max(since, op.since) and not own:
+            origin = self._origins.get(ballot + op.key)
+            if not origin:
+                break
             try:
-                earlier, displaced = _decode(origin)
+                parent_ballot, displaced = _decode(origin)
             except msgspec.DecodeError:
                 break
-            if earlier >= ballot:
+            if parent_ballot >= ballot:  # Ballots must fall, or the walk might never end.
                 break
             own = [entry for entry in displaced if entry.name == op.name]
-            ballot = earlier
-            oldest = abs(displaced[0].version) if displaced else oldest
-            if not earlier:
+            ballot = parent_ballot
+            if displaced:
+                oldest = abs(displaced[0].version)
+            if not parent_ballot:  # The lineage is complete.
                 oldest = min(oldest, floor)
                 break
         return replace(state, done=(Done(b"", oldest, 0), *own, *state.done))

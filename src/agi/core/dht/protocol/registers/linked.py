@@ -35,10 +35,11 @@ from agi.core.dht.protocol.registers.consensus import (
     Undo,
 )
 
+# The results of a PROBE.
 NO_TRACE = 0
 HAS_LINK = 1
 HAS_COMMIT_RECORD = 2
-"""The results of a PROBE."""
+
 KINDS_ALLOWED_IN_DOUBT = frozenset((PROBE, RESOLVE, FORGET))
 """The operations that run on a key in doubt. They neither reveal nor replace its value, and wait for nothing."""
 FINISHED_COMMITS_MAX = 16_384
@@ -79,7 +80,8 @@ def confirm_link(state: State, *, needs_record: bool) -> State:
 def roll_back_link(state: State) -> State:
     """Removes the link of a transaction that cannot commit, and restores the key's content."""
     assert state.link is not None
-    if (undo := state.link.undo) is None:
+    undo = state.link.undo
+    if undo is None:
         return replace(state, link=None)
     *earlier, write = state.done
     if write.version != state.version:
@@ -93,7 +95,9 @@ def trace_of(name: bytes, state: State) -> int:
     """Returns what a key's state shows of the transaction `name`: HAS_LINK, HAS_COMMIT_RECORD or NO_TRACE."""
     if state.link is not None and state.link.name == name:
         return HAS_LINK
-    return HAS_COMMIT_RECORD if any(record.name == name for record in state.commit_records) else NO_TRACE
+    if any(record.name == name for record in state.commit_records):
+        return HAS_COMMIT_RECORD
+    return NO_TRACE
 
 
 def keys_to_probe_again(traces: Mapping[bytes, int]) -> list[bytes]:
@@ -124,6 +128,7 @@ class KnownCommits:
         self._linked: dict[bytes, tuple[int, list[bytes]]] = {}
         """For each transaction, how many keys it has, and those that may still have its link."""
         self._finished: dict[bytes, None] = {}
+        """The transactions whose last link is gone, oldest first."""
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._linked
@@ -145,13 +150,15 @@ class KnownCommits:
             del self._linked[name]
             self._finished[name] = None
             if len(self._finished) > FINISHED_COMMITS_MAX:  # Removing entries one by one takes quadratic time.
-                self._finished = dict.fromkeys([*self._finished][FINISHED_COMMITS_MAX // 2 + 1 :])
+                newer_half = list(self._finished)[FINISHED_COMMITS_MAX // 2 + 1 :]
+                self._finished = dict.fromkeys(newer_half)
 
     def next_to_unlink(self, name: bytes) -> list[bytes]:
         """Returns the keys whose links to remove next. At first that is a single key, which gets the commit record, so
         that the other keys need none."""
         count, linked = self._linked.get(name, (0, []))
-        return linked[: 1 if len(linked) == count else None]
+        are_all_linked = len(linked) == count
+        return linked[:1] if are_all_linked else list(linked)
 
     def prune_state(self, state: State) -> State:
         """Returns the state without the link and the commit records that are known to be unnecessary."""
@@ -159,7 +166,10 @@ class KnownCommits:
         needed = tuple([record for record in state.commit_records if record.name not in self._finished])
         if len(needed) < len(state.commit_records):
             state = replace(state, commit_records=needed)
-        if state.link is None or (known := self._linked.get(state.link.name)) is None:
+        if state.link is None:
+            return state
+        known = self._linked.get(state.link.name)
+        if known is None:
             return state
         count, linked = known
         # The first link to go always leaves a commit record, so there is one if any link has gone.

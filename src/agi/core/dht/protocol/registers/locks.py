@@ -79,14 +79,16 @@ def lock_record_or_none(value: bytes | None) -> LockRecord | None:
 
 def holder_of(value: bytes | None) -> str:
     """Returns the holder in a lock's value. It is empty if the lock is free, or the value is not a lock."""
-    return "" if (lock := lock_record_or_none(value)) is None else lock.holder
+    lock = lock_record_or_none(value)
+    return "" if lock is None else lock.holder
 
 
 def refusal_if_superseded(fence: tuple[bytes, int], record: bytes | None) -> FenceRejected | None:
     """Returns FenceRejected if the lock's record shows a later holder than the fencing token's (X16). A missing record
     passes, because the lock may belong to another store."""
     lock_key, token = fence
-    if (latest := _latest_token(record)) > token:
+    latest = _latest_token(record)
+    if latest > token:
         name = lock_key.decode(errors="replace")
         return FenceRejected(f"a later holder acquired {name} with token {latest}; got {token}")
     return None
@@ -108,9 +110,14 @@ def fence_refusal(fence: tuple[bytes, int], record: bytes | None) -> FenceReject
 def _latest_token(record: bytes | None) -> int:
     """Returns the fencing token of a lock's latest holder, or 0 if the record shows none. That is so if the lock is
     absent, or was only written by a withdrawn attempt to acquire it."""
-    if record is None or (lock := lock_record_or_none(record[HEADER:])) is None or not (lock.holder or lock.token):
+    if record is None:
         return 0
-    return lock.token or hlc_of(record)  # A newly acquired lock's token is the version of its record.
+    lock = lock_record_or_none(record[HEADER:])
+    if lock is None:
+        return 0
+    if lock.token:
+        return lock.token
+    return hlc_of(record) if lock.holder else 0  # A newly acquired lock's token is the version of its record.
 
 
 def lease_ms_of(ttl: object) -> int:

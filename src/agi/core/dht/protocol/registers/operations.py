@@ -1,4 +1,8 @@
-"""Applies an operation to a register's state: a read, a write, a counter, a transaction step or a queue command."""
+"""Applies an operation to a register's state: a read, a write, a counter, a transaction step or a queue command.
+
+A write gets a version above every version in the key's state and history (R3), and an entry in that history (R4). The
+given state is never modified, so a round that fails can apply the operation again to another one.
+"""
 
 from __future__ import annotations
 
@@ -38,7 +42,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.fences import KeyFence
 from agi.core.dht.protocol.registers.linked import KINDS_ALLOWED_IN_DOUBT
-from agi.core.dht.protocol.registers.queues import apply_encoded
+from agi.core.dht.protocol.registers.queue_transitions import apply_encoded
 from agi.core.dht.protocol.registers.transactions import apply_step
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import TTL_MS_MAX
@@ -78,10 +82,10 @@ def apply(
         if op.kind == QUEUE:
             value, result_record = apply_encoded(state.value, op.value, now_ms)
             op = replace(op, kind=EDIT, value=value)
-        after, number = _changed(op, state, now_ms, lives_from_ms)
+        content, number = _new_content(op, state, now_ms, lives_from_ms)
     except DHTError as error:
         return _refused(op, key, _with_fence(state, fence, now_ms), now_ms, tick, error)
-    if after is None:
+    if content is None:
         return _complete_without_change(op, key, state, now_ms, tick, fence)
 
     if state.intent is not None:
@@ -93,7 +97,8 @@ def apply(
     done = append_to_history(state, Done(op.name, version, number))
     # Other keys may still have intents that depend on the commit records (X5). The abort marker can go, because the
     # new version is above it (X3).
-    return State(version, *after, done, fence, None, state.commit_records), OpResult(version, number, result_record)
+    new_state = State(version, *content, done, fence, None, state.commit_records)
+    return new_state, OpResult(version, number, result_record)
 
 
 def _delete_expired(state: State, now_ms: int, tick: Callable[[int], int]) -> State:
@@ -121,7 +126,8 @@ def _refused(
     # expected one.
     is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MANIFEST_PREFIX)
     record = plain_of(key, state) if op.turn or is_chunked else None
-    result = OpResult(state.version if state.value is not None else 0, 0, record, error.to_wire())
+    current_version = state.version if state.value is not None else 0
+    result = OpResult(current_version, 0, record, error.to_wire())
     # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
     if _is_retried_write(op) and (_is_past_deadline(op, now_ms) or op.condition != IF_VERSION):
         state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
@@ -132,7 +138,8 @@ def _with_fence(state: State, fence: KeyFence | None, now_ms: int) -> State:
     if fence == state.fence:
         return state
     # A tombstone's age counts from the last update of its fence.
-    return replace(state, fence=fence, created_ms=now_ms if state.value is None else state.created_ms)
+    created_ms = now_ms if state.value is None else state.created_ms
+    return replace(state, fence=fence, created_ms=created_ms)
 
 
 def _complete_without_change(
@@ -159,7 +166,7 @@ def _check(op: Op, state: State) -> None:
         raise VersionConflict("the current value does not match the expected value", version=version)
 
 
-def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Content | None, int]:
+def _new_content(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Content | None, int]:
     """Computes the effect of a read, write, delete or increment on a key. Returns the key's new content (None if
     unchanged), and the `number` of the operation's result, such as a counter's new value."""
     if op.kind == LOOK:
@@ -186,20 +193,22 @@ def _changed(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Co
         return (op.value, state.expires_ms, created_ms), int(bool(op.turn))
     if op.kind not in (ADD, ADD_IN_WINDOW):
         raise unknown_operation_error(op)
-    number = _counter(state.value) + op.delta
+    number = _parse_counter(state.value) + op.delta
     if not COUNTER_MIN <= number <= COUNTER_MAX:
         raise NotACounter(f"the counter would overflow 64 bits: the result would be {number}")
-    if not op.ttl_ms or (op.kind == ADD_IN_WINDOW and state.value is not None):
+    is_window_open = op.kind == ADD_IN_WINDOW and state.value is not None
+    if not op.ttl_ms or is_window_open:
         expires_ms = state.expires_ms  # A window's TTL counts from its first increment.
     elif op.ttl_ms == TTL_MS_MAX:  # 0 keeps the expiry, so this value stands for removing it.
         expires_ms = 0
     return (b"%d" % number, expires_ms, created_ms), number
 
 
-def _counter(value: bytes | None) -> int:
+def _parse_counter(value: bytes | None) -> int:
     if value is None:
         return 0
     digits = value[1:] if value[:1] == b"-" else value
-    if not digits.isdigit() or len(digits) > 19 or b"%d" % int(value) != value:
+    is_canonical_decimal = digits.isdigit() and len(digits) <= 19 and b"%d" % int(value) == value
+    if not is_canonical_decimal:
         raise NotACounter("the value is not a counter (a decimal 64-bit integer)")
     return int(value)

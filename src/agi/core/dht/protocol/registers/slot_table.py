@@ -40,29 +40,43 @@ msgspec.msgpack.Decoder(Slot)  # Resolves its fields before other modules share 
 def has_seen(table: bytes, slot: Slot) -> bool:
     """Returns whether the request `slot` must not add its jobs: it was applied already, or its producer has given up on
     it and sent a later one in the same slot."""
-    return (at := _find(table, slot)) >= 0 and slot.sequence <= _ENTRY.unpack_from(table, at)[1]
+    offset = _find(table, slot)
+    if offset < 0:
+        return False
+    last_sequence: int = _ENTRY.unpack_from(table, offset)[1]
+    return slot.sequence <= last_sequence
 
 
 def record_slot(table: bytes, slot: Slot, now_ms: int) -> bytes:
     """Returns the table with `slot` recorded as the latest request of its slot."""
-    if (at := _find(table, slot)) >= 0:
-        table = table[:at] + table[at + _ENTRY.size :]
-    return (table + _ENTRY.pack(*slot, now_ms // 1000 % _TIMESTAMP_MODULUS_S))[-REMEMBERED_SLOTS_MAX * _ENTRY.size :]
+    offset = _find(table, slot)
+    if offset >= 0:
+        table = table[:offset] + table[offset + _ENTRY.size :]
+    table += _ENTRY.pack(slot.id, slot.sequence, _timestamp_s(now_ms))
+    return table[-REMEMBERED_SLOTS_MAX * _ENTRY.size :]
 
 
 def without_idle_slots(table: bytes, now_ms: int) -> bytes:
     """Returns the table without the slots unused for IDLE_S. A time far in the future counts as idle too, because it
     comes from a clock that was ahead."""
-    at = 0
-    now_s = now_ms // 1000 % _TIMESTAMP_MODULUS_S
-    while at + _ENTRY.size <= len(table) and abs(now_s - _ENTRY.unpack_from(table, at)[2]) > IDLE_S:
-        at += _ENTRY.size
-    return table[at:]
+    now_s = _timestamp_s(now_ms)
+    offset = 0
+    while offset + _ENTRY.size <= len(table):
+        _, _, used_s = _ENTRY.unpack_from(table, offset)
+        if abs(now_s - used_s) <= IDLE_S:
+            break
+        offset += _ENTRY.size
+    return table[offset:]
+
+
+def _timestamp_s(now_ms: int) -> int:
+    return (now_ms // 1000) % _TIMESTAMP_MODULUS_S
 
 
 def _find(table: bytes, slot: Slot) -> int:
-    name = slot.id.to_bytes(8)
-    at = table.find(name)
-    while at > 0 and at % _ENTRY.size:
-        at = table.find(name, at + 1)
-    return at
+    """Returns the offset of a slot's entry, or -1."""
+    slot_id = slot.id.to_bytes(8)
+    offset = table.find(slot_id)
+    while offset > 0 and offset % _ENTRY.size:  # The same bytes may occur inside an entry.
+        offset = table.find(slot_id, offset + 1)
+    return offset

@@ -1,9 +1,9 @@
 """The anti-entropy exchange, in which two replicas find and repair their differences.
 
 Afterwards both have the newer record of every key that differed. The initiator (`Exchange`) sends requests, and the
-responder (the functions at the end) answers from its trees and records. Each request is self-contained, so the
-responder is stateless. This follows Dynamo, section 4.7: with Merkle trees (protocol/replication/merkle.py), one number
-compares a range of any size, and the cost of a repair depends only on how much differs.
+responder (protocol/replication/antientropy_responder.py) answers from its trees and records. This follows Dynamo,
+section 4.7: with Merkle trees (protocol/replication/merkle.py), one number compares a range of any size, and the cost
+of a repair depends only on how much differs.
 
     initiator sends                            responder replies with
     TreeRoot     root of all shared ranges     nothing if the roots match (done); else one sum per range
@@ -29,14 +29,14 @@ from __future__ import annotations
 import struct
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from typing import NamedTuple, TypeAlias
 
-from agi.core.dht.errors import InvalidRequest, ProtocolMismatch, StaleEpoch
+from agi.core.dht.errors import ProtocolMismatch
 from agi.core.dht.protocol.formats.record import REGISTERED, hlc_of, watermark_position
-from agi.core.dht.protocol.replication.merkle import MerkleTrees, contribution
+from agi.core.dht.protocol.replication.merkle import MerkleTrees, Tree, contribution
 from agi.core.dht.protocol.wire.messages import Message
 from agi.core.dht.protocol.wire.node_messages import (
     TreeFetch,
@@ -209,27 +209,31 @@ class Exchange:
         self._epoch = epoch
         self.trace = trace
         self._salt = salt
-        self._young = young
-        self._fresh = fresh or young
-        self._late = late
+        self._is_young = young
+        self._is_fresh = young if fresh is None else fresh
+        self._is_reclaimed = late
         self._level = level
         self._unknown = b""  # The ranges that the root left out, although their trees may be built by its reply.
-        self._expand: list[Node] = []
-        self._asked: list[tuple[Node, int]] = []
+        self._to_expand: list[Node] = []
+        self._asked: list[tuple[Node, int]] = []  # The nodes of the last TreeNodes, with their children's shift.
         self._leaves: deque[Node] = deque()
-        self._rests: list[tuple[Node, int]] = []  # Partly listed leaves, with the token at which to resume.
+        self._partial_leaves: list[tuple[Node, int]] = []  # Each with the token at which its listing resumes.
         self._listing: list[Node] = []
         self._entries: list[ListedRecord] = []
         self._spans: list[Span] = []
-        self._send: deque[tuple[bytes, int]] = deque()
-        self._fetch: deque[int] = deque()
-        self._seen: dict[int, bool] = {}  # Maps a range to whether a record of it differed, or may have.
+        self._to_send: deque[tuple[bytes, int]] = deque()  # Keys, with the sizes of their records.
+        self._to_fetch: deque[int] = deque()  # Tokens.
+        self._is_explained: dict[int, bool] = {}
+        """For each range whose records were compared, whether one of them differed or may have."""
 
     @property
     def tokens_left(self) -> int:
         """The total width of the token ranges that may still differ, including the `dense` ones."""
-        nodes = chain(self._expand, (node for node, _ in chain(self._asked, self._rests)), self._leaves, self._listing)
-        return sum(last - first + 1 for first, last in chain(map(self._span, nodes), self.dense))
+        nodes = [*self._to_expand, *self._leaves, *self._listing]
+        nodes += [node for node, _ in self._asked]
+        nodes += [node for node, _ in self._partial_leaves]
+        spans = [*map(self._span, nodes), *self.dense]
+        return sum(last - first + 1 for first, last in spans)
 
     # --- events
 
@@ -237,13 +241,12 @@ class Exchange:
         trees = self._trees
         known = [position for position in self._positions if trees.trees[position].known]
         root, records = trees.total(known)
-        self._unknown = _unknown(trees, self._positions)
-        return Ask(
-            TreeRoot(
-                0, self._epoch, self.trace, *self._bounds, len(self._positions), root, records,
-                self._unknown, self._completed,
-            )
-        )  # fmt: skip
+        self._unknown = unknown_bitmap(trees, self._positions)
+        ranges = len(self._positions)
+        request = TreeRoot(
+            0, self._epoch, self.trace, *self._bounds, ranges, root, records, self._unknown, self._completed
+        )
+        return Ask(request)
 
     def replied(self, reply: Message) -> Effect:
         """Handles the peer's reply to the last anti-entropy request, and returns the next action for the caller. Raises
@@ -267,25 +270,32 @@ class Exchange:
         nodes = self._listing
         spans = self._spans
         if up_to is not None:
-            at = _containing(spans, up_to)
+            at = index_of_span(spans, up_to)
             self._leaves.extendleft(reversed(nodes[at + 1 :]))
-            del nodes[at + 1 :], spans[at + 1 :]
+            del nodes[at + 1 :]
+            del spans[at + 1 :]
             spans[at] = (spans[at][0], up_to)
         self._entries = entries
         salt = self._salt
-        digests = [contribution(entry.key, entry.header) * salt >> 32 & 0xFFFFFFFF for entry in entries]
-        return Ask(
-            TreeRecords(
-                0, self._epoch, self.trace, *self._bounds, salt,
-                [node[0] for node in nodes], [node[1] for node in nodes], [node[2] for node in nodes],
-                _counts(spans, entries), struct.pack(f"<{len(digests)}I", *digests), spans[0][0], spans[-1][1],
-            )
-        )  # fmt: skip
+        digests = [salted_digest(contribution(entry.key, entry.header), salt) for entry in entries]
+        request = TreeRecords(
+            0,
+            self._epoch,
+            self.trace,
+            *self._bounds,
+            salt,
+            *_columns(nodes),
+            counts=_counts_per_span(spans, entries),
+            digests=struct.pack(f"<{len(digests)}I", *digests),
+            start=spans[0][0],
+            end=spans[-1][1],
+        )
+        return Ask(request)
 
     def resume(self) -> Effect:
         """Returns the next action of the exchange, once the caller has sent records to the peer or stored fetched
         ones."""
-        return self._next()
+        return self._next_effect()
 
     # --- from the root down
 
@@ -293,10 +303,11 @@ class Exchange:
         trees = self._trees.trees
         positions = self._positions
         report = self.report
-        ours = _bits(self._unknown, len(positions))
-        theirs = _bits(reply.unknown, len(positions))
+        ours = unpack_bitmap(self._unknown, len(positions))
+        theirs = unpack_bitmap(reply.unknown, len(positions))
         both = [i for i in range(len(positions)) if not ours[i] and not theirs[i]]
-        report.ranges, report.unknown = len(both), len(positions) - len(both)
+        report.ranges = len(both)
+        report.unknown = len(positions) - len(both)
         differing: list[int] = []
         if reply.totals:
             totals = struct.unpack(f"<{len(positions)}Q", reply.totals)
@@ -304,75 +315,78 @@ class Exchange:
         report.differing = len(differing)
         for i in set(both).difference(differing):
             trees[positions[i]].strikes = 0
-        self._expand = [(i, trees[positions[i]].bits, 0) for i in reversed(differing)]
-        return self._next()
+        self._to_expand = [(i, trees[positions[i]].bits, 0) for i in reversed(differing)]
+        return self._next_effect()
 
     def _ask_nodes(self) -> Effect | None:
         """Returns a request for the peer's child hashes of as many differing Merkle tree nodes as fit in one reply, or
         None if only leaves remain."""
-        asked = self._asked = []
+        self._asked = []
         room = NODES_MAX
-        while self._expand and room > 0:
-            node = i, shift, _ = self._expand.pop()
-            tree = self._trees.trees[self._positions[i]]
-            below = max(tree.grain, shift - FANOUT_BITS)
-            if below >= shift:
+        while self._to_expand and room > 0:
+            node = self._to_expand.pop()
+            range_index, shift, _ = node
+            child_shift = max(self._tree(range_index).grain, shift - FANOUT_BITS)
+            if child_shift >= shift:
                 self._leaves.append(node)
             else:
-                room -= 1 << shift - below
-                asked.append((node, below))
-        if not asked:
+                room -= 1 << (shift - child_shift)
+                self._asked.append((node, child_shift))
+        if not self._asked:
             return None
-        nodes = [node for node, _ in asked]
-        return Ask(
-            TreeNodes(
-                0, self._epoch, self.trace, *self._bounds, self._salt,
-                [node[0] for node in nodes], [node[1] for node in nodes], [node[2] for node in nodes],
-                [below for _, below in asked],
-            )
-        )  # fmt: skip
+        nodes = [node for node, _ in self._asked]
+        child_shifts = [child_shift for _, child_shift in self._asked]
+        return Ask(TreeNodes(0, self._epoch, self.trace, *self._bounds, self._salt, *_columns(nodes), child_shifts))
 
     def _on_nodes(self, reply: TreeNodesReply) -> Effect:
+        """Compares the peer's child hashes with the local ones, and queues the children that differ."""
         asked = self._asked
         self._asked = []
         salt = self._salt
         sums = memoryview(reply.sums)
-        at = 0
-        for (node, below), used in zip(asked, reply.shifts, strict=True):
-            i, shift, index = node
-            tree = self._trees.trees[self._positions[i]]
-            if used >= shift:
+        offset = 0
+        for (node, asked_shift), child_shift in zip(asked, reply.shifts, strict=True):
+            range_index, shift, index = node
+            tree = self._tree(range_index)
+            if child_shift >= shift:  # The peer's tree has nothing below this node.
                 self._leaves.append(node)
                 continue
-            if used < below:
-                raise ValueError(f"a peer's Merkle tree nodes must each cover at least 2^{below} tokens; got 2^{used}")
-            first, ours = tree.children(shift, index, used)
-            count = min((index + 1) << shift - used, tree.width_in_nodes(used)) - (index << shift - used)
-            theirs = struct.unpack_from(f"<{count}I", sums, at)
-            at += 4 * count
-            if tree.sums.shift > used:
-                self._expand.append(node)  # The tree was rebuilt meanwhile, with larger leaves.
+            if child_shift < asked_shift:
+                raise ValueError(
+                    f"a peer's Merkle tree nodes must each cover at least 2^{asked_shift} tokens; got 2^{child_shift}"
+                )
+            first_child, ours = tree.children(shift, index, child_shift)
+            levels = shift - child_shift
+            end_child = min((index + 1) << levels, tree.width_in_nodes(child_shift))
+            count = end_child - (index << levels)
+            theirs = struct.unpack_from(f"<{count}I", sums, offset)
+            offset += 4 * count
+            if tree.sums.shift > child_shift:
+                self._to_expand.append(node)  # The tree was rebuilt meanwhile, with larger leaves.
                 continue
-            leaf = used <= tree.grain or used > below
+            are_leaves = child_shift <= tree.grain or child_shift > asked_shift
             differing = [
-                (i, used, child)
-                for child, (mine, other) in enumerate(zip(ours, theirs, strict=True), first)
-                if mine * salt >> 32 & 0xFFFFFFFF != other
+                (range_index, child_shift, child)
+                for child, (our_sum, their_digest) in enumerate(zip(ours, theirs, strict=True), first_child)
+                if salted_digest(our_sum, salt) != their_digest
             ]
-            if leaf and self._skip_dense and len(differing) > DENSE_SHARE * count:
+            if not are_leaves:
+                self._to_expand.extend(differing)
+            elif self._skip_dense and len(differing) > DENSE_SHARE * count:
                 self.dense.append(self._span(node))
             else:
-                (self._leaves if leaf else self._expand).extend(differing)
-        return self._next()
+                self._leaves.extend(differing)
+        return self._next_effect()
 
-    def _next(self) -> Effect:
+    def _next_effect(self) -> Effect:
         """Returns the next action for the caller. It first transfers records that are known to differ, then compares
         the records of differing Merkle tree leaves, and then descends further into the trees."""
         effect = self._next_transfer()
         while effect is None:
-            if self._rests or (self._leaves and (not self._expand or len(self._leaves) >= LEAVES_MAX)):
+            is_batch_complete = not self._to_expand or len(self._leaves) >= LEAVES_MAX
+            if self._partial_leaves or (self._leaves and is_batch_complete):
                 effect = self._list()
-            elif self._expand:
+            elif self._to_expand:
                 effect = self._ask_nodes()
             else:
                 self._invalidate_suspect_trees()
@@ -382,9 +396,11 @@ class Exchange:
     # --- records
 
     def _list(self) -> Effect:
-        if self._rests:
-            node, start = self._rests.pop()
-            self._listing, self._spans = [node], [(start, self._span(node)[1])]
+        if self._partial_leaves:
+            node, start = self._partial_leaves.pop()
+            _, last = self._span(node)
+            self._listing = [node]
+            self._spans = [(start, last)]
         else:
             nodes = [self._leaves.popleft() for _ in range(min(LEAVES_MAX, len(self._leaves)))]
             self._listing = sorted(nodes, key=self._span)
@@ -392,14 +408,40 @@ class Exchange:
         return List(list(self._spans))
 
     def _span(self, node: Node) -> Span:
-        i, shift, index = node
-        return self._trees.trees[self._positions[i]].span(shift, index)
+        range_index, shift, index = node
+        return self._tree(range_index).span(shift, index)
+
+    def _tree(self, range_index: int) -> Tree:
+        return self._trees.trees[self._positions[range_index]]
 
     def _on_records(self, reply: TreeRecordsReply) -> Effect:
+        """Queues the transfers for the records that differ."""
+        up_to = self._note_progress(reply)
+        their_versions: dict[int, int] = dict(struct.iter_unpack("<QQ", reply.extra))
+        for token in their_versions:
+            self._explain_difference(token)
+        for position in reply.missing:
+            entry = self._entries[position]
+            if entry.token > up_to:
+                continue  # It will be listed again.
+            self._explain_difference(entry.token)
+            self._reconcile(entry, their_versions.pop(entry.token, 0))
+        for token, version in their_versions.items():  # No local record of these keys was reported as missing.
+            if self._is_young(version):
+                self.report.young += 1
+            elif not self._is_reclaimed(token, version):
+                self.report.differences += 1
+                self._queue_fetch(token, version)
+        for entry in self._entries:  # Concurrent writes explain why the sums differed.
+            if self._is_fresh(hlc_of(entry.header)):
+                self._explain_difference(entry.token)
+        self._listing = []
+        return self._next_effect()
+
+    def _note_progress(self, reply: TreeRecordsReply) -> int:
+        """Returns the last token that the peer has compared, and queues the rest of the listed leaves again."""
         nodes = self._listing
         spans = self._spans
-        young = self._young
-        report = self.report
         if not 1 <= reply.nodes <= len(nodes):
             raise ValueError(f"the peer must compare 1 to {len(nodes)} Merkle tree nodes; it reports {reply.nodes}")
         last = nodes[reply.nodes - 1]
@@ -409,220 +451,85 @@ class Exchange:
             raise ValueError(f"the peer stopped comparing at token {up_to}, before the last tree node that it reports")
         self._leaves.extendleft(reversed(nodes[reply.nodes :]))
         if up_to < self._span(last)[1]:
-            self._rests.append((last, up_to + 1))
-        report.leaves += reply.nodes
-        for node in nodes[: reply.nodes]:
-            self._seen.setdefault(node[0], False)
-        extra: dict[int, int] = dict(struct.iter_unpack("<QQ", reply.extra))
-        for token in extra:
-            self._saw(token)
-        for position in reply.missing:
-            entry = self._entries[position]
-            if entry.token > up_to:
-                continue  # It will be listed again.
-            self._saw(entry.token)
-            ours = hlc_of(entry.header)
-            theirs = extra.pop(entry.token, 0)
-            if young(max(ours, theirs)):
-                report.young += 1
-                continue
-            if ours < REGISTERED <= theirs and self._late(entry.token, theirs):
-                continue  # The peer's register was reclaimed here before our write, and will be there too.
-            report.differences += 1
-            if ours >= theirs:
-                self._send.append((entry.key, entry.size))
-            if theirs >= ours:
-                report.behind += watermark_position(theirs) <= self._level
-                self._fetch.append(entry.token)
-        for token, hlc in extra.items():
-            if young(hlc):
-                report.young += 1
-            elif not self._late(token, hlc):
-                report.differences += 1
-                report.behind += watermark_position(hlc) <= self._level
-                self._fetch.append(token)
-        for entry in self._entries:  # Concurrent writes explain why the sums differed.
-            if self._fresh(hlc_of(entry.header)):
-                self._saw(entry.token)
-        self._listing = []
-        return self._next()
+            self._partial_leaves.append((last, up_to + 1))
+        self.report.leaves += reply.nodes
+        for range_index, _, _ in nodes[: reply.nodes]:
+            self._is_explained.setdefault(range_index, False)
+        return up_to
 
-    def _saw(self, token: int) -> None:
+    def _reconcile(self, entry: ListedRecord, theirs: int) -> None:
+        """Decides which way to transfer a key whose local record the peer lacks. `theirs` is the version of the peer's
+        record, or 0. With equal versions both records are transferred, because either may be the newer one."""
+        ours = hlc_of(entry.header)
+        if self._is_young(max(ours, theirs)):
+            self.report.young += 1
+            return
+        if ours < REGISTERED <= theirs and self._is_reclaimed(entry.token, theirs):
+            return  # The peer's register was reclaimed here before our write, and will be there too.
+        self.report.differences += 1
+        if ours >= theirs:
+            self._to_send.append((entry.key, entry.size))
+        if theirs >= ours:
+            self._queue_fetch(entry.token, theirs)
+
+    def _queue_fetch(self, token: int, version: int) -> None:
+        if watermark_position(version) <= self._level:
+            self.report.behind += 1
+        self._to_fetch.append(token)
+
+    def _explain_difference(self, token: int) -> None:
         """Notes that a record at this ring token differs or was just written. That explains why the Merkle trees
         differ, so the local tree is not suspected of being wrong."""
-        self._seen[self._listing[_containing(self._spans, token)][0]] = True
+        range_index, _, _ = self._listing[index_of_span(self._spans, token)]
+        self._is_explained[range_index] = True
 
     def _next_transfer(self) -> Effect | None:
-        if self._send:
+        if self._to_send:
             keys: list[bytes] = []
             size = 0
-            while self._send and len(keys) < SEND_KEYS_MAX and (not keys or size + self._send[0][1] <= SEND_BYTES):
-                key, cost = self._send.popleft()
+            while self._to_send and len(keys) < SEND_KEYS_MAX:
+                key, record_size = self._to_send[0]
+                if keys and size + record_size > SEND_BYTES:  # The first record may have any size.
+                    break
+                self._to_send.popleft()
                 keys.append(key)
-                size += cost
+                size += record_size
             self.report.sent += len(keys)
             return SendRecords(keys)
-        if self._fetch:
-            tokens = list(islice(self._fetch, SEND_KEYS_MAX))
+        if self._to_fetch:
+            tokens = list(islice(self._to_fetch, SEND_KEYS_MAX))
             return Ask(TreeFetch(0, self._epoch, self.trace, struct.pack(f"<{len(tokens)}Q", *tokens)))
         return None
 
     def _on_fetched(self, reply: TreeFetchReply) -> Effect:
-        if not 1 <= reply.taken <= len(self._fetch) or len(reply.keys) != len(reply.records):
+        if not 1 <= reply.taken <= len(self._to_fetch) or len(reply.keys) != len(reply.records):
             raise ValueError(
-                f"the peer's reply must cover 1 to {len(self._fetch)} requested tokens, with one record per key; it "
+                f"the peer's reply must cover 1 to {len(self._to_fetch)} requested tokens, with one record per key; it "
                 f"covers {reply.taken}"
             )
         for _ in range(reply.taken):
-            self._fetch.popleft()
+            self._to_fetch.popleft()
         self.report.received += len(reply.keys)
-        return Store(reply.keys, reply.records) if reply.keys else self._next()
+        return Store(reply.keys, reply.records) if reply.keys else self._next_effect()
 
     def _invalidate_suspect_trees(self) -> None:
         """Marks for rebuilding each Merkle tree that has repeatedly differed from a peer's although no record did."""
-        for i, differed in self._seen.items():
-            tree = self._trees.trees[self._positions[i]]
-            tree.strikes = 0 if differed else tree.strikes + 1
+        for range_index, is_explained in self._is_explained.items():
+            tree = self._tree(range_index)
+            tree.strikes = 0 if is_explained else tree.strikes + 1
             if tree.strikes >= STRIKES_MAX:
-                self._trees.forget(self._positions[i])
+                self._trees.forget(self._positions[range_index])
 
 
-# --- the responder
+def _columns(nodes: Sequence[Node]) -> tuple[list[int], list[int], list[int]]:
+    """Returns the ranges, shifts and indexes of tree nodes, as requests carry them."""
+    ranges = [node[0] for node in nodes]
+    shifts = [node[1] for node in nodes]
+    indexes = [node[2] for node in nodes]
+    return ranges, shifts, indexes
 
 
-def answer_root(trees: MerkleTrees, positions: Sequence[int], request: TreeRoot) -> TreeRootReply:
-    """Answers the first request of an anti-entropy exchange. The reply is empty if the Merkle roots match, and
-    otherwise has one hash per token range. Raises StaleEpoch if the replicas disagree on how many ranges they share."""
-    if request.ranges != len(positions):
-        raise StaleEpoch(
-            f"the replicas disagree on the topology: this node shares {len(positions)} token ranges with the peer, "
-            f"which expects {request.ranges}"
-        )
-    theirs = _bits(request.unknown, len(positions))
-    theirs_known = [position for i, position in enumerate(positions) if not theirs[i]]
-    mine = _unknown(trees, positions)
-    if all(trees.trees[position].known for position in theirs_known) and trees.total(theirs_known) == (
-        request.root,
-        request.records,
-    ):
-        return TreeRootReply(request.id, b"", mine)
-    totals = [trees.trees[position].sums.total for position in positions]
-    return TreeRootReply(request.id, struct.pack(f"<{len(totals)}Q", *totals), mine)
-
-
-def answer_nodes(trees: MerkleTrees, positions: Sequence[int], request: TreeNodes) -> TreeNodesReply:
-    """Answers a TreeNodes request with the child hashes of the requested Merkle tree nodes. Raises InvalidRequest."""
-    shifts: list[int] = []
-    sums: list[int] = []
-    if len(request.below) != len(request.ranges):
-        raise InvalidRequest("malformed repair request from a peer: each Merkle tree node needs a child size")
-    for node, below in zip(_nodes(trees, positions, request), request.below, strict=True):
-        i, shift, index = node
-        tree = trees.trees[positions[i]]
-        used = max(below, tree.sums.shift)
-        shifts.append(used)
-        sums += tree.children(shift, index, used)[1]
-        if len(sums) > 2 * NODES_MAX:
-            raise InvalidRequest(f"a peer's repair request may ask for at most {NODES_MAX} Merkle tree hashes")
-    salt = request.salt
-    packed = struct.pack(f"<{len(sums)}I", *[each * salt >> 32 & 0xFFFFFFFF for each in sums])
-    return TreeNodesReply(request.id, shifts, packed)
-
-
-def spans_of(trees: MerkleTrees, positions: Sequence[int], request: TreeRecords) -> list[Span]:
-    """Returns the token ranges whose local records (at most RECORDS_MAX) must be read to answer a TreeRecords request.
-    Raises InvalidRequest."""
-    nodes = list(_nodes(trees, positions, request))
-    if not nodes or len(nodes) != len(request.counts) or 4 * sum(request.counts) != len(request.digests):
-        raise InvalidRequest(
-            "malformed repair request from a peer: it lists no Merkle tree nodes, or the wrong number of record digests"
-        )
-    spans = [trees.trees[positions[i]].span(shift, index) for i, shift, index in nodes]
-    spans[0] = (max(spans[0][0], request.start), spans[0][1])
-    spans[-1] = (spans[-1][0], min(spans[-1][1], request.end))
-    if any(first > last for first, last in spans):
-        raise InvalidRequest(
-            "malformed repair request from a peer: its start and end tokens must be in its first and last Merkle tree "
-            "node"
-        )
-    return spans
-
-
-def answer_records(
-    spans: list[Span], entries: list[ListedRecord], up_to: int | None, request: TreeRecords
-) -> TreeRecordsReply:
-    """Compares the local records in `entries` with the digests in a peer's TreeRecords request, and returns the
-    differences. `up_to` is the last token that `entries` covers, or None if it covers all of `spans`."""
-    nodes = len(spans)
-    if up_to is None:
-        up_to = spans[-1][1]
-    else:
-        nodes = _containing(spans, up_to) + 1
-    salt = request.salt
-    digests = struct.unpack(f"<{len(request.digests) // 4}I", request.digests)
-    missing: list[int] = []
-    extra: list[int] = []
-    at = place = 0
-    for (_, last), count in zip(spans[:nodes], request.counts, strict=False):
-        theirs = {digests[position]: position for position in range(at, at + count)}
-        while place < len(entries) and entries[place].token <= last:
-            entry = entries[place]
-            place += 1
-            if theirs.pop(contribution(entry.key, entry.header) * salt >> 32 & 0xFFFFFFFF, None) is None:
-                extra += (entry.token, hlc_of(entry.header))
-        missing += theirs.values()
-        at += count
-    return TreeRecordsReply(request.id, missing, struct.pack(f"<{len(extra)}Q", *extra), nodes, up_to)
-
-
-def tokens_of(request: TreeFetch) -> list[int]:
-    """Decodes the ring tokens whose records a TreeFetch request asks for. Raises InvalidRequest."""
-    if len(request.tokens) % 8 or not 1 <= len(request.tokens) // 8 <= SEND_KEYS_MAX:
-        raise InvalidRequest(
-            f"a peer's request for records must list 1 to {SEND_KEYS_MAX} ring tokens of 8 bytes; got "
-            f"{len(request.tokens)} bytes"
-        )
-    return [token for (token,) in struct.iter_unpack("<Q", request.tokens)]
-
-
-# --- shared
-
-
-def _nodes(trees: MerkleTrees, positions: Sequence[int], request: TreeNodes | TreeRecords) -> Iterator[Node]:
-    if not len(request.ranges) == len(request.shifts) == len(request.indexes) <= max(NODES_MAX, LEAVES_MAX):
-        raise InvalidRequest(
-            "malformed repair request from a peer: its list of Merkle tree nodes is incomplete or too long"
-        )
-    for i, shift, index in zip(request.ranges, request.shifts, request.indexes, strict=True):
-        has_level = 0 <= i < len(positions) and 0 <= shift <= 64
-        if not has_level or not 0 <= index < trees.trees[positions[i]].width_in_nodes(shift):
-            raise InvalidRequest(f"a peer requested a Merkle tree node that does not exist: {(i, shift, index)}")
-        yield i, shift, index
-
-
-def _unknown(trees: MerkleTrees, positions: Sequence[int]) -> bytes:
-    """Returns a bitmap of the token ranges in `positions` that cannot be compared yet, or empty bytes if none."""
-    bits = 0
-    for i, position in enumerate(positions):
-        if not trees.trees[position].known:
-            bits |= 1 << i
-    return bits.to_bytes(-(-len(positions) // 8), "little") if bits else b""
-
-
-def _bits(packed: bytes, count: int) -> list[bool]:
-    bits = int.from_bytes(packed, "little")
-    return [bool(bits >> i & 1) for i in range(count)] if bits else [False] * count
-
-
-def _containing(spans: Sequence[Span], token: int) -> int:
-    """Returns the index of the (first, last) token range that contains the token. Raises ValueError."""
-    at = bisect_left(spans, token, key=lambda span: span[1])
-    if at == len(spans) or spans[at][0] > token:
-        raise ValueError(f"token {token} is outside the token ranges that were requested")
-    return at
-
-
-def _counts(spans: Sequence[Span], entries: Sequence[ListedRecord]) -> list[int]:
+def _counts_per_span(spans: Sequence[Span], entries: Sequence[ListedRecord]) -> list[int]:
     counts = []
     place = 0
     for _, last in spans:
@@ -631,3 +538,37 @@ def _counts(spans: Sequence[Span], entries: Sequence[ListedRecord]) -> list[int]
             place += 1
         counts.append(place - before)
     return counts
+
+
+# --- shared with the responder
+
+
+def salted_digest(hash_: int, salt: int) -> int:
+    """Shortens the hash of a record or tree node to the 32 bits that replicas compare (multiply-shift hashing)."""
+    return ((hash_ * salt) >> 32) & 0xFFFFFFFF
+
+
+def unknown_bitmap(trees: MerkleTrees, positions: Sequence[int]) -> bytes:
+    """Returns a bitmap of the token ranges in `positions` that cannot be compared yet, or empty bytes if none."""
+    bits = 0
+    for i, position in enumerate(positions):
+        if not trees.trees[position].known:
+            bits |= 1 << i
+    if not bits:
+        return b""
+    return bits.to_bytes((len(positions) + 7) // 8, "little")
+
+
+def unpack_bitmap(packed: bytes, count: int) -> list[bool]:
+    bits = int.from_bytes(packed, "little")
+    if not bits:
+        return [False] * count
+    return [bool((bits >> i) & 1) for i in range(count)]
+
+
+def index_of_span(spans: Sequence[Span], token: int) -> int:
+    """Returns the index of the (first, last) token range that contains the token. Raises ValueError."""
+    at = bisect_left(spans, token, key=lambda span: span[1])
+    if at == len(spans) or spans[at][0] > token:
+        raise ValueError(f"token {token} is outside the token ranges that were requested")
+    return at

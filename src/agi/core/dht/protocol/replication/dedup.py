@@ -29,9 +29,9 @@ class RequestTable(Generic[T]):
         self._keys_max = keys_max
         self._keys = 0
         self._batches: OrderedDict[tuple[str, int], tuple[T, int]] = OrderedDict()
-        self._left: dict[str, int] = {}
+        self._highest_evicted: dict[str, int] = {}
         """For each client, the highest sequence number among its write batches that were evicted from the table."""
-        self._left_of_others = -1
+        self._highest_evicted_of_others = -1
 
     def get(self, client: str, sequence: int) -> T | None:
         found = self._batches.get((client, sequence))
@@ -40,7 +40,9 @@ class RequestTable(Generic[T]):
     def never_came(self, client: str, sequence: int) -> bool:
         """Whether the batch has definitely not been seen before. False if it is in the table or may have been
         evicted."""
-        return (client, sequence) not in self._batches and sequence > self._left.get(client, self._left_of_others)
+        if (client, sequence) in self._batches:
+            return False
+        return sequence > self._highest_evicted.get(client, self._highest_evicted_of_others)
 
     def add(self, client: str, sequence: int, state: T, keys: int) -> None:
         """Remembers a client's write batch, so that a retry is recognised. Evicts the oldest batches if the table then
@@ -49,15 +51,17 @@ class RequestTable(Generic[T]):
         batches[client, sequence] = (state, keys)
         self._keys += keys
         while self._keys > self._keys_max and len(batches) > 1:
-            (name, number), (_, dropped) = batches.popitem(last=False)
-            self._keys -= dropped
-            self._note_left(name, number)
+            (oldest_client, oldest_sequence), (_, oldest_keys) = batches.popitem(last=False)
+            self._keys -= oldest_keys
+            self._note_evicted(oldest_client, oldest_sequence)
 
-    def _note_left(self, client: str, sequence: int) -> None:
-        left = self._left
-        left[client] = max(sequence, left.pop(client, self._left_of_others))  # Reinserting moves it to the end.
-        if len(left) > CLIENTS_MAX:
-            self._left_of_others = max(self._left_of_others, left.pop(next(iter(left))))
+    def _note_evicted(self, client: str, sequence: int) -> None:
+        highest = self._highest_evicted
+        previous = highest.pop(client, self._highest_evicted_of_others)  # Reinserting moves it to the end.
+        highest[client] = max(sequence, previous)
+        if len(highest) > CLIENTS_MAX:
+            forgotten = highest.pop(next(iter(highest)))
+            self._highest_evicted_of_others = max(self._highest_evicted_of_others, forgotten)
 
     def drop(self, client: str, sequence: int) -> None:
         """Removes a client's write batch from the deduplication table, if it is there."""

@@ -112,7 +112,9 @@ class GroupCommit(Generic[T]):
     @property
     def idle(self) -> bool:
         """Whether no write is queued or being synced, so that everything a reader can see is durable."""
-        return self._syncing is None and not self._open.replies and not self._open.records and not self._open.promises
+        if self._syncing is not None:
+            return False
+        return not (self._open.replies or self._open.records or self._open.promises)
 
     def pending(self) -> tuple[str, int] | None:
         """For diagnosing stalled writes: returns a description of what they are waiting for, and the number of commits
@@ -121,7 +123,9 @@ class GroupCommit(Generic[T]):
             return f"the store rejects writes since a commit failed ({self.error.message}); restart the node", 0
         if self._syncing is not None:
             return "a sync has not returned; check the disk", self.groups
-        return None if self.idle else ("a commit group was never sent to the store; restart the node", self.groups)
+        if self.idle:
+            return None
+        return "a commit group was never sent to the store; restart the node", self.groups
 
     def overlay(self, key: bytes) -> bytes | None:
         """Returns a key's record if it was written but is not durable yet, or None. A read that uses this record must
@@ -161,7 +165,8 @@ class GroupCommit(Generic[T]):
         size = sum(map(len, records.values())) + HEADER * len(records)
         if promises:
             size += sum(len(key) + len(promise) for key, promise in promises.items()) + HEADER * len(promises)
-        size = size or EMPTY_WRITE_BYTES
+        if not size:
+            size = EMPTY_WRITE_BYTES
         if group.bytes and group.bytes + size > self._bytes_max:  # An empty group takes a write of any size.
             raise Overloaded(f"{group.bytes} bytes are already waiting to be written to disk")
         if group.records:
@@ -231,7 +236,8 @@ class GroupCommit(Generic[T]):
         """
         if fatal:
             self.error = error
-        replies = (self._syncing.replies if self._syncing is not None else []) + self._open.replies
+        syncing_replies = [] if self._syncing is None else self._syncing.replies
+        replies = syncing_replies + self._open.replies
         keys = tuple(self.unsynced)
         self._syncing = None
         self._open = _Group()

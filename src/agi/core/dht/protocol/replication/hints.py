@@ -33,7 +33,6 @@ from agi.core.dht.errors import UNREADABLE, StorageCorrupt
 HINT_OVERHEAD_BYTES = 400
 """The estimated memory that a hint uses beyond its key and record, for Python objects and bookkeeping."""
 _CHECKSUM_BYTES = 8
-_UNKNOWN = object()
 _Row: TypeAlias = tuple[str, str, int, int, int, bytes, bytes]
 _row = msgspec.msgpack.Decoder(_Row).decode
 
@@ -141,9 +140,14 @@ class _Queue:
         """The time and key of the oldest write whose hint a newer one has replaced, while that one is waiting."""
 
     @property
+    def oldest(self) -> Hint:
+        """The first hint. The queue must not be empty."""
+        return next(iter(self.hints.values()))
+
+    @property
     def missing_since_ms(self) -> int:
         """The time of the oldest missed write. The queue must not be empty."""
-        first_ms = next(iter(self.hints.values())).since_ms
+        first_ms = self.oldest.since_ms
         return first_ms if self.replaced is None else min(first_ms, self.replaced[0])
 
 
@@ -172,7 +176,9 @@ class Hints:
         self._number = 0
         self._queues: dict[str, _Queue] = {}
         self._unsaved: dict[bytes, Hint | None] = {}
+        """The changes to persist, by storage key. None stands for a removal."""
         self._taken: dict[bytes, Hint | None] = {}
+        """The changes that `take_unsaved` has returned, until their result is reported."""
 
     # --- events
 
@@ -195,11 +201,16 @@ class Hints:
                     queue.replaced = before.since_ms, key
             number += 1
             name = tag + key
-            # A pending removal means that the store still has an older hint.
-            saved = before.saved if before is not None else unsaved.get(name, _UNKNOWN) is None
-            hint = held[key] = Hint(node, disk, epoch, number, now_ms, key, record, saved)
+            if before is None:
+                # A pending removal means that the store still has an older hint.
+                saved = name in unsaved and unsaved[name] is None
+            else:
+                saved = before.saved
+                queue.bytes -= before.cost
+            hint = Hint(node, disk, epoch, number, now_ms, key, record, saved)
+            held[key] = hint
             unsaved[name] = hint
-            queue.bytes += hint.cost - (before.cost if before is not None else 0)
+            queue.bytes += hint.cost
         self.stored += number - self._number
         self._number = number
         self._trim(queue, now_ms)
@@ -210,8 +221,10 @@ class Hints:
             hint.saved = True
             queue = self._queue_of(hint.node, hint.disk)
             before = queue.hints.pop(hint.key, None)
+            if before is not None:
+                queue.bytes -= before.cost
             queue.hints[hint.key] = hint
-            queue.bytes += hint.cost - (before.cost if before is not None else 0)
+            queue.bytes += hint.cost
             self._number = hint.number
         for queue in list(self._queues.values()):
             self._trim(queue, 0)
@@ -237,7 +250,7 @@ class Hints:
             disk = disks.get(queue.node)
             if disk != queue.disk:
                 why = Dropped.NO_MEMBER if disk is None else Dropped.OTHER_DISK
-                self._give_up(queue, list(queue.hints.values()), why)
+                self._drop_hints(queue, list(queue.hints.values()), why)
         self.lost = {node: count for node, count in self.lost.items() if node in disks}
         self.lost_since_ms = {node: since_ms for node, since_ms in self.lost_since_ms.items() if node in disks}
 
@@ -259,9 +272,9 @@ class Hints:
         """Drops the hints that match the condition, and returns how many there were."""
         count = 0
         for queue in list(self._queues.values()):
-            met = [hint for hint in queue.hints.values() if condition(hint)]
-            count += len(met)
-            self._give_up(queue, met, Dropped.TOPOLOGY)
+            matching = [hint for hint in queue.hints.values() if condition(hint)]
+            count += len(matching)
+            self._drop_hints(queue, matching, Dropped.TOPOLOGY)
         return count
 
     # --- queries
@@ -286,7 +299,7 @@ class Hints:
     def pending(self) -> list[Pending]:
         """Returns a summary of the waiting hints for each replica that has any, sorted by node id."""
         return [
-            Pending(queue.node, queue.disk, len(queue.hints), queue.bytes, next(iter(queue.hints.values())).since_ms)
+            Pending(queue.node, queue.disk, len(queue.hints), queue.bytes, queue.oldest.since_ms)
             for _, queue in sorted(self._queues.items())
         ]
 
@@ -344,13 +357,15 @@ class Hints:
     def _queue_of(self, node: str, disk: str) -> _Queue:
         queue = self._queues.get(node)
         if queue is not None and queue.disk != disk:
-            self._give_up(queue, list(queue.hints.values()), Dropped.OTHER_DISK)
+            self._drop_hints(queue, list(queue.hints.values()), Dropped.OTHER_DISK)
             queue = None
         if queue is None:
-            queue = self._queues[node] = _Queue(node, disk)
+            queue = _Queue(node, disk)
+            self._queues[node] = queue
         return queue
 
     def _trim(self, queue: _Queue, now_ms: int) -> None:
+        """Drops the oldest hints until the queue is within its limits of size and age."""
         full: list[Hint] = []
         old: list[Hint] = []
         size = queue.bytes
@@ -363,14 +378,14 @@ class Hints:
             else:
                 break
             size -= hint.cost
-        self._give_up(queue, full, Dropped.FULL)
-        self._give_up(queue, old, Dropped.OLD)
+        self._drop_hints(queue, full, Dropped.FULL)
+        self._drop_hints(queue, old, Dropped.OLD)
         if full or old:
             self.lose(queue.node, len(full) + len(old), oldest_ms)
         if not queue.hints:
             self._queues.pop(queue.node, None)
 
-    def _give_up(self, queue: _Queue, hints: Iterable[Hint], why: Dropped) -> None:
+    def _drop_hints(self, queue: _Queue, hints: Iterable[Hint], why: Dropped) -> None:
         for hint in hints:
             self._remove(queue, hint)
             self.dropped[why] += 1

@@ -104,7 +104,8 @@ class _Sums:
 
     def __init__(self, width: int, shift: int) -> None:
         self.shift = shift
-        self.leaves = array("Q", bytes(8 * (((width - 1) >> self.shift) + 1)))
+        leaf_count = ((width - 1) >> shift) + 1
+        self.leaves = array("Q", bytes(8 * leaf_count))
         self.count = 0
         self.total = 0
         self.in_old: dict[bytes, int] = {}
@@ -151,7 +152,7 @@ class Tree:
         return min(self._shift, self._grain(keys))
 
     def _grain(self, keys: int) -> int:
-        nodes = max(LEAVES_MIN, -(-keys // LEAF_KEYS))
+        nodes = max(LEAVES_MIN, (keys + LEAF_KEYS - 1) // LEAF_KEYS)
         return max(0, self.bits - (nodes - 1).bit_length())
 
     @property
@@ -178,12 +179,17 @@ class Tree:
         sums = self.sums
         if (first, last) == (self.first, self.last):
             return first, last + 1, sums.total
-        low = -(self.first - first >> sums.shift)
-        high = len(sums.leaves) if last == self.last else last + 1 - self.first >> sums.shift
-        if low >= high:
+        leaf_width = 1 << sums.shift
+        first_leaf = (first - self.first + leaf_width - 1) // leaf_width
+        if last == self.last:
+            end_leaf = len(sums.leaves)  # The last leaf may be narrower than the others.
+        else:
+            end_leaf = (last + 1 - self.first) // leaf_width
+        if first_leaf >= end_leaf:
             return first, first, 0
-        end = min(last + 1, self.first + (high << sums.shift))
-        return self.first + (low << sums.shift), end, sum(sums.leaves[low:high]) & MASK
+        start = self.first + first_leaf * leaf_width
+        end = min(last + 1, self.first + end_leaf * leaf_width)
+        return start, end, sum(sums.leaves[first_leaf:end_leaf]) & MASK
 
     def width_in_nodes(self, shift: int) -> int:
         return ((self.width - 1) >> shift) + 1
@@ -198,8 +204,9 @@ class Tree:
         below = max(below, sums.shift)
         if below >= shift:
             return 0, []
-        first = index << shift - below
-        end = min((index + 1) << shift - below, self.width_in_nodes(below))
+        levels = shift - below
+        first = index << levels
+        end = min((index + 1) << levels, self.width_in_nodes(below))
         step = below - sums.shift
         leaves = sums.leaves
         if not step:
@@ -230,9 +237,12 @@ class MerkleTrees:
         self.cleanup = CleanupIndex()
         self._token_of = token_of
         self._lasts: list[int] = []
-        self._newest = b""  # An upper bound on every record that a scan or fold has seen, and on its version's.
-        self._mark = _ABOVE_ALL  # Equals `_newest` once every record of a non-pending key has been seen.
-        self._met_all = False
+        self._newest = b""
+        """An upper bound on every record that a scan or fold has seen, and on all others of the same version."""
+        self._pending_above = _ABOVE_ALL
+        """A stored record above this belongs to a pending key. It equals `_newest` once `_has_seen_all` is true."""
+        self._has_seen_all = False
+        """Whether scans and folds have seen the record of every key that is not pending."""
         self._building = False
 
     # --- ranges
@@ -242,10 +252,11 @@ class MerkleTrees:
         non-wrapping. Keeps the complete trees of unchanged ranges, and discards partly built ones."""
         before = {(tree.first, tree.last): tree for tree in self.trees}
         spans = list(ranges)
-        shift = max(0, sum(last - first + 1 for first, last in spans).bit_length() - LEAVES.bit_length())
-        self.trees = [before.get(bounds) or Tree(*bounds, shift) for bounds in spans]
-        self._met_all = False
-        self._mark = _ABOVE_ALL
+        tokens = sum(last - first + 1 for first, last in spans)
+        shift = max(0, tokens.bit_length() - LEAVES.bit_length())
+        self.trees = [before[bounds] if bounds in before else Tree(*bounds, shift) for bounds in spans]
+        self._has_seen_all = False
+        self._pending_above = _ABOVE_ALL
         self._lasts = [tree.last for tree in self.trees]
         self.abort(range(len(self.trees)))
 
@@ -261,7 +272,8 @@ class MerkleTrees:
 
     def total(self, positions: Iterable[int]) -> tuple[int, int]:
         """Returns the combined root hash and record count of the trees at these positions."""
-        total = count = 0
+        total = 0
+        count = 0
         for position in positions:
             sums = self.trees[position].sums
             total += sums.total
@@ -283,8 +295,8 @@ class MerkleTrees:
         """
         if not self.trees:
             return
-        if not inserts and min(headers) > self._mark:  # type: ignore[type-var,operator]  # there is no None
-            return
+        if not inserts and min(headers) > self._pending_above:  # type: ignore[type-var,operator]  # there is no None
+            return  # Fast path: all of these keys are pending already.
         pending = self.pending
         if len(inserts) == len(keys):
             pending.update(dict.fromkeys(filterfalse(pending.__contains__, keys), 0))
@@ -304,7 +316,11 @@ class MerkleTrees:
         """Marks those of these changed keys that a running tree build has not reached yet as absent from the tree. If
         such a key is purged, the build never adds it, so its old record must not be subtracted."""
         for key, token in zip(keys, self._tokens(keys), strict=True):
-            if (at := self.at(token)) >= 0 and (sums := self.trees[at].building):
+            position = self.at(token)
+            if position < 0:
+                continue
+            sums = self.trees[position].building
+            if sums is not None:
                 sums.in_old.setdefault(key, self.pending[key])
                 if (token, key) > sums.scanned:
                     self.pending[key] = 0
@@ -317,7 +333,7 @@ class MerkleTrees:
         lasts = self._lasts
         first = 0
         last = -1
-        self._meet(max(filter(None, headers), default=b""))
+        self._note_seen(max(filter(None, headers), default=b""))
         for key, header, token in zip(keys, headers, self._tokens(keys), strict=True):
             old = pending.get(key)
             if old is None:
@@ -338,7 +354,8 @@ class MerkleTrees:
             if header is not None:
                 flags, new = _FLAGS_AND_CHECKSUM(header)
                 if flags:
-                    new = contribution(key, header) if flags & EXPIRES else new
+                    if flags & EXPIRES:
+                        new = contribution(key, header)
                     self.cleanup.note(token, header)
             if tree.building is not None:  # The key stays pending for the new tree.
                 old = tree.building.in_old.get(key, 0)
@@ -349,9 +366,9 @@ class MerkleTrees:
                 del pending[key]
             if new != old and tree.known:
                 sums = tree.sums
-                leaf = token - first >> sums.shift
-                sums.leaves[leaf] = sums.leaves[leaf] + new - old & MASK
-                sums.total = sums.total + new - old & MASK
+                leaf = (token - first) >> sums.shift
+                sums.leaves[leaf] = (sums.leaves[leaf] + new - old) & MASK
+                sums.total = (sums.total + new - old) & MASK
                 if not old:
                     sums.count += 1
                 elif not new:
@@ -364,8 +381,8 @@ class MerkleTrees:
     def lose(self) -> None:
         """Discards all trees."""
         self.lost += 1
-        self._met_all = False
-        self._mark = _ABOVE_ALL
+        self._has_seen_all = False
+        self._pending_above = _ABOVE_ALL
         self.pending.clear()
         for tree in self.trees:
             tree.known = False
@@ -378,7 +395,8 @@ class MerkleTrees:
         there are none, those with too many keys per leaf. Together they cover at most `tokens_max` tokens, unless the
         first alone covers more."""
         wanted = [position for position, tree in enumerate(self.trees) if not tree.known and not tree.damaged]
-        wanted = wanted or [position for position, tree in enumerate(self.trees) if tree.known and tree.outgrown]
+        if not wanted:
+            wanted = [position for position, tree in enumerate(self.trees) if tree.known and tree.outgrown]
         tokens = 0
         for count, position in enumerate(wanted):
             tokens += self.trees[position].width
@@ -400,7 +418,11 @@ class MerkleTrees:
             tree.build(keys)
         # The new tree counts a key only as the scan sees it, and the scan may not see a pending key at all.
         for key, token in zip(list(pending), self._tokens(pending), strict=True):
-            if (at := self.at(token)) in chosen and (sums := self.trees[at].building):
+            position = self.at(token)
+            if position not in chosen:
+                continue
+            sums = self.trees[position].building
+            if sums is not None:
                 sums.in_old[key] = pending[key]
                 pending[key] = 0
         self._building = True
@@ -412,33 +434,36 @@ class MerkleTrees:
         first = 0
         last = -1
         sums: _Sums | None = None
-        for (key, header), token in zip(items, self._tokens(map(itemgetter(0), items)), strict=True):
+        tokens = self._tokens(map(itemgetter(0), items))
+        for (key, header), token in zip(items, tokens, strict=True):
             if not first <= token <= last:
-                if (at := self.at(token)) < 0:
+                position = self.at(token)
+                if position < 0:
                     continue
-                first = trees[at].first
-                last = trees[at].last
-                sums = trees[at].building
+                tree = trees[position]
+                first = tree.first
+                last = tree.last
+                sums = tree.building
             if sums is None:
                 continue
-            flags, counts = _FLAGS_AND_CHECKSUM(header)
+            flags, record_hash = _FLAGS_AND_CHECKSUM(header)
             if flags:
-                counts = contribution(key, header)
+                record_hash = contribution(key, header)
                 self.cleanup.note(token, header)
-            leaf = token - first >> sums.shift
-            sums.leaves[leaf] = sums.leaves[leaf] + counts & MASK
-            sums.total = sums.total + counts & MASK
+            leaf = (token - first) >> sums.shift
+            sums.leaves[leaf] = (sums.leaves[leaf] + record_hash) & MASK
+            sums.total = (sums.total + record_hash) & MASK
             sums.count += 1
             sums.scanned = token, key
             if key in pending:
-                pending[key] = counts
-        self._meet(max(map(itemgetter(1), items), default=b""))
+                pending[key] = record_hash
+        self._note_seen(max(map(itemgetter(1), items), default=b""))
 
-    def _meet(self, record: bytes) -> None:
+    def _note_seen(self, record: bytes) -> None:
         if record > self._newest:
             self._newest = record[:FLAGS] + b"\xff"
-            if self._met_all:
-                self._mark = max(self._mark, self._newest)
+            if self._has_seen_all:
+                self._pending_above = max(self._pending_above, self._newest)
 
     def finish(self, positions: Iterable[int]) -> list[bytes]:
         """Puts the newly built Merkle trees at these indexes into use, once the scan of the store has added all of
@@ -454,13 +479,14 @@ class MerkleTrees:
                 keys += tree.sums.in_old
                 tree.sums.in_old.clear()
         self._building = any(tree.building for tree in self.trees)
-        self._check_mark()
+        self._enable_fast_path()
         return keys
 
-    def _check_mark(self) -> None:
-        if not self._met_all and not self.unknown:
-            self._met_all = True
-            self._mark = self._newest
+    def _enable_fast_path(self) -> None:
+        """Lets `changed` recognize pending keys by their records, once all trees are built."""
+        if not self._has_seen_all and not self.unknown:
+            self._has_seen_all = True
+            self._pending_above = self._newest
 
     def abort(self, positions: Iterable[int]) -> None:
         """Discards the partly built Merkle trees at these indexes, after a scan of the store failed. Their previous
@@ -480,8 +506,11 @@ class MerkleTrees:
         """Returns the built trees for saving, or None if they do not reflect some changed keys yet."""
         if self.pending:
             return None
-        built = [tree for tree in self.trees if tree.current]
-        trees = [(t.first, t.last, t.sums.shift, t.sums.count, t.sums.total, t.sums.leaves.tobytes()) for t in built]
+        trees = []
+        for tree in self.trees:
+            if tree.current:
+                sums = tree.sums
+                trees.append((tree.first, tree.last, sums.shift, sums.count, sums.total, sums.leaves.tobytes()))
         return TreeState(trees, self._newest, self.cleanup.cells)
 
     def restore(self, state: TreeState) -> bool:
@@ -494,15 +523,18 @@ class MerkleTrees:
         restored = []
         for tree, (_, _, shift, count, total, leaves) in zip(trees, state.trees, strict=True):
             sums = _Sums(tree.width, shift)
-            sums.count, sums.total, sums.leaves = count, total, array("Q", leaves)
+            sums.leaves = array("Q", leaves)
+            sums.count = count
+            sums.total = total
             restored.append(sums)
         if any(sum(sums.leaves) & MASK != sums.total for sums in restored):
             return False  # The directory has moved to a machine with another byte order.
         for tree, sums in zip(trees, restored, strict=True):
             tree.sums = sums
             tree.known = True
-        self._newest, self.cleanup = state.newest, CleanupIndex(state.cells)
-        self._check_mark()
+        self._newest = state.newest
+        self.cleanup = CleanupIndex(state.cells)
+        self._enable_fast_path()
         return True
 
     def empty(self, unsettled: Iterable[bytes]) -> None:
@@ -514,4 +546,4 @@ class MerkleTrees:
                 tree.sums = _Sums(tree.width, tree.sums.shift)
             tree.building = None
             tree.known = True
-        self._check_mark()
+        self._enable_fast_path()

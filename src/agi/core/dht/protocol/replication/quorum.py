@@ -1,7 +1,10 @@
 """Quorum state machines for one batch of keys that share a replica set.
 
-They are modelled on riak_kv's get and put cores: create one, add results, and call `step` to learn whether they suffice
-and what the response is. Follow-up work is returned as data.
+A write succeeds only once a quorum has stored it, and fails as Unavailable only if no replica can have stored it (D3).
+A read with read repair returns a record only once enough replicas have it (P2).
+
+The machines are modelled on riak_kv's get and put cores: create one, add results, and call `step` to learn whether they
+suffice and what the response is. Follow-up work is returned as data.
 
 Keys are identified by their index in the batch. Most batches have no conflict and are decided as a whole, by comparing
 two lists for a read or by one count for a write. Individual keys matter only where replicas differ.
@@ -45,7 +48,9 @@ SPLIT_REQUEST_BYTES_MIN = 16 * 1024
 def may_blame_one_key(error: DHTError | None, size: int = 0) -> bool:
     """Whether a replica may have failed a whole request, with `size` bytes of records, because one key is damaged or
     too large. The coordinator then retries each half separately, until only such keys fail."""
-    return isinstance(error, StorageCorrupt) or (isinstance(error, StorageFull) and size >= SPLIT_REQUEST_BYTES_MIN)
+    if isinstance(error, StorageCorrupt):
+        return True
+    return isinstance(error, StorageFull) and size >= SPLIT_REQUEST_BYTES_MIN
 
 
 def halves(count: int) -> list[slice]:
@@ -78,8 +83,9 @@ class WriteQuorum:
         self.maybe = 0
         """How many replicas failed in a way that leaves open whether they stored the write, such as a timeout."""
         self.reason: DHTError | None = None
-        self._behind: dict[int, int] | None = None
-        self._newer: dict[int, int] = {}
+        self._superseded_counts: dict[int, int] | None = None
+        """By batch index, how many replicas had a newer record of the key. None until one has."""
+        self._version_to_exceed: dict[int, int] = {}
 
     @property
     def complete(self) -> bool:
@@ -104,11 +110,11 @@ class WriteQuorum:
         """Counts a replica that stored the batch, except the keys for which it holds something newer."""
         self.acks += 1
         if superseded:
-            if self._behind is None:
-                self._behind = {}
+            if self._superseded_counts is None:
+                self._superseded_counts = {}
             for index, hlc in superseded:
-                self._behind[index] = self._behind.get(index, 0) + 1
-                self._newer[index] = max(hlc, self._newer.get(index, 0))
+                self._superseded_counts[index] = self._superseded_counts.get(index, 0) + 1
+                self._version_to_exceed[index] = max(hlc, self._version_to_exceed.get(index, 0))
 
     def add_failure(self, replica: str, error: DHTError, *, maybe_stored: bool) -> None:
         self.failures += 1
@@ -125,10 +131,15 @@ class WriteQuorum:
             if self._may_be_unstored():
                 return None  # Nothing is stored yet, and the remaining replies may prove it (D3).
             return self.shortfall("too few replicas")
-        if self._behind is None:
+        if self._superseded_counts is None:
             return Written([])
-        again, waiting = self._overtaken()
-        return None if waiting else Written([(index, self._newer[index]) for index in again])
+        to_rewrite, undecided = self._classify_superseded()
+        if undecided:
+            return None
+        return self._written(to_rewrite)
+
+    def _written(self, to_rewrite: Iterable[int]) -> Written:
+        return Written([(index, self._version_to_exceed[index]) for index in to_rewrite])
 
     def _may_be_unstored(self) -> bool:
         """Whether the write may still turn out to have been stored nowhere: every reply so far was a definite refusal,
@@ -137,21 +148,22 @@ class WriteQuorum:
 
     def maybe_holds(self, index: int) -> bool:
         """Whether a replica stored this key of the batch, or may have."""
-        behind = 0 if self._behind is None else self._behind.get(index, 0)
-        return bool(self.maybe) or self.replicas - self.failures > behind
+        superseded = 0 if self._superseded_counts is None else self._superseded_counts.get(index, 0)
+        return bool(self.maybe) or self.replicas - self.failures > superseded
 
-    def _overtaken(self) -> tuple[list[int], set[int]]:
+    def _classify_superseded(self) -> tuple[list[int], set[int]]:
         """Returns the batch indexes of keys for which some replicas already had a newer version, in two groups: keys
         that can no longer reach a quorum and must be rewritten, and keys that still depend on outstanding replies."""
-        pending = self.replicas - self.acks - self.failures
-        again: list[int] = []
-        waiting: set[int] = set()
-        for index, behind in (self._behind or {}).items():
-            if self.acks - behind + pending < self.needed:
-                again.append(index)
-            elif self.acks - behind < self.needed:
-                waiting.add(index)
-        return again, waiting
+        outstanding = self.replicas - self.acks - self.failures
+        to_rewrite: list[int] = []
+        undecided: set[int] = set()
+        for index, superseded in (self._superseded_counts or {}).items():
+            stored = self.acks - superseded
+            if stored + outstanding < self.needed:
+                to_rewrite.append(index)
+            elif stored < self.needed:
+                undecided.add(index)
+        return to_rewrite, undecided
 
     def unreachable(self, reachable: int) -> DHTError:
         """Returns the error for a batch of writes that was not sent, because too few replicas are connected."""
@@ -164,9 +176,13 @@ class WriteQuorum:
         if self.reason is not None:
             what = f"{what}: {self.reason.message}"
         silent = self.replicas - self.acks - self.failures
-        kind: type[DHTError] = OutcomeUnknown
-        if not (self.acks or self.maybe or silent):
-            kind = type(self.reason) if isinstance(self.reason, ClockSkew | StorageFull) else Unavailable
+        kind: type[DHTError]
+        if self.acks or self.maybe or silent:
+            kind = OutcomeUnknown
+        elif isinstance(self.reason, ClockSkew | StorageFull):
+            kind = type(self.reason)
+        else:
+            kind = Unavailable
         return kind(what, needed=self.needed, answered=self.acks)
 
 
@@ -220,18 +236,21 @@ class JointWriteQuorum(WriteQuorum):
                 half.add_failure(replica, error, maybe_stored=maybe_stored)
 
     def step(self) -> Written | DHTError | None:
-        halves = [half for _, half in self._halves]
         if self.cannot_succeed:
-            return None if self._may_be_unstored() else self.shortfall("too few replicas")
+            if self._may_be_unstored():
+                return None
+            return self.shortfall("too few replicas")
         if not self.has_enough_replies:
             return None
-        again: set[int] = set()
-        waiting: set[int] = set()
-        for half in halves:
-            lost, hanging = half._overtaken()
-            again.update(lost)
-            waiting |= hanging
-        return None if waiting - again else Written([(index, self._newer[index]) for index in sorted(again)])
+        to_rewrite: set[int] = set()
+        undecided: set[int] = set()
+        for _, half in self._halves:
+            half_to_rewrite, half_undecided = half._classify_superseded()
+            to_rewrite.update(half_to_rewrite)
+            undecided |= half_undecided
+        if undecided - to_rewrite:  # A key that one set wants rewritten need not wait for the other set.
+            return None
+        return self._written(sorted(to_rewrite))
 
     def unreachable(self, reachable: int) -> DHTError:
         return self._with_short_set_counts(WriteQuorum.unreachable(self, reachable), reached=False)
@@ -288,6 +307,7 @@ class ReadQuorum:
         self._repairing = False
         self._records: list[bytes | None] = []
         self._holders: dict[int, set[str]] = {}
+        """By batch index, the replicas that have a key's newest record, as long as they are too few."""
 
     def add_reply(self, replica: str, records: list[bytes | None]) -> None:
         for earlier, _ in self.replies:
@@ -306,28 +326,35 @@ class ReadQuorum:
             return None
         replies = self.replies
         if len(replies) < self.needed:
-            return self.shortfall("too few replicas") if self.replicas - self.failures < self.needed else None
+            if self.replicas - self.failures < self.needed:
+                return self.shortfall("too few replicas")
+            return None
         first = replies[0][1]
         if all(records == first for _, records in replies[1:]):
             return Agreed(first)
         newest = merge([records for _, records in replies])
         if not self.repair_to:
             return Agreed(newest)
+        return self._plan_repair(newest)
+
+    def _plan_repair(self, newest: list[bytes | None]) -> Agreed | Repair:
+        """Finds the replicas that lack some of the newest records, and the keys that must wait for their repair."""
+        replies = self.replies
         self._records = newest
         stale = []
         contested: set[int] = set()
         for replica, records in replies:
-            behind = [i for i, record in enumerate(records) if record != newest[i]]
-            if behind and (registers := [i for i in behind if is_register(newest[i])]):
-                contested.update(registers)
-                behind = [i for i in behind if i not in contested]
-            if behind:
-                stale.append((replica, behind))
+            outdated = [index for index, record in enumerate(records) if record != newest[index]]
+            contested.update(index for index in outdated if is_register(newest[index]))
+            repairable = [index for index in outdated if index not in contested]
+            if repairable:
+                stale.append((replica, repairable))
         if contested:
             self.contested = contested
         if not stale:
             return Agreed(newest)
-        for index in {i for _, behind in stale for i in behind}:
+        stale_indexes = {index for _, indexes in stale for index in indexes}
+        for index in stale_indexes:
             holders = {replica for replica, records in replies if records[index] == newest[index]}
             if not self._enough(holders):
                 self._holders[index] = holders
@@ -343,7 +370,7 @@ class ReadQuorum:
                 holders.add(replica)
                 if self._enough(holders):
                     del self._holders[index]
-        return Agreed(self._records) if not self._holders else None
+        return None if self._holders else Agreed(self._records)
 
     def _enough(self, holders: set[str]) -> bool:
         return len(holders) >= self.repair_to
@@ -420,7 +447,7 @@ class JointReadQuorum(ReadQuorum):
     def unreachable(self, reachable: Iterable[str]) -> Unavailable:
         """Returns the error for a read that was not sent, because too few of the old or of the new replicas are
         connected."""
-        return self._short(Unavailable("too few replicas are reachable"), reachable)
+        return self._with_short_set_counts(Unavailable("too few replicas are reachable"), reachable)
 
     def _enough(self, holders: set[str]) -> bool:
         return all(half.among(holders) >= half.needed for half in self._halves)
@@ -430,10 +457,11 @@ class JointReadQuorum(ReadQuorum):
         replica set, old or new, in which too few replicas replied or could be repaired."""
         error = ReadQuorum.shortfall(self, what)
         if self._repairing:
-            return self._short(error, next(iter(self._holders.values()), ()))
-        return self._short(error, [replica for replica, _ in self.replies])
+            holders_of_first_key: Iterable[str] = next(iter(self._holders.values()), ())
+            return self._with_short_set_counts(error, holders_of_first_key)
+        return self._with_short_set_counts(error, [replica for replica, _ in self.replies])
 
-    def _short(self, error: Unavailable, reached: Iterable[str]) -> Unavailable:
+    def _with_short_set_counts(self, error: Unavailable, reached: Iterable[str]) -> Unavailable:
         """Sets the error's `needed` and `answered` from the replica set in which `reached` is not a quorum."""
         for half in self._halves:
             answered = half.among(reached)
@@ -447,6 +475,8 @@ class JointReadQuorum(ReadQuorum):
 def merge(replies: list[list[bytes | None]]) -> list[bytes | None]:
     """Returns the newest record of each key. Byte order is version order (protocol/formats/record.py), and any record
     beats an absent one."""
-    return [
-        max((record for record in column if record is not None), default=None) for column in zip(*replies, strict=True)
-    ]
+    newest: list[bytes | None] = []
+    for copies in zip(*replies, strict=True):
+        present = [record for record in copies if record is not None]
+        newest.append(max(present, default=None))
+    return newest

@@ -51,18 +51,21 @@ class RecentWrites:
         """Returns those of a batch's unstored records that need a higher version, each with the version to exceed.
         A rewrite is above all writes that ended before its call began, so it may lose to any other (V2)."""
         last_of_key = dict(zip(keys, records, strict=True))
-        left = []
-        for index, newer in superseded:
+        remaining = []
+        for index, version_to_exceed in superseded:
             key = keys[index]
             header = headers[index]
             if header is not None:
-                write = last_of_key[key][:_ID_BYTES]
-                newer = max(newer, hlc_of(header))
-                was_stored = header.startswith(write) or self._replaced.get(hash(key + write))
-                if was_stored or (is_rewrite and newer < REGISTERED and hlc_of(header) > hlc_of(records[index])):
+                write_id = last_of_key[key][:_ID_BYTES]
+                version_to_exceed = max(version_to_exceed, hlc_of(header))
+                was_stored = header.startswith(write_id) or self._replaced.get(hash(key + write_id))
+                if was_stored:
                     continue
-            left.append((index, newer))
-        return left
+                is_plain = version_to_exceed < REGISTERED
+                if is_rewrite and is_plain and hlc_of(header) > hlc_of(records[index]):
+                    continue
+            remaining.append((index, version_to_exceed))
+        return remaining
 
     def existed(
         self,
@@ -77,20 +80,24 @@ class RecentWrites:
         has_value = set(live)
         found = []
         for index, (key, tombstone, header) in enumerate(zip(keys, tombstones, headers, strict=True)):
-            write = tombstone[:_ID_BYTES]
-            if (existed := self._deleted.get(name := hash(key + write))) is None:
-                is_stored = header is not None and header.startswith(write)
-                existed = created_ms_of(header) == _mark_of(header) if header and is_stored else index in has_value
-                self._deleted.add(name, existed)
+            write_id = tombstone[:_ID_BYTES]
+            delete_hash = hash(key + write_id)
+            existed = self._deleted.get(delete_hash)
+            if existed is None:
+                if header is not None and header.startswith(write_id):  # This delete's own tombstone is stored.
+                    existed = created_ms_of(header) == _existed_marker(header)
+                else:
+                    existed = index in has_value
+                self._deleted.add(delete_hash, existed)
             if not existed:
                 continue
             found.append(index)
             if self.is_only_replica and to_store.get(key) is tombstone and tombstone[FLAGS] == TOMBSTONE:
-                writer = int.from_bytes(write[8:])
-                to_store[key] = pack(key, b"", hlc_of(tombstone), writer, _mark_of(tombstone), flags=TOMBSTONE)
+                writer = int.from_bytes(write_id[8:])
+                to_store[key] = pack(key, b"", hlc_of(tombstone), writer, _existed_marker(tombstone), flags=TOMBSTONE)
         return found
 
 
-def _mark_of(tombstone: bytes) -> int:
+def _existed_marker(tombstone: bytes) -> int:
     """Returns the creation time that says that a tombstone replaced a value."""
     return physical_ms(hlc_of(tombstone)) + 1

@@ -67,19 +67,24 @@ class BroadcastQueue:
         """Returns the queued gossip claims to piggyback on one message, least transmitted first, up to `bytes_left`."""
         if not self._tier_of:
             return []
+        taken = self._select(bytes_left)
+        self._count_transmission(taken, self.limit(members))
+        return taken
+
+    def _select(self, bytes_left: int) -> list[Claim]:
         taken: list[Claim] = []
         for tier in self._tiers:
             for claim in reversed(tier.values()):
                 bytes_left -= _FIXED_BYTES + len(claim.node) + len(claim.by)  # `claim_bytes`, inlined.
                 if bytes_left < 0 or len(taken) == CLAIMS_MAX:
-                    break
+                    return taken
                 taken.append(claim)
-            else:
-                continue
-            break
+        return taken
+
+    def _count_transmission(self, taken: list[Claim], limit: int) -> None:
+        """Moves claims to the next tier, and drops those that have now been sent `limit` times."""
         tiers = self._tiers
         tier_of = self._tier_of
-        limit = self.limit(members)
         if len(tiers) < limit:
             tiers.extend({} for _ in range(limit - len(tiers)))
         for claim in reversed(taken):  # Reversed, to preserve the claims' order by age.
@@ -92,4 +97,3 @@ class BroadcastQueue:
                 tier_of[node] = number
             else:
                 del tier_of[node]
-        return taken

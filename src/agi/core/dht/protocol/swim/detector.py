@@ -99,14 +99,16 @@ class Membership(Dissemination):
         self, me: str, boot: int, roster: Roster, pace: Pace, rng: random.Random, now: float, *, linked: bool = True
     ) -> None:
         super().__init__(me, boot, roster, pace, rng, now, linked=linked)
-        self.probes = self.failed_probes = self.suspicions = 0
+        self.probes = 0
+        self.failed_probes = 0
+        self.suspicions = 0
         self._turn = 0
         self._seq = 0
         self._rounds: dict[int, _Round] = {}
         self._probing: dict[str, int] = {}
         self._relays: dict[int, _Relay] = {}
         self._failures: dict[str, int] = {}
-        self._soon: set[str] = set()
+        self._extra_probes: set[str] = set()
         self._receivers: dict[type[Message], Callable[[str, Any, object], None]] = {
             Probe: self._on_probe,
             ProbeAck: self._on_ack,
@@ -188,12 +190,13 @@ class Membership(Dissemination):
         out = self._agenda.begin(now)
         for name in self.adopt_roster(roster):
             self._failures.pop(name, None)
-            self._soon.discard(name)
+            self._extra_probes.discard(name)
             seq = self._probing.pop(name, None)
             if seq is not None:
                 del self._rounds[seq]
-            for number in [number for number, relay in self._relays.items() if name in (relay.target, relay.origin)]:
-                del self._relays[number]
+            for number, relay in list(self._relays.items()):
+                if name in (relay.target, relay.origin):
+                    del self._relays[number]
         self._turn = 0
         return out
 
@@ -205,12 +208,12 @@ class Membership(Dissemination):
         return self.leaving or self._me not in self.view.roster
 
     def _heartbeat(self, _: None) -> None:
-        target = None if self._idle else self._next()
+        target = None if self._idle else self._next_target()
         if target is not None and len(self._rounds) < ROUNDS_MAX:
             self._probe(target)
         self._agenda.after(self.awareness.scale(self._pace.heartbeat_s), self._heartbeat)
 
-    def _next(self) -> str | None:
+    def _next_target(self) -> str | None:
         """Returns the next member to probe, using an incremental Fisher-Yates shuffle."""
         order = self.order
         for _ in range(min(PICKS_MAX, len(order))):
@@ -226,14 +229,14 @@ class Membership(Dissemination):
 
     def _probe_soon(self, node: str, delay_s: float = 0.0) -> None:
         """Schedules an extra probe of a member after `delay_s`, outside the regular round-robin order."""
-        if node not in self._soon:
-            self._soon.add(node)
+        if node not in self._extra_probes:
+            self._extra_probes.add(node)
             self._agenda.after(delay_s, self._probe_now, node)
 
     def _probe_now(self, node: str) -> None:
-        if node not in self._soon:
+        if node not in self._extra_probes:
             return
-        self._soon.discard(node)
+        self._extra_probes.discard(node)
         if self._idle or node in self._probing:
             return
         if len(self._rounds) >= ROUNDS_MAX:
@@ -243,8 +246,9 @@ class Membership(Dissemination):
 
     def _probe(self, target: str) -> None:
         self.probes += 1
-        self._seq = seq = self._seq + 1
-        self._rounds[seq] = _Round(target, target in self.gone)
+        self._seq += 1
+        seq = self._seq
+        self._rounds[seq] = _Round(target, tentative=target in self.gone)
         self._probing[target] = seq
         scale = self.awareness.scale
         pace = self._pace
@@ -301,7 +305,9 @@ class Membership(Dissemination):
             self._probe_soon(target, self._pace.probe_timeout_s)
         else:
             self._failures.pop(target, None)
-            self.suspicions += self.accuse(target)
+            is_first_to_suspect = self.accuse(target)
+            if is_first_to_suspect:
+                self.suspicions += 1
 
     def _recover(self, _: None) -> None:
         """Probes one member that is dead or has left. Each is probed once per `recovery_s`."""
@@ -309,7 +315,7 @@ class Membership(Dissemination):
         if gone and not self._idle:
             node = next(iter(gone))
             del gone[node]
-            gone[node] = None
+            gone[node] = None  # Moves it to the end.
             if node not in self.unlinked and node not in self._probing and len(self._rounds) < ROUNDS_MAX:
                 self._probe(node)
         pause_s = max(self._pace.heartbeat_s, self._pace.recovery_s / max(1, len(gone)))
@@ -354,7 +360,8 @@ class Membership(Dissemination):
         elif target not in self.roster or target in self.unlinked or len(self._relays) >= RELAYS_MAX:
             self._agenda.send(sender, ProbeNack(message.seq, self.claims_for(sender)), via)
         else:
-            self._seq = seq = self._seq + 1
+            self._seq += 1
+            seq = self._seq
             self._relays[seq] = _Relay(sender, message.seq, via, target)
             self._send_probe(target, seq)
             self._agenda.after(NACK_SHARE * self._pace.probe_timeout_s, self._relay_late, seq)

@@ -90,12 +90,13 @@ class Dissemination(abc.ABC):
         self._me = me
         self._pace = pace
         self._rng = rng
-        self._agenda = agenda = Agenda(now)
+        self._agenda = Agenda(now)
         self.awareness = Awareness(pace.awareness_max)
         self._linked = linked
         self._suspicions: dict[str, Suspicion] = {}
         self._doubts: dict[str, Claim] = {}
-        self._gossiping = self._syncing = False
+        self._gossiping = False
+        self._syncing = False
         self._synced_at = -math.inf
         self.boot = boot
         self.incarnation = 0
@@ -107,7 +108,7 @@ class Dissemination(abc.ABC):
         self.gone: dict[str, None] = {}
         self.order = [name for name in roster.names if name != me]
         self.unlinked: set[str] = set() if linked else set(self.order)
-        agenda.after(rng.random() * self._sync_interval_s(), self._sync)
+        self._agenda.after(rng.random() * self._sync_interval_s(), self._sync)
         if boot:
             self._announce_alive()
 
@@ -144,18 +145,18 @@ class Dissemination(abc.ABC):
         """Picks up to `count` random members that are live and connected, excluding `target`."""
         order = self.order
         if len(order) <= PICKS_MAX:
-            able = [name for name in order if self._is_able(name, target)]
-            return able if len(able) <= count else self._rng.sample(able, count)
+            candidates = [name for name in order if self._is_candidate(name, target)]
+            return candidates if len(candidates) <= count else self._rng.sample(candidates, count)
         picked: dict[str, None] = {}
         for _ in range(PICKS_MAX * count):
             name = order[int(self._rng.random() * len(order))]
-            if self._is_able(name, target):
+            if self._is_candidate(name, target):
                 picked[name] = None
                 if len(picked) == count:
                     break
         return list(picked)
 
-    def _is_able(self, name: str, target: str) -> bool:
+    def _is_candidate(self, name: str, target: str) -> bool:
         return name != target and name not in self.gone and name not in self.unlinked
 
     # --- claims
@@ -173,20 +174,20 @@ class Dissemination(abc.ABC):
         if self.view.roster.disks.get(node) != claim.disk:
             return
         if node == self._me:
-            self._answer(claim)
+            self._refute(claim)
             return
         known = self.view.get(node)
-        same = claim.boot == known.boot and claim.incarnation == known.incarnation
+        is_same_incarnation = claim.boot == known.boot and claim.incarnation == known.incarnation
         if not newer(claim, known):
-            if same and claim.status is SUSPECT and known.status is SUSPECT:
+            if is_same_incarnation and claim.status is SUSPECT and known.status is SUSPECT:
                 self._confirm(known, claim.by)
-        elif hearsay and same and claim.status is DEAD:
+        elif hearsay and is_same_incarnation and claim.status is DEAD:
             self._doubts[node] = claim
             self._probe_soon(node)
         else:
             self._adopt(claim)
 
-    def _answer(self, claim: Claim) -> None:
+    def _refute(self, claim: Claim) -> None:
         """Handles gossip about this node itself. If it is wrong, refutes it by announcing a higher incarnation
         number."""
         if self.leaving or claim.boot != self.boot or claim.incarnation < self.incarnation:
@@ -253,11 +254,11 @@ class Dissemination(abc.ABC):
     def _suspect(self, claim: Claim) -> None:
         pace = self._pace
         members = len(self.view.roster)
-        least_s, longest_s = (
-            (pace.suspicion_s,) * 2
-            if pace.suspicion_s
-            else bounds(members, pace.heartbeat_s, pace.suspicion_mult, pace.suspicion_max_mult)
-        )
+        if pace.suspicion_s:
+            least_s = pace.suspicion_s
+            longest_s = pace.suspicion_s
+        else:
+            least_s, longest_s = bounds(members, pace.heartbeat_s, pace.suspicion_mult, pace.suspicion_max_mult)
         others = self.view.counts[ALIVE] - 1
         expected = max(0, min(pace.suspicion_mult - 2, others))
         suspicion = Suspicion(claim.by, self._agenda.now, expected, least_s, longest_s)
@@ -284,17 +285,17 @@ class Dissemination(abc.ABC):
         about itself."""
         self.leaving = True
         if self._me in self.view.roster:
-            claim = self._mine(LEFT)
+            claim = self._own_claim(LEFT)
             self.view.put(claim)
             self.queue.drop(self._me)
             for node in self.pick(LEAVE_NODES_MAX):
                 self._agenda.send(node, Gossip([claim]))
 
-    def _mine(self, status: MemberStatus) -> Claim:
+    def _own_claim(self, status: MemberStatus) -> Claim:
         return Claim(self._me, self.view.roster.disks[self._me], self.boot, self.incarnation, status)
 
     def _announce_alive(self) -> None:
-        claim = self._mine(ALIVE)
+        claim = self._own_claim(ALIVE)
         self.view.put(claim)
         self._pass_on(claim)
 
@@ -379,6 +380,6 @@ class Dissemination(abc.ABC):
     def _send_state(self, node: str, via: object, *, answer: bool) -> None:
         claims = list(self.view.known())
         for first in range(0, max(1, len(claims)), STATE_CLAIMS_MAX):
-            last = first + STATE_CLAIMS_MAX >= len(claims)
+            is_last = first + STATE_CLAIMS_MAX >= len(claims)
             part = claims[first : first + STATE_CLAIMS_MAX]
-            self._agenda.send(node, ViewState(part, answer and last), via)
+            self._agenda.send(node, ViewState(part, answer and is_last), via)

@@ -1,0 +1,351 @@
+"""Applies a command to a job queue's head record (Q1 to Q9 in docs/protocol.md).
+
+The key's coordinator applies each command within a consensus round, so one write both takes a job and records its
+worker (Q1). Commands may be delivered twice, and a duplicate finds the effect of the original (Q2):
+
+    command                  waiting   running         the reply's jobs
+                             a b
+    NextJobs(w, take=[7])    b         a, as w's 7     a     <- this reply is lost
+    NextJobs(w, take=[7])    b         a, as w's 7     a
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.protocol.formats.chunked_list import (
+    INLINE_MEMBERS,
+    MEMBERS,
+    PIECE,
+    Segment,
+    append,
+    count_of,
+    excess,
+    open_index,
+    put_in_place,
+    take_first,
+)
+from agi.core.dht.protocol.registers import slot_table
+from agi.core.dht.protocol.registers.queues import (
+    ADDED,
+    IN_FLIGHT_MAX,
+    SWEEP_MS,
+    WOKEN_MAX,
+    AddJobs,
+    ChunkStored,
+    IndexRead,
+    InFlightJob,
+    JobsDue,
+    NextJobs,
+    QueueAnswer,
+    QueueCommand,
+    QueueHead,
+    WorkersLeft,
+    command_of,
+    first_unskipped_job,
+    head_of,
+    pack,
+    place_of,
+)
+
+MOVE_MS = 2000
+"""A client that is spilling jobs to a chunk is presumed dead after this time."""
+DUE_SOON_MS = 15_000
+"""Idle workers learn of a later due time when they poll."""
+
+
+def apply_encoded(value: bytes | None, command: bytes, now_ms: int) -> tuple[bytes, bytes]:
+    """Applies an encoded command. Returns the new value and the encoded reply. Raises InvalidRequest."""
+    new_value, answer = changed(value, command_of(command), now_ms)
+    return new_value, pack(answer)
+
+
+def changed(value: bytes | None, command: QueueCommand, now_ms: int) -> tuple[bytes, QueueAnswer]:
+    """Applies a command to the head record, at a cost independent of the queue's length. Raises InvalidRequest."""
+    head = head_of(value)
+    answer = QueueAnswer()
+    head.finished_ms = 0
+    head.slots = slot_table.without_idle_slots(head.slots, now_ms)
+    _CHANGES[type(command)](head, command, now_ms, answer)
+    answer.ready = head.ready
+    answer.next_sweep_ms = head.next_sweep_ms(now_ms)
+    answer.now_ms = now_ms
+    return pack(head), answer
+
+
+# --- additions
+
+
+def _add_jobs(head: QueueHead, command: AddJobs, now_ms: int, answer: QueueAnswer) -> None:
+    """Appends jobs, unless the command's id or its slot shows that it is a duplicate (Q2)."""
+    slot = command.slot
+    if slot is not None and not slot.is_valid:
+        raise InvalidRequest(f"an addition's slot must be two unsigned 64-bit integers; got {tuple(slot)}")
+    is_known_id = command.name in head.added
+    is_seen_in_slot = slot is not None and slot_table.has_seen(head.slots, slot)
+    if is_known_id or is_seen_in_slot:  # The first reply may have been lost, with the workers that it named (Q9).
+        answer.wake += head.woken
+    if is_seen_in_slot:
+        return
+    is_from_superseded_sweep = command.fenced and command.sweep != head.sweep
+    if is_from_superseded_sweep and not is_known_id:
+        answer.refused = True
+        if len(head.added) < ADDED:  # Otherwise this may be a late duplicate, whose chunks are in use.
+            answer.gone += [run.id for run in command.runs]
+        return
+    if slot is not None:
+        head.slots = slot_table.record_slot(head.slots, slot, now_ms)
+    if is_known_id:
+        return
+
+    head.added = [*head.added[1 - ADDED :], command.name]
+    if command.swept_keys is not None:
+        head.swept_keys = command.swept_keys
+    is_from_running_sweep = head.sweeping_until_ms and command.sweep and command.sweep == head.sweep
+    if is_from_running_sweep:
+        head.sweeping_until_ms = now_ms + SWEEP_MS
+    if command.jobs:
+        # A duplicate too old to be recognised must get a different segment id, or chunks would confuse the two.
+        new_id = (int.from_bytes(command.name) + now_ms) % (1 << 64)
+        append(head.runs, command.jobs, new_id.to_bytes(8))
+    head.runs += command.runs
+    _wake(head, len(command.jobs) + count_of(command.runs), answer)
+    _plan_spill(head, command.name, now_ms, answer)
+
+
+def _wake(head: QueueHead, jobs: int, answer: QueueAnswer) -> None:
+    """Wakes a worker for each job (Q9)."""
+    woken = head.waiting[:jobs]
+    answer.wake += woken
+    head.woken = [*head.woken, *woken][-WOKEN_MAX:]
+    head.waiting = head.waiting[jobs:]
+
+
+def _plan_spill(head: QueueHead, name: bytes, now_ms: int, answer: QueueAnswer) -> None:
+    """Assigns a spill to this caller, if one is needed and no other client is doing it."""
+    inline = sum(run.count for run in head.runs if run.level == MEMBERS)
+    is_being_spilled = head.moves and head.moves_until_ms > now_ms
+    if is_being_spilled and inline < 4 * head.moves_jobs:
+        return
+    if move := excess(head.runs, head.partly_taken_chunks):
+        head.moves = name
+        head.moves_until_ms = now_ms + MOVE_MS
+        head.moves_jobs = max(inline, INLINE_MEMBERS)
+        answer.move = move
+        answer.moves = name
+
+
+def _chunk_stored(head: QueueHead, command: ChunkStored, now_ms: int, answer: QueueAnswer) -> None:
+    if head.moves != command.name:
+        return  # A duplicate, or another client took over. The chunk may be in use, so keep it.
+    head.moves = b""
+    head.moves_until_ms = 0
+    if not put_in_place(head.runs, command.old, command.new):
+        answer.gone.append(command.new.id)
+
+
+def _index_read(head: QueueHead, command: IndexRead, now_ms: int, answer: QueueAnswer) -> None:
+    if open_index(head.runs, command.index, command.runs):
+        answer.gone.append(command.index)
+
+
+# --- workers
+
+
+def _next_jobs(head: QueueHead, command: NextJobs, now_ms: int, answer: QueueAnswer) -> None:
+    """Ends and returns a worker's jobs, then gives it new ones or registers it as idle."""
+    running = {job.number: job for job in head.taken if job.worker == command.worker}
+    released_chunks = _end_jobs(head, command, running, answer)
+    if command.back:
+        _return_jobs(head, command, running)
+
+    was_idle = command.worker in head.waiting
+    if was_idle:
+        head.waiting.remove(command.worker)
+    elif command.worker in head.woken:
+        head.woken.remove(command.worker)
+    if command.discard is not None:
+        released_chunks |= _discard(head, command.discard, answer)
+
+    for number in command.take:
+        job = running.get(number)  # A duplicate gets the job that the original took (Q2).
+        if job is None:
+            job = _take(head, command, number, now_ms, answer)
+        if job is None:
+            break
+        answer.taken.append(job)
+    if command.shared:
+        for job in (*running.values(), *answer.taken):
+            job.shared = True
+
+    lacks_jobs = len(answer.taken) < len(command.take)
+    if command.waits and lacks_jobs and not answer.open:
+        head.waiting.append(command.worker)
+    elif head.ready and head.waiting and not answer.open:
+        _wake(head, 1, answer)  # The worker that was woken for the waiting jobs may be dead (Q9).
+    elif was_idle and _has_job_due_soon(head, now_ms):
+        _wake(head, 1, answer)
+
+    if command.take and 0 < head.next_sweep_ms(now_ms) <= now_ms:
+        _start_sweep(head, now_ms, answer, command.request)
+    elif command.request and command.request == head.sweep_request:  # The first reply may have been lost.
+        answer.sweep = head.sweep
+    answer.gone += _unreferenced(head, released_chunks)
+
+
+def _end_jobs(head: QueueHead, command: NextJobs, running: dict[int, InFlightJob], answer: QueueAnswer) -> set[bytes]:
+    """Removes the jobs that completed, failed or were set aside from the head record and from `running`, the worker's
+    jobs by sequence number. Returns the chunks of those that leave the queue."""
+    chunks: set[bytes] = set()
+    for claim in (*command.ends, *command.aside, *command.failed):
+        job = running.get(claim.number)
+        if job is None or job.claim != claim:
+            answer.lost.append(claim.number)
+            continue
+        del running[claim.number]
+        head.taken.remove(job)
+        if claim in command.failed:
+            head.requeue([job], failed=True)
+            continue
+        if claim in command.ends:
+            head.done += 1
+        if job.run.level == PIECE:
+            chunks.add(job.run.id)
+    return chunks
+
+
+def _return_jobs(head: QueueHead, command: NextJobs, running: dict[int, InFlightJob]) -> None:
+    """Requeues the jobs that a worker gives back, in the order of their delivery, and removes them from `running`."""
+    back = set(command.back)
+    returned = [job for number, job in running.items() if number in back]
+    for job in returned:
+        del running[job.number]
+    head.taken = [job for job in head.taken if job.worker != command.worker or job.number not in back]
+    head.requeue(returned)
+
+
+def _take(head: QueueHead, command: NextJobs, number: int, now_ms: int, answer: QueueAnswer) -> InFlightJob | None:
+    """Takes the first waiting job, and records its worker in the same write (Q1)."""
+    if len(head.taken) >= IN_FLIGHT_MAX:
+        return None
+    requeued_index = first_unskipped_job(head, command.crash_limit) if head.again else None
+    if command.within is not None and head.ready:
+        answer.refused = not _may_take_within(head, command.within, requeued_index)
+        if answer.refused:
+            return None
+    if requeued_index is not None:
+        run, attempts = head.again.pop(requeued_index)
+        failures = head.reported_failures.pop(place_of(run), 0)
+        job = InFlightJob(command.worker, number, run, attempts, now_ms, reported_failures=failures)
+    else:
+        first = take_first(head.runs)
+        if first is None:
+            answer.open = head.runs[0].id if head.runs else b""
+            return None
+        job = InFlightJob(command.worker, number, first, 0, now_ms)
+    head.taken.append(job)
+    return job
+
+
+def _may_take_within(head: QueueHead, within: Segment, requeued_index: int | None) -> bool:
+    """Whether a worker that is restricted to requeued jobs and to the segment `within` may take the next job (J6)."""
+    if not within.count:
+        return False
+    if requeued_index is not None:
+        return True
+    if head.again and not within.id:
+        # Older clients ask for requeued jobs even if they skip them all, and would ask forever if they were refused.
+        return True
+    return _count_at_front(head, within) > 0
+
+
+def _count_at_front(head: QueueHead, jobs: Segment) -> int:
+    """Returns how many of the first waiting jobs belong to a segment. Requeued jobs are not considered."""
+    if not head.runs:
+        return 0
+    first = head.runs[0]
+    if first.id != jobs.id or first.start < jobs.start:
+        return 0
+    return max(0, min(first.count, jobs.start + jobs.count - first.start))
+
+
+def _discard(head: QueueHead, jobs: Segment, answer: QueueAnswer) -> set[bytes]:
+    """Removes a segment's jobs from the front of the queue. Returns the chunks that stored them."""
+    runs = [take_first(head.runs) for _ in range(_count_at_front(head, jobs))]
+    places = range(jobs.start, jobs.start + jobs.count)
+    while head.again:
+        requeued = head.again[0].run
+        if requeued.id != jobs.id or requeued.start not in places:
+            break
+        del head.again[0]
+        runs.append(requeued)
+        head.reported_failures.pop(place_of(requeued), None)
+    discarded = [run for run in runs if run is not None]
+    answer.discarded = len(discarded)
+    return {run.id for run in discarded if run.level == PIECE}
+
+
+def _unreferenced(head: QueueHead, chunks: set[bytes]) -> list[bytes]:
+    """Returns those of the chunks that are no longer referenced. A running job keeps its chunk alive (Q4)."""
+    if not chunks:
+        return []
+    referenced = {run.id for run in head.runs}
+    referenced |= {job.run.id for job in head.taken}
+    referenced |= {job.run.id for job in head.again}
+    return sorted(chunks - referenced)
+
+
+def _workers_left(head: QueueHead, command: WorkersLeft, now_ms: int, answer: QueueAnswer) -> None:
+    gone = set(command.workers)
+    head.requeue([taken for taken in head.taken if taken.worker in gone], crashed=command.died)
+    head.taken = [taken for taken in head.taken if taken.worker not in gone]
+    head.waiting = [worker for worker in head.waiting if worker not in gone]
+    head.woken = [worker for worker in head.woken if worker not in gone]
+    wanted_workers = head.ready
+    if not wanted_workers and _has_job_due_soon(head, now_ms):
+        wanted_workers = 1
+    _wake(head, wanted_workers, answer)
+
+
+# --- delayed jobs
+
+
+def _has_job_due_soon(head: QueueHead, now_ms: int) -> bool:
+    """Returns whether a delayed job is due within DUE_SOON_MS. A worker that stops waiting must then wake another,
+    because it may be the only one with a timer for that job."""
+    return 0 < head.due_ms <= now_ms + DUE_SOON_MS
+
+
+def _start_sweep(head: QueueHead, now_ms: int, answer: QueueAnswer, request: bytes = b"") -> None:
+    head.due_ms = 0
+    head.sweeping_until_ms = now_ms + SWEEP_MS
+    head.sweep_request = request
+    head.sweep = max(head.sweep + 1, now_ms)
+    answer.sweep = head.sweep
+
+
+def _jobs_due(head: QueueHead, command: JobsDue, now_ms: int, answer: QueueAnswer) -> None:
+    before = head.due_ms, head.sweeping_until_ms
+    if command.sweep and command.sweep == head.sweep:  # The current sweep has completed.
+        head.sweeping_until_ms = 0
+        head.swept_keys = None
+        head.sweep_request = b""
+    if command.ms and (not head.due_ms or command.ms < head.due_ms):
+        head.due_ms = command.ms
+    if head.due_ms and before != (head.due_ms, head.sweeping_until_ms):
+        _wake(head, 1, answer)  # An idle worker must set its timer to the due time.
+    answer.refused = command.requests_sweep and head.is_being_swept(now_ms)
+    if command.requests_sweep and not answer.refused:
+        _start_sweep(head, now_ms, answer)
+
+
+_CHANGES: dict[type[Any], Callable[[QueueHead, Any, int, QueueAnswer], None]] = {
+    AddJobs: _add_jobs,
+    NextJobs: _next_jobs,
+    WorkersLeft: _workers_left,
+    JobsDue: _jobs_due,
+    ChunkStored: _chunk_stored,
+    IndexRead: _index_read,
+}
