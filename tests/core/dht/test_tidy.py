@@ -44,7 +44,9 @@ def _classes() -> Iterator[ast.ClassDef]:
 
 def test_architecture_doc_cites_existing_functions() -> None:
     known = {f"{node.name}.{getattr(part, 'name', '')}" for node in _classes() for part in node.body}
-    named = set(re.findall(r"`([A-Z]\w+\.\w+)`", (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")))
+    pages = [ROOT / "ARCHITECTURE.md", *(ROOT / "docs").glob("design-*.md")]
+    text = "".join(page.read_text(encoding="utf-8") for page in pages)
+    named = set(re.findall(r"`([A-Z]\w+\.\w+)`", text))
     assert named and named <= known
 
 
