@@ -177,8 +177,8 @@ def _deterministic_gc() -> Iterator[None]:
 @contextmanager
 def _seeded_entropy(seed: int) -> Iterator[None]:
     source = random.Random(f"{seed}/entropy")
-    urandom = os.urandom  # type: ignore[attr-defined]  # as below
-    private = random._urandom
+    urandom = os.urandom
+    private = random._urandom  # type: ignore[attr-defined]  # as below
     state = random.getstate()
     os.urandom = random._urandom = source.randbytes  # type: ignore[attr-defined]  # `secrets` uses the latter
     name = socket.gethostname
@@ -191,8 +191,8 @@ def _seeded_entropy(seed: int) -> Iterator[None]:
     finally:
         socket.gethostname = name
         os.getpid = number
-        os.urandom = urandom  # type: ignore[attr-defined]  # as above
-        random._urandom = private
+        os.urandom = urandom
+        random._urandom = private  # type: ignore[attr-defined]  # as above
         random.setstate(state)
 
 
