@@ -38,10 +38,11 @@ from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF
 from agi.core.dht.protocol.formats.record import expires_ms_of, hlc_of
+from agi.core.dht.protocol.formats.record import pack as pack_record
 from agi.core.dht.protocol.hlc import node_hash, physical_ms
 from agi.core.dht.protocol.registers.consensus import REMOVE
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack, unpack_table
-from agi.core.dht.protocol.wire.messages import Query
+from agi.core.dht.protocol.wire.messages import FRESH, Query
 from agi.core.dht.redis.engine import endpoints
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE
 from agi.core.dht.ring import token_bytes
@@ -972,3 +973,35 @@ async def test_snapshots_of_a_directory_that_was_only_read_belong_to_one_cluster
         async with DHTClient.open(tmp_path / "state", read_only=True) as reader:
             await reader.snapshot(tmp_path / "second", keep=1, max_pause=5)
     assert len(BackupDirectory(tmp_path / "second").names()) == 1
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize("newest_is_on", ["all", "n0", "n0 n1"])
+async def test_a_restore_needs_one_sound_copy_of_what_a_majority_had(
+    tmp_path, nodes_on_disk, command, is_encrypted, newest_is_on
+):
+    """A damaged copy of an unacknowledged write may be left out. An acknowledged write needs one sound copy."""
+    key_file, old, new = tmp_path / "key", os.urandom(9000), os.urandom(90_000)
+    write_keys(key_file, [new_key()])
+    with_key = ("--key-file", key_file) if is_encrypted else ()
+    holders = {"all": [0, 1, 2], "n0": [0], "n0 n1": [0, 1]}[newest_is_on]
+    async with nodes_on_disk(3, key_files=[key_file] * 3 if is_encrypted else ()) as source:
+        await until(lambda: all(store.sealing().get("whole", True) for store in source.stores))
+        client = await source.client(timeout=30)
+        await client.put("k", old, consistency="ALL")
+        record = pack_record(b"k", new, hlc_of(source.stores[0].read([b"k"])[0]) + 1, 1)
+        for number in holders:
+            await source.node(number).replica.merge(FRESH, [b"k"], [record])
+        name = (await client.snapshot(max_pause=5))["name"]
+        for number in holders[:2]:
+            flip_a_byte(tmp_path / f"node{number}" / "snapshots" / name, "values-*.dat")
+        with mock.patch("agi.core.dht.backup.reader.check_checkpoint"):
+            assert (await command("snapshot", "--copy", name, "--to", tmp_path / "backup", on=source)).code == 0
+    refused(await command("verify-backup", tmp_path / "backup"), errors.StorageCorrupt, "checksum")
+    async with nodes_on_disk(1, key_files=[key_file] if is_encrypted else ()) as target:
+        run = await command("restore", tmp_path / "backup", *with_key, on=target)
+        if newest_is_on == "n0 n1":
+            refused(run, errors.StorageCorrupt, "'k'")
+        else:
+            assert run.code == 0, run.err
+            assert await (await target.client()).get("k") == (new if newest_is_on == "all" else old)

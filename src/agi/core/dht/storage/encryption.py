@@ -24,6 +24,7 @@ from pathlib import Path
 import msgspec
 import structlog
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from agi.core.dht.errors import DHTError, KeyFileUnusable, StorageCorrupt
@@ -166,6 +167,17 @@ class RecordCipher:
     def verify(self, key: bytes, stored: bytes) -> bytes:
         """Decrypts a record and verifies its checksum. Raises StorageCorrupt."""
         return verify(key, self.decrypt(key, stored))
+
+    def unverified_start(self, stored: bytes) -> bytes:
+        """Decrypts the first bytes of a record without authenticating them, to tell which version a damaged copy had.
+        Returns nothing if its data key is unknown."""
+        if stored[:1] != MARK:
+            return stored
+        secret = self._secrets.get(int.from_bytes(stored[1:HEAD_BYTES], "big"))
+        if secret is None or len(stored) < NONCE_BYTES:
+            return b""
+        decryptor = Cipher(algorithms.AES(secret), modes.GCM(stored[:NONCE_BYTES])).decryptor()
+        return decryptor.update(stored[NONCE_BYTES:])
 
     def encrypt_hint(self, hint: Hint) -> Hint:
         return msgspec.structs.replace(hint, record=self.encrypt(_HINT + hint.name, hint.record))
