@@ -14,15 +14,17 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster, KeptStore
-from contract.storage_harness import copy_store
+from contract.storage_harness import copy_store, inserts, many
 from test_replica import OK, Bench, record
 from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageCorrupt, StorageError
 from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.base import WalSync
+from agi.core.dht.storage.base import WalSync, WritesDeferred
+from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.host_lease import HostLease
+from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb.store import ATOMIC_BYTES_MAX, RocksStore
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles
 from agi.core.dht.storage.rocksdb.wal_syncer import WalSyncer
@@ -203,6 +205,73 @@ async def test_nothing_is_written_or_answered_while_the_lease_is_in_doubt(tmp_pa
     finally:
         with contextlib.suppress(StorageError):
             await store.close()
+
+
+@contextlib.contextmanager
+def lease_in_doubt(store):
+    with mock.patch.object(HostLease, "_touch", side_effect=OSError("the file server is gone")):
+        store._open_engine().lease._valid_until = 0.0
+        store._in_place_until = 0.0
+        yield
+
+
+@pytest.mark.real_time
+async def test_every_call_waits_while_the_lease_is_in_doubt_and_then_succeeds(tmp_path):
+    async def first_event(client):
+        async with client.watch(prefix="a") as watch:
+            return (await anext(aiter(watch))).value
+
+    async def scanned(client):
+        [entry] = [entry async for entry in client.iterate_entries("a")]
+        return entry.value
+
+    async def found(items):
+        return (await items.search([1.0, 0.0]))[0].value
+
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path, token_bytes("xxh3"))) as cluster:
+        client = await cluster.client(timeout=30)
+        await client.put("a", b"v")
+        items = await client.collection("c:", dims=2)
+        await items.put("k", [1.0, 0.0], b"v")
+        assert await found(items) == b"v"
+        with lease_in_doubt(cluster.stores[0]):
+            calls = [client.get("a"), first_event(client), scanned(client), found(items)]
+            tasks = [asyncio.ensure_future(call) for call in calls]
+            await asyncio.sleep(0.3)
+            assert [task.done() for task in tasks] == [False] * 4
+        assert await asyncio.gather(*tasks) == [b"v"] * 4
+
+
+@pytest.mark.real_time
+@pytest.mark.parametrize("is_read_first", [False, True])
+async def test_a_purge_that_the_store_refuses_leaves_the_item_searchable(tmp_path, is_read_first):
+    async with Cluster(1, store=lambda _: RocksStore(tmp_path, token_bytes("xxh3"))) as cluster:
+        items = await (await cluster.client(timeout=30)).collection("c:", dims=2)
+        await items.put("v", vector=[1.0, 0.0])
+        assert len(await items.search([1.0, 0.0])) == 1
+        stored = dict((await cluster.stores[0].scan(b"", None, 100, 1 << 20)).items)
+        with lease_in_doubt(cluster.stores[0]), pytest.raises(WritesDeferred):
+            await cluster.node(0).replica.purge(list(stored), list(stored.values()) if is_read_first else None)
+        assert len(await items.search([1.0, 0.0])) == 1
+
+
+@pytest.mark.real_time
+async def test_the_encryption_pass_waits_for_the_lease(tmp_path, monkeypatch):
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.encrypt_existing.FULL_PAUSE_S", 0.02)
+    write_keys(tmp_path / "key", [new_key()])
+    store = RocksStore(tmp_path / "data", token_bytes("xxh3"))
+    await store.open()
+    await store.apply(inserts(many(20)))
+    await store.close()
+    store = RocksStore(tmp_path / "data", token_bytes("xxh3"), cipher=RecordCipher(tmp_path / "key"))
+    await store.open()
+    try:
+        with lease_in_doubt(store):
+            await asyncio.sleep(0.2)
+            assert not store.sealing()["whole"]
+        await until(lambda: store.sealing()["whole"])
+    finally:
+        await store.close()
 
 
 @pytest.mark.parametrize("call", ["read", "headers", "put", "delete"])
