@@ -251,6 +251,14 @@ def test_a_restart_keeps_the_entries_after_a_zeroed_sector(tmp_path: Path) -> No
     assert problems and (checked(tmp_path).problems, checked(tmp_path).last) == (problems, 52)
 
 
+def test_a_restart_empties_a_file_that_was_never_synced(tmp_path: Path) -> None:
+    (tmp_path / "audit-000001.log").write_bytes(bytes(100_000))
+    log = opened(tmp_path)
+    write(log, 0, 2)
+    log.close()
+    assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1"]
+
+
 @pytest.mark.parametrize("edited", ["live", "archive"])
 def test_every_copy_of_a_file_is_verified(tmp_path: Path, edited: str) -> None:
     folders = live, archive = tmp_path / "live", tmp_path / "archive"

@@ -1,15 +1,19 @@
 """What a power loss can leave is cut, and all other damage is reported (storage/rocksdb/torn_tail.py)."""
 
+import contextlib
 import os
 import random
 import shutil
+import time
 
 import pytest
 from structlog.testing import capture_logs
+from waiting import blocking_until
 
-from agi.core.dht.errors import StorageCorrupt
+from agi.core.dht.errors import DHTError, StorageCorrupt
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.replica.identity import TIME_KEPT_S
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb import torn_tail
@@ -168,3 +172,20 @@ def test_a_cluster_recovers_although_every_member_has_cut_its_log(tmp_path):
         assert all(list((tmp_path / f"n{number}").glob("dht.cut.*")) for number in range(3))
         assert [node["keys"] >= len(values) for node in client.status().values()] == [True] * 3
         assert client.get_many(values) == values
+
+
+@pytest.mark.heavy
+def test_a_member_is_refused_if_its_peers_can_tell_that_it_has_cut_synced_data(tmp_path):
+    with LocalCluster(3, tmp_path, storage="rocksdb") as cluster:
+        value = random.Random(0).randbytes(5000)
+        client = cluster.client(timeout=30)
+        client.put("k", value, consistency="ALL")
+        time.sleep(TIME_KEPT_S + 4)  # noqa: TID251  # The node stores the time, and tells its peers.
+        cluster.kill(0)
+        log = wal_files(tmp_path / "n0")[-1]
+        overwrite(log, log.read_bytes().index(value[:20]) // SECTOR * SECTOR + SECTOR, bytes(SECTOR))
+        with contextlib.suppress(DHTError):
+            cluster.start_node(0)
+        blocking_until(lambda: "`--replace n0`" in (tmp_path / "n0.log").read_text())
+        assert "unsynced_end_cut" in (tmp_path / "n0.log").read_text()
+        assert client.get("k") == value
