@@ -135,11 +135,13 @@ def _drain(group: _ProcessGroup, child: subprocess.Popen[bytes], allowed: Callab
     while group.is_running():
         if not allowed():
             return False
-        if not ended and (group.interrupted or (not group.signalled and time.monotonic() >= end_at)):
-            group.end(child, grace_s)
-            ended = True
-            _note(f"terminated the rest of the command's process group, {group.number}")
-            continue
+        if not ended:
+            must_end = group.interrupted or (not group.signalled and time.monotonic() >= end_at)
+            if must_end:
+                group.end(child, grace_s)
+                ended = True
+                _note(f"terminated the rest of the command's process group, {group.number}")
+                continue
         if time.monotonic() > note_at:
             note_at = math.inf
             _note(f"waiting for the rest of the command's process group, {group.number}; Ctrl-C terminates it")

@@ -256,4 +256,9 @@ class Bootstrapper:
         if reason != self.reason or now - self._logged_at > LOG_INTERVAL_S:
             self.reason = reason
             self._logged_at = now
-            (_log.info if planned else _log.error if refused else _log.warning)("bootstrap_waiting", reason=reason)
+            if planned:
+                _log.info("bootstrap_waiting", reason=reason)
+            elif refused:
+                _log.error("bootstrap_waiting", reason=reason)
+            else:
+                _log.warning("bootstrap_waiting", reason=reason)

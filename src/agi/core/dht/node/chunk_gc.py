@@ -158,11 +158,11 @@ class ChunkCollector(Sweep):
         keys, and is returned with a version below which its chunks are orphans, or 0. Only a result that
         `is_final` permits their deletion."""
         assert CHUNKS.kept_by is not None
-        owners = {
-            CHUNKS.kept_by(chunk): (key, chunks)
-            for chunks in values
-            if (key := CHUNKS.head(chunk := chunks[0].decode(errors="replace"))) is not None
-        }
+        owners: dict[str, tuple[str, list[bytes]]] = {}
+        for chunks in values:
+            chunk = chunks[0].decode(errors="replace")
+            if (key := CHUNKS.head(chunk)) is not None:
+                owners[CHUNKS.kept_by(chunk)] = (key, chunks)
         now_ms = self._node.clock.wall_ms()
         finished: dict[str, int] = {}  # The version that the writer's chunks are below, if it is known.
         for work, record in (await self._read(list(owners))).items():
@@ -176,7 +176,8 @@ class ChunkCollector(Sweep):
         orphans = []
         for work in finished:
             key, chunks = owners[work]
-            stored = record[HEADER:] if (record := records[key]) else b""
+            record = records[key]
+            stored = record[HEADER:] if record else b""
             head = head_of(stored)
             # What only looks like a manifest is left to the general collector.
             if head.id != work.rpartition(":")[2] if head else not stored.startswith(MARK):
@@ -200,8 +201,10 @@ class ChunkCollector(Sweep):
                 for key, header in zip(some, self._node.replica.headers(some), strict=True)
                 if header and is_live(header, now_ms) and hlc_of(header) < version  # The store lists tombstones too.
             }
-            if older and not is_certain and not (is_certain := bool(await self._find_orphans([chunks], is_final=True))):
-                return
+            if older and not is_certain:
+                is_certain = bool(await self._find_orphans([chunks], is_final=True))
+                if not is_certain:
+                    return
             await all_of(itertools.starmap(self._delete, older.items()))
             await asyncio.sleep(0)
 

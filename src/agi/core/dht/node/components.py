@@ -117,30 +117,29 @@ class NodeComponents(NodeBase):
             return self.bootstrap.reason if self.bootstrap is not None else "starting"
         if self.restoring:
             return f"the restore of snapshot {self.restoring} has not finished; if it was interrupted, run it again"
-        if (
-            trouble := self.wrong_cluster_reason
+        trouble = (
+            self.wrong_cluster_reason
             or self.sweeper.store_away
             or self.epochs.not_stored
             or self.stall.reason
             or self.no_quorum_reason
-        ):
+        )
+        if trouble:
             return trouble
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
             received = f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"
-            return f"{received}; {obstacle}" if (obstacle := self.changes.obstacle) else received
+            obstacle = self.changes.obstacle
+            return f"{received}; {obstacle}" if obstacle else received
         return ""
 
     @property
     def no_quorum_reason(self) -> str:
         """Why the node reaches too few peers for quorums, or an empty string if it reaches enough."""
         missing = sorted(self.peers.all.keys() - self.peers.usable.keys())
-        if (
-            not missing
-            or self.topology is None
-            or self.config.replication.factor == 1
-            or self._enough_connected(self.topology)
-        ):
+        if not missing or self.topology is None:
+            return ""
+        if self.config.replication.factor == 1 or self._enough_connected(self.topology):
             return ""
         why = self.peers.all[missing[0]].last_error
         reason = f"too few peers are connected for quorums: {', '.join(missing)} missing{why and f' ({why})'}"

@@ -35,9 +35,9 @@ class IsolationWatch:
     def is_in_doubt(self) -> bool:
         """Whether `tick` must be called every TICK_S."""
         coordinator = self._node.coordinator
-        return self._quiet_ticks < QUIET_TICKS and (
-            self._quiet_ticks > 0 or (coordinator is not None and coordinator.busy)
-        )
+        if self._quiet_ticks >= QUIET_TICKS:
+            return False
+        return self._quiet_ticks > 0 or (coordinator is not None and coordinator.busy)
 
     def tick(self, now: float) -> None:
         topology = self._node.topology

@@ -35,7 +35,8 @@ class StoredJobCounts:
         """Like `count_stored`, but scans only if the count may have changed."""
         digest = xxhash.xxh3_64_intdigest(pack(replace(head, waiting=[], woken=[], slots=b"")))
         has_delayed = prefix == steps.keys.later and (head.due_ms or head.sweeping_until_ms)
-        if (known := self._counts.get(prefix)) is None or known.head_digest != digest or has_delayed:
+        known = self._counts.get(prefix)
+        if known is None or known.head_digest != digest or has_delayed:
             known = self._counts[prefix] = _Count(
                 await count_stored(steps, head, prefix), digest, steps.store.boottime()
             )

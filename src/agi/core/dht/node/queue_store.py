@@ -139,8 +139,9 @@ class NodeQueueStore:
         low = start.encode()
         while True:
             page = await self._page(low, end.encode(), min(PAGE_KEYS, limit), keys_only=keys_only)
-            if page.keys or not (low := page.next):  # A page is empty if it has only skipped deleted keys.
+            if page.keys or not page.next:  # A page is empty if it has only skipped deleted keys.
                 return page
+            low = page.next
 
     async def count(self, start: str, end: str, most: int) -> int:
         count = 0

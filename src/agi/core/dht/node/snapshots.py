@@ -60,7 +60,9 @@ class SnapshotBarrier:
     def __init__(self, node: NodeComponents, command: SnapshotCommand) -> None:
         self._node = node
         self.order = command
-        self.prepared, self._cutting, self.ended = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self.prepared = asyncio.Event()
+        self._cutting = asyncio.Event()
+        self.ended = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
         self._paused_since: float | None = None
         self._prepared_at = math.inf
@@ -109,7 +111,8 @@ class SnapshotBarrier:
         self.check()
         if self._paused_since is None and not self._cutting.is_set():  # Otherwise this is a duplicate.
             self._abort_after(self.order.pause_ms / 1000, f"the pause exceeded {self.order.pause_ms} ms")
-            self._paused_since, self.paused_at_ms = self._node.clock.monotonic(), self._node.clock.wall_ms()
+            self._paused_since = self._node.clock.monotonic()
+            self.paused_at_ms = self._node.clock.wall_ms()
             if self._node.store.can_sync:  # Otherwise it is open read-only.
                 self._node.replica.pause()
 
@@ -202,7 +205,8 @@ class NodeSnapshots:
             location = await checkpoints.keep(command.name, msgspec.json.encode(command.info))
             self._used.pop(command.name, None)
             return location
-        self.confirmed_ms, self._rank = command.info.taken_ms, max(self._rank, command.info.rank)
+        self.confirmed_ms = command.info.taken_ms
+        self._rank = max(self._rank, command.info.rank)
         with contextlib.suppress(StorageFull):
             if self._rank != self.confirmed_ms:
                 await self._stored_rank.store(self._rank)
@@ -243,9 +247,9 @@ class NodeSnapshots:
         store may have one now."""
         node = self._node
         is_scanned = node.reclaimer.counts.dead is not None or len(node.known_topology.members) == 1
-        may_have_one = not is_scanned or (
-            node.acceptor.links_seen and (node.acceptor.unresolved or node.replica.unsynced)
-        )
+        if not is_scanned:
+            return -1
+        may_have_one = node.acceptor.links_seen and (node.acceptor.unresolved or node.replica.unsynced)
         return -1 if may_have_one else node.acceptor.links_seen
 
     def _begin(self, command: SnapshotCommand) -> SnapshotBarrier:

@@ -74,7 +74,11 @@ class NodeStats:
         node = self._node
         reasons = under_replication_reasons(node)
         topology = node.topology
-        _, since, before = self._slots[-2 if len(self._slots) > 1 else 0] if self._slots else (0, 0.0, self._totals())
+        if self._slots:
+            _, since, before = self._slots[-2 if len(self._slots) > 1 else 0]
+        else:
+            since = 0.0
+            before = self._totals()
         passed = [now - then for now, then in zip(self._totals(), before, strict=True)]
         disk = disk_space(node.store.folder)
         return {

@@ -61,8 +61,10 @@ class Sweep:
     def __init__(self, node: NodeComponents, entry: struct.Struct) -> None:
         self._node = node
         self._entry = entry
-        self._known, self._found = OrphanCandidates(entry), OrphanCandidates(entry)
-        """The candidates of earlier sweeps, and those that the current one has found so far."""
+        self._known = OrphanCandidates(entry)
+        """The candidates of earlier sweeps."""
+        self._found = OrphanCandidates(entry)
+        """The candidates that the current sweep has found so far."""
         self._at = b""
         """The key at which an interrupted sweep continues."""
 
@@ -90,4 +92,6 @@ class Sweep:
 
     def _finish(self) -> None:
         """Ends a sweep, and forgets the candidates that it has not found again."""
-        self._known, self._found, self._at = self._found, OrphanCandidates(self._entry), b""
+        self._known = self._found
+        self._found = OrphanCandidates(self._entry)
+        self._at = b""

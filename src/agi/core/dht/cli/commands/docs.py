@@ -194,8 +194,10 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
         return text, origin
     if (part := section(text, anchor)) is not None:
         return part, origin
-    if name == "api" and (part := described(anchor)) is not None:
-        return part, ""
+    if name == "api":
+        part = described(anchor)
+        if part is not None:
+            return part, ""
     headings = ", ".join(heading[2] for heading in _HEADING.finditer(text) if heading[2])
     what = "name or section" if name == "api" else "section"
     raise click.BadParameter(f"{given} has no {what} {anchor!r}, only: {headings}", param_hint="PAGE")

@@ -326,7 +326,8 @@ def cas(
     if absent:
         if value is not None:
             raise click.BadParameter("--absent replaces EXPECTED: pass only KEY and VALUE")
-        expected, value = None, expected
+        value = expected
+        expected = None
     elif expected is None:
         raise click.BadParameter("either EXPECTED or --absent is required")
     encode_key(key)
@@ -426,7 +427,8 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
         agi-dht delete job:7 --if-version 117700839942717440
     """
     if prefix is not None:
-        if keys or large or if_version is not None or fence is not None:
+        is_conditional = if_version is not None or fence is not None
+        if keys or large or is_conditional:
             raise click.BadParameter("--prefix cannot be combined with keys, --large, --if-version or --fence")
         encode_key(prefix)
         with connected(create=True) as client:

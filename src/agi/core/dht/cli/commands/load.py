@@ -152,7 +152,8 @@ def load(
         options.warn_unused("--consistency", when="with --atomic, which uses consensus")
     report = _import_source(origin, atomic)
     _print_report(report)
-    if report.failed or report.stopped or (origin.is_redis and report.skipped):
+    skipped_redis_keys = origin.is_redis and report.skipped
+    if report.failed or report.stopped or skipped_redis_keys:
         raise click.exceptions.Exit(BatchError.exit_code)
 
 
@@ -173,7 +174,9 @@ class _Source:
             encode_key(self._prefix)
         if not self._name:  # It would mean the working directory.
             raise click.BadParameter("the source is empty; is a shell variable unset?")
-        if self._name != "-" and not self.is_redis and (advice := refusal(self._name, Purpose.FILES)):
+        if self._name == "-" or self.is_redis:
+            return
+        if advice := refusal(self._name, Purpose.FILES):
             raise InvalidRequest(f"nothing was loaded, because {advice}")
 
     def open(
@@ -543,7 +546,8 @@ def _put(client: SyncDHTClient, batch: dict[str, LoadItem]) -> dict[str, DHTErro
             failed.update(dict.fromkeys(values, last))  # The cluster is not responding, so skip another timeout.
             return
         try:
-            if is_job_record(first := batch[next(iter(values))]):
+            first = batch[next(iter(values))]
+            if is_job_record(first):
                 _put_if_absent(client, first)
             else:
                 client.put_many(values, ttl_seconds=first.ttl_left())
@@ -581,7 +585,8 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
     failed = _put_in_order(client, batch, report.lost)
     report.lost.update(key for key in failed if key.startswith(QUEUES))
     stored = [item for key, item in batch.items() if key not in failed]
-    report.loaded += (loaded := sum(not item.is_part for item in stored))
+    loaded = sum(not item.is_part for item in stored)
+    report.loaded += loaded
     report.bytes += sum(len(item.value) for item in stored)
     progress.advance(loaded)
     names = {key: f"{batch[key].source} ({key})" if key != batch[key].source else key for key in failed}

@@ -192,7 +192,8 @@ def lock_list(prefix: str) -> None:
     locks = LOCK_PREFIX.decode()
     with connected() as client:
         entries = client.iterate_entries(locks + prefix, consistency=Consistency.QUORUM)
-        held = ((entry, record) for entry in entries if (record := lock_record_or_none(entry.value)) and record.holder)
+        records = ((entry, lock_record_or_none(entry.value)) for entry in entries)
+        held = ((entry, record) for entry, record in records if record and record.holder)
         for entry, record in output.listed(held, "no locks are held"):
             name = entry.key.removeprefix(locks)
             token = record.token or entry.version

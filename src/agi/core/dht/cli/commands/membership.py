@@ -367,7 +367,9 @@ def wait_healthy(wait: float) -> None:
 
     def show(lines: list[str]) -> None:
         nonlocal show_at
-        if time.monotonic() >= show_at and (estimates := [line for line in lines if has_estimate(line)]):
+        if time.monotonic() < show_at:
+            return
+        if estimates := [line for line in lines if has_estimate(line)]:
             show_at = time.monotonic() + PROGRESS_S
             output.note("; ".join(estimates))
 

@@ -103,7 +103,8 @@ def queue(
             return
         jobs = client.queue(name)
         if add is not None:
-            jobs.add_many(bodies := _lines(add, encoding))
+            bodies = _lines(add, encoding)
+            jobs.add_many(bodies)
             _print_count(len(bodies), "added")
         elif job is not None:
             _show_job(jobs.handle(job))
@@ -172,9 +173,12 @@ def _print_job(status: JobStatus, **more: object) -> None:
 
 
 def _show_job(handle: SyncJobHandle) -> None:
-    if (status := handle.status()).state != "done":
+    status = handle.status()
+    if status.state != "done":
         _print_job(status)
-    elif isinstance(result := handle.result(), bytes):
+        return
+    result = handle.result()
+    if isinstance(result, bytes):
         _print_job(status, **output.value_field(result))
         if not output.as_json():
             output.row(output.value_text(result))
@@ -231,7 +235,8 @@ def _wait(jobs: SyncQueue) -> None:
         nonlocal shown
         counts = f"{status.waiting} waiting, {len(status.running)} running, {_counted(status.delayed)} delayed"
         if (line := f"{counts}, {_counted(status.dead)} dead, {status.done} done") != shown:
-            output.note(shown := line)
+            shown = line
+            output.note(line)
 
     status = jobs.join(progress=report)
     _show(jobs, status)

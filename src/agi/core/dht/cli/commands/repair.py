@@ -94,7 +94,8 @@ class _Progress:
         if time.monotonic() >= self._next:
             self._next = time.monotonic() + PROGRESS_S
             what = f"{state['done']} of {state['peers']} peers, {state['differences']} differences so far"
-            doing = f"; {repair_text(progress)}" if (progress := state.get("progress")) else ""
+            progress = state.get("progress")
+            doing = f"; {repair_text(progress)}" if progress else ""
             output.note(f"{node}: {what}{doing}")
 
 

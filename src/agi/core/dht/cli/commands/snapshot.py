@@ -85,11 +85,14 @@ def snapshot(
     modes = listing + (delete is not None) + (copy is not None)
     if modes > 1:
         raise click.UsageError("use only one of --list, --delete and --copy")
-    if (modes and max_pause is not None) or (modes and copy is None and keep is not None):
+    lists_or_deletes = modes and copy is None
+    has_unused_pause = modes and max_pause is not None
+    has_unused_keep = lists_or_deletes and keep is not None
+    if has_unused_pause or has_unused_keep:
         raise click.UsageError("--keep and --max-pause apply only when a snapshot is taken")
     if copy is not None and to is None:
         raise click.UsageError("--copy needs --to")
-    if modes and copy is None and to is not None:
+    if lists_or_deletes and to is not None:
         options.warn_unused(*EARLY, when="on a backup directory")
     if listing:
         _list(to)
@@ -167,7 +170,10 @@ def _list(to: Path | None) -> None:
 
 
 def _cells(row: dict[str, Any]) -> tuple[str, ...]:
-    last = ("yes" if row["complete"] else "no") if row["bytes"] is None else output.size_text(row["bytes"])
+    if row["bytes"] is None:
+        last = "yes" if row["complete"] else "no"
+    else:
+        last = output.size_text(row["bytes"])
     return row["name"], output.time_text(row["taken_ms"]), ",".join(row["nodes"]), last
 
 
@@ -325,7 +331,8 @@ def _restore_cluster(opened: OpenSnapshot, show: Callable[[int], None]) -> None:
     with connected(create=True) as client:
         run = runner_of(client)
         core = core_of(unwrap(client))
-        if opened.encrypted and (plain := run(snapshots.unencrypted_nodes(core))):
+        plain = run(snapshots.unencrypted_nodes(core)) if opened.encrypted else []
+        if plain:
             raise KeyFileUnusable(
                 f"the snapshot is encrypted, but {', '.join(plain)} would store it as plaintext: set "
                 "storage.key_file there, or use --into"

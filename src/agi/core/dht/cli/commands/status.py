@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 import click
@@ -118,10 +119,16 @@ def show(state: ClusterState) -> None:
     replicated = "The cluster is fully replicated. " if state.is_fully_replicated else ""
     output.styled(replicated + state.verdict.text, state.verdict.tone)
     output.line("")
-    tones = ["good" if node.get("ready") else "warn" if node["reachable"] else "bad" for node in state.nodes]
+    tones = [_tone(node) for node in state.nodes]
     output.table(list(columns), cells, tones)
     lines = list(state.advice())
     if lines:
         output.line("")
     for line in lines:
         output.sentence(line)
+
+
+def _tone(node: Mapping[str, object]) -> str:
+    if node.get("ready"):
+        return "good"
+    return "warn" if node["reachable"] else "bad"

@@ -80,9 +80,8 @@ def top(once: bool, interval: float, sort: str) -> None:
     if not INTERVAL_S_MIN <= interval <= INTERVAL_S_MAX:
         raise InvalidRequest(f"--interval must be {INTERVAL_S_MIN:g} to {INTERVAL_S_MAX:g} seconds; got {interval:g}")
     column = list(COLUMNS).index(sort.replace("-", " "))
-    is_full_screen = (
-        not (once or output.as_json()) and _is_terminal() and "the full-screen view" not in system.UNSUPPORTED
-    )
+    is_live_table = not (once or output.as_json())
+    is_full_screen = is_live_table and _is_terminal() and "the full-screen view" not in system.UNSUPPORTED
     if once:
         options.warn_unused("--interval", when="with --once")
     if output.as_json() or not (once or is_full_screen):
@@ -182,7 +181,7 @@ def _page(found: Mapping[str, Any], column: int, reverse: bool, width: int, heig
     rows = _sorted(_for_terminal(found["nodes"]), column, reverse)
     room = max(1, height - len(lines) - 3)
     names = [name + (" ^" if reverse else " v") * (place == column) for place, name in enumerate(COLUMNS)]
-    tones = ["" if row["state"] == "ready" else "bad" if row["state"] == "down" else "warn" for row in rows[:room]]
+    tones = [{"ready": "", "down": "bad"}.get(row["state"], "warn") for row in rows[:room]]
     numbers = range(2, len(COLUMNS))
     table, left_out = output.table_lines(names, map(_cells, rows[:room]), tones, kept=[column], numbers=numbers)
     lines += table

@@ -127,6 +127,7 @@ def _tree(spans: list[dict[str, Any]], parent: str, depth: int = 0) -> list[tupl
 
 def _row(depth: int, span: dict[str, Any]) -> tuple[str, str, str, str]:
     failed = f": {span['error']}" if span["error"] else ""
-    disk = f"{sync_us / 1000:.2f} ms" if (sync_us := span.get("sync_us")) else ""
+    sync_us = span.get("sync_us")
+    disk = f"{sync_us / 1000:.2f} ms" if sync_us else ""
     name = f"{'  ' * depth}{span['name']}{failed}"
     return name, span["node_id"] or "this client", f"{span['took_us'] / 1000:.2f} ms", disk

@@ -49,7 +49,8 @@ def watch(prefix: str, new: bool, limit: int | None) -> None:
                     output.document({"complete": True})
                 output.flush()
                 continue
-            if new and not began and event.value is not None and physical_ms(event.version) <= started_ms:
+            may_be_old = not began and event.value is not None
+            if new and may_be_old and physical_ms(event.version) <= started_ms:
                 continue  # Changes also arrive while the current values are loading.
             if output.as_json():
                 about = {"key": event.key, **output.exact("version", event.version)}

@@ -57,7 +57,10 @@ def _read_available(stream: BinaryIO, count: int) -> bytes:
 def _peek(stream: BinaryIO) -> tuple[bytes, BinaryIO]:
     """Returns the first bytes of a stream, and a stream that still includes them."""
     begun = b""
-    while len(begun) < 16 and (more := _read_available(stream, SNIFF_BYTES)):
+    while len(begun) < 16:
+        more = _read_available(stream, SNIFF_BYTES)
+        if not more:
+            break
         begun += more
     return begun, io.BufferedReader(_Stream(begun, stream), SNIFF_BYTES)
 

@@ -96,17 +96,27 @@ def read(text: TextIO, columns: FieldNames) -> Iterator[FieldRow | Pair]:
 
 def _rows(text: TextIO, columns: FieldNames) -> Iterator[FieldRow | Pair]:
     number = 1
-    while (first := text.readline(LINE_MAX)) and not first.strip(WHITESPACE):
+    while first := text.readline(LINE_MAX):
+        if first.strip(WHITESPACE):
+            break
         number += 1
     sign = first.lstrip(WHITESPACE)[:1]
     if not sign:
         columns.notify("the input is empty")
     elif sign not in "{[":
         yield from _table(number, first, text, columns)
-    elif sign == "{" and (fields := _parse(number, first).fields) and not columns.lacking(list(fields)):
+    elif sign == "{" and _is_row(number, first, columns):
         yield from _lines(number, first, text)
     else:
         yield from _objects(JsonCursor(number, first, text, LINE_MAX), columns)
+
+
+def _is_row(number: int, line: str, columns: FieldNames) -> bool:
+    """Returns whether a line is a JSON object that has the key and value fields."""
+    fields = _parse(number, line).fields
+    if not fields:
+        return False
+    return not columns.lacking(list(fields))
 
 
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -160,7 +170,9 @@ def _objects(values: JsonCursor, columns: FieldNames) -> Iterator[FieldRow | Pai
                 rest = chain((more,), rest)
             whole = more is None
         no_row = len(fields) > 0 and "key" not in fields and len(columns.lacking(list(fields))) == 2
-        if no_row and not (whole and (not single or values.next())):
+        if no_row and whole:  # It still counts as a row if it is one of several objects.
+            no_row = single and not values.next()
+        if no_row:
             _check_flat(fields, columns)
             options.warn_unused("--key-field", "--value-field", when="on a single object that lacks these fields")
             columns.notify("the input is a single object, so each of its names becomes a key")

@@ -21,7 +21,9 @@ def prefixed_key(prefix: str, key: str, value: bytes) -> str:
     name = prefix + key
     size = 0
     for layout in declared():
-        if layout.describe_if_unmovable is not None and (kind := layout.describe_if_unmovable(value)):
+        describe = layout.describe_if_unmovable
+        kind = None if describe is None else describe(value)
+        if kind:
             raise InvalidValue(f"{name!r} is {kind}, which must be loaded without --prefix")
         if layout.is_movable:
             with contextlib.suppress(InvalidValue):  # An unparsable value is stored as is.

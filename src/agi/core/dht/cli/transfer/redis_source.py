@@ -144,10 +144,13 @@ class RedisSource:
                 before = server.slots() if self._slots else None
                 for database in sizes:
                     yield from self._scan(server, database, prefix)
-                if server not in self._stale and (why := server.staleness_warning()):
+                why = None if server in self._stale else server.staleness_warning()
+                if why:
                     yield LoadItem(server.name, error=why)
+                if not self._slots:
+                    continue
                 # A key that moves to a node that has already been scanned is in neither scan.
-                if self._slots and (before is None or before[1] != self._slots[server] or server.slots() != before):
+                if before is None or before[1] != self._slots[server] or server.slots() != before:
                     why = "hash slots moved during the import, so keys may be missing: run it again after resharding"
                     yield LoadItem(server.name, error=why)
             except ConnectFailed as error:
@@ -281,7 +284,8 @@ def _items(item: LoadItem, kind: str, held: Any, *, uses_trees: bool) -> Iterato
         new.put_in(sequences_in(value))
         for name, chunk in new.packed.items():
             yield LoadItem(item.source, chunk_prefix(item.key) + name.hex(), chunk, is_part=True)
-    if is_full(value) and has_room(item.key) and (uses_trees or len(dump(value)) > VALUE_BYTES_MAX):
+    may_become_tree = is_full(value) and has_room(item.key)
+    if may_become_tree and (uses_trees or len(dump(value)) > VALUE_BYTES_MAX):
         value = as_large(value)
         value.tree.flush()
         for key, node in new_nodes(item.key, value.tree).items():

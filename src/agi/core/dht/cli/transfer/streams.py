@@ -56,7 +56,8 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
                 write = output.write if out is None else opened.enter_context(files.replacing(out)).write
                 advance = opened.enter_context(_progress("read", reader.size))
                 while written < reader.size:
-                    write(block := reader.read(written, BLOCK_BYTES))
+                    block = reader.read(written, BLOCK_BYTES)
+                    write(block)
                     written += len(block)
                     advance(len(block))
             break

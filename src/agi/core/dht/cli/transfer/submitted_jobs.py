@@ -26,7 +26,8 @@ def _queue_of(item: LoadItem) -> QueueKeys | None:
 
 def is_job_record(item: LoadItem) -> bool:
     """Returns whether an item is the record of a submitted job, which may be stored only where there is none."""
-    return (keys := _queue_of(item)) is not None and item.key.startswith(keys.record(""))
+    keys = _queue_of(item)
+    return keys is not None and item.key.startswith(keys.record(""))
 
 
 def merged_with_queues(items: Iterable[LoadItem], get_many: GetMany) -> Iterator[LoadItem]:
@@ -73,7 +74,8 @@ def with_queue_entries_last(
         spool = None
         count = 0
         for item in items:
-            if (keys := _queue_of(item)) is not None and item.key.startswith((keys.later, keys.outbox, keys.dead)):
+            keys = _queue_of(item)
+            if keys is not None and item.key.startswith((keys.later, keys.outbox, keys.dead)):
                 spool = spool or stack.enter_context(tempfile.TemporaryFile())
                 pickle.dump(item, spool)
                 count += 1
@@ -99,14 +101,16 @@ def _without_dead_letters(
             found = get_many([key for _, key, _ in batch])
             for item, key, entry in batch:
                 with contextlib.suppress(InvalidRequest):  # The record is absent, or foreign data.
-                    if (record := record_of(found[key] or b"")).entry != entry or is_outdated(record):
+                    record = record_of(found[key] or b"")
+                    if record.entry != entry or is_outdated(record):
                         continue
                 yield item
 
 
 def _dead_job_of(item: LoadItem) -> tuple[str, bytes] | None:
     """Returns the key of a submitted job's record and the id of its entry, if an item is its dead letter."""
-    if (keys := _queue_of(item)) is not None and keys.priority and item.key.startswith(keys.dead):
+    keys = _queue_of(item)
+    if keys is not None and keys.priority and item.key.startswith(keys.dead):
         with contextlib.suppress(ValueError):  # Foreign data.
             entry = bytes.fromhex(item.key.removeprefix(keys.dead).partition(":")[0])
             return keys.record(job_id_of(entry)), entry

@@ -145,8 +145,10 @@ class Auditor:
         trace = trace or f"{session.name}:{message.id}"
         try:
             self.write(what, session.author, link.peer, keys_as_text(keys), trace)
-            if type(message) is Update and what != "delete" and (deleted := keys_deleted_by(message)):
-                self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
+            if type(message) is Update and what != "delete":
+                deleted = keys_deleted_by(message)
+                if deleted:
+                    self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
         except StorageError as error:
             link.send(refuse(message, error.to_wire()))
             return False

@@ -22,7 +22,9 @@ from agi.core.dht.transport.sessions import author_of
 def identify(node: ClusterNode, context: Context) -> None:
     """Records a connection's user on a health check, which may be its only kind of call, so that the connection is
     closed when the user loses access."""
-    if node.guard is not None and (admission := connection_of(context.peer()).admission) is not None:
+    if node.guard is None:
+        return
+    if (admission := connection_of(context.peer()).admission) is not None:
         admission.who = caller_of(context)
 
 
@@ -60,7 +62,9 @@ def audit(node: ClusterNode, call: ServiceCall, level: int, event: str, keys: Ca
 def authorize(node: ClusterNode, message: messages.Message, call: ServiceCall) -> None:
     """Checks the caller's permissions for a message. Raises AccessDenied, unless only some keys of a batch are
     denied: those keys then fail individually."""
-    if call.permissions is not None and (denials := refused(call.permissions, message)):
+    if call.permissions is None:
+        return
+    if denials := refused(call.permissions, message):
         node.deny(caller_address(call.context.peer()), call.who, message)
         assert node.guard is not None
         denial = node.guard.denial(call.who, call.permissions)
@@ -87,7 +91,8 @@ async def run_while_allowed(
             node.deny(caller_address(call.context.peer()), call.who, message)
             raise guard.denial(call.who, permissions)
 
-    guard.admissions.add(admission := Admission(end, call.who, apply_permissions=permit))
+    admission = Admission(end, call.who, apply_permissions=permit)
+    guard.admissions.add(admission)
     try:
         async with scope:
             return await run()

@@ -101,7 +101,8 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
     records = JobRecords(NodeQueueStore(gateway.node, call.timeout_ms / 1000), keys)
     until = asyncio.get_running_loop().time() + wait_s
     try:
-        if (record := await records.current(request.id)).is_pending and wait_s:
+        record = await records.current(request.id)
+        if record.is_pending and wait_s:
             with gateway.admit_long_call("waiting for results", RESULT_WAITERS_MAX):
                 record = await _follow(gateway, call, records, record, until)
         response = pb.GetJobResponse(

@@ -305,7 +305,10 @@ class LockCall:
 
     async def _renew_lease(self) -> pb.LockLease:
         """Renews the lease. This is safe even after it has expired, as long as no other client has taken the lock."""
-        while (seen := await self._store.read_record(self._key, self._step_s)).record.holder == self._holder:
+        while True:
+            seen = await self._store.read_record(self._key, self._step_s)
+            if seen.record.holder != self._holder:
+                break
             lease_ms = seen.record.lease_ms
             sent = self._clock.boottime()
             value = pack_lock(LockRecord(self._holder, lease_ms, seen.token))

@@ -219,7 +219,8 @@ def error_to_report(error: DHTError, *, wrote: bool, resent: bool, repeatable: b
     """
     if isinstance(error, OutcomeUnknown):
         return error, repeatable and reason_of(error) is not Reason.OUTCOME_FORGOTTEN
-    if wrote or (resent and (error.retryable or isinstance(error, Unavailable | StorageError))):
+    may_have_written = resent and (error.retryable or isinstance(error, Unavailable | StorageError))
+    if wrote or may_have_written:
         cause = error.message.removesuffix("; nothing was written").removeprefix("nothing was written: ")
         what = f"{cause}; an earlier step or attempt may have taken effect"
         return OutcomeUnknown(what, needed=error.needed, answered=error.answered), repeatable and error.retryable
@@ -281,8 +282,9 @@ def ttl_ms_of(given: int) -> int:
 
 
 def is_conditional(request: pb.PutRequest | pb.DeleteRequest) -> bool:
-    bound = request.HasField("if_version") or request.HasField("fence")
-    return bound or (isinstance(request, pb.PutRequest) and (request.if_absent or request.keep_ttl))
+    if request.HasField("if_version") or request.HasField("fence"):
+        return True
+    return isinstance(request, pb.PutRequest) and (request.if_absent or request.keep_ttl)
 
 
 def operation_of(request: Conditional | pb.GetRequest) -> Op:
@@ -301,7 +303,8 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
             op.condition = IF_VERSION
             op.version = request.if_version
         if isinstance(request, pb.PutRequest):
-            op.kind, op.value = PUT, check_value(request.value)
+            op.kind = PUT
+            op.value = check_value(request.value)
             if request.if_absent and op.condition == IF_VERSION:
                 raise InvalidRequest("if_absent and if_version are mutually exclusive")
             if request.if_absent:
@@ -310,7 +313,8 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
         op.condition = IF_EQUALS
         op.expected = check_value(request.expected) if request.HasField("expected") else None
         if request.HasField("value"):
-            op.kind, op.value = PUT, check_value(request.value)
+            op.kind = PUT
+            op.value = check_value(request.value)
     else:
         assert_never(request)
     if not isinstance(request, pb.GetRequest | pb.DeleteRequest):

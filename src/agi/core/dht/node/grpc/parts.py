@@ -21,8 +21,10 @@ def parts_reader(node: ClusterNode, call: ServiceCall) -> ReadRecords:
     async def read(keys: list[bytes]) -> list[bytes | None]:
         # Chunks are immutable, so any replica that has them will do.
         is_any_enough = wanted == Consistency.ONE and keys and place_of(keys[0])
-        if is_any_enough and None not in (records := await read_at(Consistency.ONE, keys)):
-            return records
+        if is_any_enough:
+            records = await read_at(Consistency.ONE, keys)
+            if None not in records:
+                return records
         return await read_at(Consistency.QUORUM, keys)
 
     async def paced(keys: list[bytes]) -> list[bytes | None]:

@@ -100,7 +100,8 @@ def collection(request: pb.CollectionRequest, call: ServiceCall) -> messages.Get
     The result is used only to check permissions. node/grpc/search.py executes the request.
     """
     write = grpc_search.definition_write(request, call)
-    if (request.dims or request.language) and (call.permissions is None or call.permissions.writes(write.keys[0])):
+    defines = request.dims or request.language
+    if defines and (call.permissions is None or call.permissions.writes(write.keys[0])):
         return write
     return messages.Get(call.number, Consistency.QUORUM, call.timeout_ms, write.keys)
 
@@ -116,7 +117,8 @@ def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:
 def search(request: pb.SearchRequest, call: ServiceCall) -> search_messages.Nearest:
     message = grpc_search.nearest_of(request, call, _read_level(request, call), request.limit or 10)
     if request.HasField("after"):
-        message.after_score, message.after_key = request.after.score, encode_key(request.collection + request.after.key)
+        message.after_score = request.after.score
+        message.after_key = encode_key(request.collection + request.after.key)
     return message
 
 

@@ -154,7 +154,8 @@ async def search(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.Se
 
 async def _search_once_loaded(gateway: Gateway, message: Nearest, call: ServiceCall) -> NearestReply:
     """Runs a search. If the call has no deadline, waits for nodes that are still loading the collection."""
-    message.waits, now = call.context.time_remaining() is None, asyncio.get_running_loop().time
+    message.waits = call.context.time_remaining() is None
+    now = asyncio.get_running_loop().time
     until = now() + LOADING_S
     loading = False
     while now() < until:
@@ -173,8 +174,10 @@ async def _search_once_loaded(gateway: Gateway, message: Nearest, call: ServiceC
 async def list_items(gateway: Gateway, message: Nearest, call: ServiceCall) -> pb.ListItemsResponse:
     await _set_definition(gateway, message, call)
     # Skip empty pages, because a caller resumes after a page's last item.
-    while (answer := await gateway.find(message, call)).more and not answer.keys:
+    answer = await gateway.find(message, call)
+    while answer.more and not answer.keys:
         answer.advance(message)
+        answer = await gateway.find(message, call)
     items = _hits(answer, message.collection)
     return pb.ListItemsResponse(items=items, more=answer.more or len(items) < len(answer.keys))
 
@@ -190,7 +193,8 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
     authorize_delete(gateway.node, message, call)
     async for page in _matching_pages(gateway, message, call):
         keys = page.keys
-        authorize(gateway.node, write := Delete(0, level, call.timeout_ms, keys), call)
+        write = Delete(0, level, call.timeout_ms, keys)
+        authorize(gateway.node, write, call)
         audit(gateway.node, call, WRITES, "delete", partial(keys_as_text, keys))
         if call.claim is not None:
             call.stage = Stage.WRITTEN
@@ -199,7 +203,9 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
             continue
         call.number = gateway.next_number()  # Otherwise the page would count as a retry of the last.
         existed, errors = await gateway.write(write, call)
-        if len(errors or ()) < len(keys) or any(e[0] == OutcomeUnknown.code for _, e in errors or ()):
+        failures = errors or ()
+        some_succeeded = len(failures) < len(keys)
+        if some_succeeded or any(error[0] == OutcomeUnknown.code for _, error in failures):
             call.stage = Stage.WRITTEN
         raise_first(errors)
         deleted += sum(map(bool, existed))
@@ -217,7 +223,8 @@ async def _matching_pages(gateway: Gateway, message: Nearest, call: ServiceCall)
     await _set_definition(gateway, message, call)
     message.keys_only = call.claim is None
     while True:
-        if (page := await gateway.find(message, call)).keys:
+        page = await gateway.find(message, call)
+        if page.keys:
             yield page
         if not page.more:
             return

@@ -103,7 +103,9 @@ class Service:
         self._gateway.fail_waiting_calls()
 
     def _poll_ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             self._on_failed(DHTError(f"{task.get_name()} failed: {error!r}"))
             _log.critical("background_task_failed", task=task.get_name(), error=repr(error), exc_info=error)
 
@@ -157,8 +159,10 @@ class Service:
         audit(node, call, row.level, row.event, lambda: row.keys(call.request))
         message = row.to_message(call.request, call)
         authorize(node, message, call)
-        if row.event != "delete" and type(message) is messages.Update and (deleted := keys_deleted_by(message)):
-            audit(node, call, WRITES, "delete", partial(keys_as_text, deleted))
+        if row.event != "delete" and type(message) is messages.Update:
+            deleted = keys_deleted_by(message)
+            if deleted:
+                audit(node, call, WRITES, "delete", partial(keys_as_text, deleted))
         if not row.is_client_streaming and (row.level == WRITES or type(message) is messages.Update):
             call.stage = Stage.WRITING
         if node.guard is None:

@@ -233,10 +233,14 @@ class Upload:
         op.value = b""
         terms = msgspec.msgpack.encode(op)
         content = xxhash.xxh3_128(rest)
-        while (message := await receive(self._call.context, "data", "size")).HasField("data"):
+        while True:
+            message = await receive(self._call.context, "data", "size")
+            if not message.HasField("data"):
+                break
             if self._head.id and self._node.clock.boottime() >= self._renew_at:
                 await self._renew_work_record()
-            content.update(data := message.data)
+            data = message.data
+            content.update(data)
             rest += data
             while len(rest) > group:
                 await self._store_chunks(rest[:group])

@@ -104,6 +104,7 @@ class PubSubRelay:
 
     async def wait_until_drained(self) -> None:
         """Waits until the local Redis port has taken the messages that this node has received."""
-        if isinstance(feed := self._node.on_pubsub, SidecarPipeWriter):
+        feed = self._node.on_pubsub
+        if isinstance(feed, SidecarPipeWriter):
             with contextlib.suppress(OSError):  # The port has exited.
                 await feed.pipe.drain()

@@ -142,7 +142,8 @@ class Queries:
 
     async def _try_answer(self, session: PeerSession, request: Query) -> tuple[bytes, WireError | None]:
         try:
-            if request.what == "queues" and (permissions := session.permissions) is not None:
+            permissions = session.permissions
+            if request.what == "queues" and permissions is not None:
                 return msgspec.msgpack.encode(self._queues.answer(permissions.reads, detailed=bool(request.key))), None
             if request.what == NUMBER and self._node.roles is not None:
                 return self._node.roles.compare(session, request.key), None
@@ -382,8 +383,14 @@ class Queries:
         expire."""
         node = self._node
         identity = node.guard.identity if node.guard is not None else None
+        if identity is None:
+            tls = "off"
+        elif identity.plain:
+            tls = "optional"
+        else:
+            tls = "required"
         return {
-            "tls": "off" if identity is None else "optional" if identity.plain else "required",
+            "tls": tls,
             "exposed": node.exposed,
             "certificate_until": identity.principal.until if identity is not None else None,
             "authority_until": identity.trusted_until if identity is not None else None,
@@ -430,8 +437,14 @@ class Queries:
             return {"state": "absent"}
         state = state_of(record)
         live = state.value is not None and not 0 < state.expires_ms <= self._node.clock.wall_ms()
+        if live:
+            kind = "live"
+        elif record[FLAGS] & TOMBSTONE:
+            kind = "tombstone"
+        else:
+            kind = "expired"
         return {
-            "state": "live" if live else "tombstone" if record[FLAGS] & TOMBSTONE else "expired",
+            "state": kind,
             "version": state.version,
             "bytes": len(record),
             "expires_at": state.expires_ms or None,

@@ -31,7 +31,8 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
     """Returns the best items of a collection, each with the start of its value. Raises DHTError."""
     key = DEFINITIONS + prefix
     level = Consistency.QUORUM
-    if not (page := await source.scan(Scan(0, level, TIMEOUT_MS, key, key + b"\0", 1))).records:
+    page = await source.scan(Scan(0, level, TIMEOUT_MS, key, key + b"\0", 1))
+    if not page.records:
         raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
     found = definition_of(page.records[0][HEADER:])
     request = Nearest(

@@ -140,13 +140,11 @@ class NodeSource:
     def authorize_queue_write(self, peer: str, who: Principal | None, queue: str, what: str) -> None:
         node = self._node
         write = Update(0, 0, [Op(b"", QueueKeys(queue).prefix.encode(), QUEUE)])
-        if (
-            node.guard is not None
-            and (allowed := node.guard.permissions_of(who)) is not None
-            and refused(allowed, write)
-        ):
-            node.deny(peer, who, write)
-            raise node.guard.denial(who, allowed)
+        if node.guard is not None:
+            allowed = node.guard.permissions_of(who)
+            if allowed is not None and refused(allowed, write):
+                node.deny(peer, who, write)
+                raise node.guard.denial(who, allowed)
         self._audit(WRITES, peer, who, "queue", [queue, what])
 
     async def shares(self) -> dict[str, tuple[float, float]]:

@@ -145,7 +145,8 @@ class RedisSidecar:
                     sent = node.guard.table.number
                     process.stdin.write(msgspec.json.encode(SidecarMessage(roles=pack(node.guard.table))) + b"\n")
                 await asyncio.wait((ended,), timeout=POLL_S)
-                if (now := _identity(node)) != order.identity and not self._is_draining:
+                now = _identity(node)
+                if now != order.identity and not self._is_draining:
                     order.identity = now
                     process.stdin.write(msgspec.json.encode(SidecarMessage(now)) + b"\n")
             return ended.result()
