@@ -148,7 +148,11 @@ async def expects_jobs(steps: QueueSteps, now_ms: int) -> bool:
 
 async def oldest_s(steps: QueueSteps, head: QueueHead) -> float:
     """Returns how long the next job has waited. Delayed ones count from when they were due."""
-    run = head.again[0].run if head.again else head.runs[0] if head.runs else None
+    run: Segment | None = None
+    if head.again:
+        run = head.again[0].run
+    elif head.runs:
+        run = head.runs[0]
     while run is not None and run.level != MEMBERS:
         key = steps.keys.chunk_key(run.id)
         value = (await steps.store.get([key]))[key]
@@ -194,7 +198,10 @@ async def _change_dead_letters(
     async def change_page(sweep: int, head: QueueHead) -> None:
         nonlocal start, count
         found = dict(await store.scan(start, end, READ_JOBS))
-        if found and (changed := await change(found, head, sweep)) is not None:
+        if not found:
+            return
+        changed = await change(found, head, sweep)
+        if changed is not None:
             start = max(found) + "\0"
             count = count + changed
 
@@ -363,7 +370,8 @@ async def delete(steps: QueueSteps) -> None:
     for number in range(DELETE_PASSES):
         is_empty = number > 0
         for prefix in (keys.outbox, keys.later, keys.retry, keys.dead, keys.key("")):
-            await delete_keys(steps, found := await store.list_keys(prefix))
+            found = await store.list_keys(prefix)
+            await delete_keys(steps, found)
             is_empty = is_empty and not found
         chunks += await store.list_keys(keys.chunk_key(b""))
         head = await steps.head()
@@ -395,7 +403,8 @@ async def _named(steps: QueueSteps) -> set[str] | None:
             run = runs.pop()
             if run.level == MEMBERS:
                 continue
-            named.add(key := steps.keys.chunk_key(run.id))
+            key = steps.keys.chunk_key(run.id)
+            named.add(key)
             if run.level > PIECE:
                 value = (await steps.store.get([key]))[key]
                 if value is None and key == missing:

@@ -98,7 +98,8 @@ def is_missing_from_dump(entry: Entry, dumped: Collection[bytes], within: str) -
     if keys is None or not keys.extras.startswith(within) or not entry.key.startswith(keys.record("")):
         return False
     try:
-        return (record := record_of(entry.value)).is_pending and record.entry not in dumped
+        record = record_of(entry.value)
+        return record.is_pending and record.entry not in dumped
     except InvalidRequest:  # Foreign data.
         return False
 
@@ -109,7 +110,8 @@ def matching_dead_letter(entry: Entry, dead: DeadLetters, dumped: Collection[byt
     if entry.key in dead:
         job, error, added_ms = dead[entry.key]
         with contextlib.suppress(InvalidRequest):  # Foreign data.
-            if (record := record_of(entry.value)).is_pending and (record.entry == job or record.entry not in dumped):
+            record = record_of(entry.value)
+            if record.is_pending and (record.entry == job or record.entry not in dumped):
                 return replace(entry, value=record.retried(job).failed(error, added_ms=added_ms).encode())
     return entry
 
@@ -266,9 +268,11 @@ class QueueDump:
         """Yields the jobs that are new to the dump. Those in the head record become delayed jobs that are due."""
         async for _, jobs in self._read(head.segments):
             for packed in jobs:
-                if (job := job_of(packed)).id not in self.job_ids:
+                job = job_of(packed)
+                if job.id not in self.job_ids:
                     self.job_ids.add(job.id)
-                    self._dumped.add(key := f"{self._keys.later}{1:013d}:{len(self.job_ids):012x}{job.id.hex()}")
+                    key = f"{self._keys.later}{1:013d}:{len(self.job_ids):012x}{job.id.hex()}"
+                    self._dumped.add(key)
                     yield Entry(key, packed, 0, None, job.added_ms, job.added_ms)
         async for entry in self._outside():
             yield entry
@@ -375,7 +379,8 @@ def _decode_if_index(chunk: bytes) -> list[Segment]:
 
 
 def _named(key: str, value: bytes) -> list[str]:
-    if (keys := QueueKeys.of(key)[0]) is None or not (key == keys.head or _CHUNK.fullmatch(key)):
+    keys = QueueKeys.of(key)[0]
+    if keys is None or not (key == keys.head or _CHUNK.fullmatch(key)):
         return []
     runs = head_of(value).segments if key == keys.head else _decode_if_index(value)
     return [keys.chunk_key(run.id) for run in runs if run.level != MEMBERS]

@@ -50,7 +50,8 @@ async def _among(jobs: AsyncIterator[StoredJob], entry: bytes) -> FoundBody | No
 
 
 async def _kept_body(lane: QueueSteps, entry: bytes) -> FoundBody | None:
-    body = (await lane.store.get([key := lane.keys.cancelled + entry.hex()]))[key]
+    key = lane.keys.cancelled + entry.hex()
+    body = (await lane.store.get([key]))[key]
     return None if body is None else FoundBody(body, key)
 
 
@@ -77,7 +78,8 @@ async def _jobs_in_lane(lane: QueueSteps) -> AsyncIterator[StoredJob]:
 async def _enqueued_jobs(lane: QueueSteps) -> AsyncIterator[StoredJob]:
     runs = (await lane.head()).segments[::-1]
     while runs:
-        if (run := runs.pop()).level <= PIECE:
+        run = runs.pop()
+        if run.level <= PIECE:
             for encoded in await lane.jobs_of(run):
                 yield job_of(encoded)
         elif (index := await lane.store.get_chunk(lane.keys.chunk_key(run.id))) is not None:

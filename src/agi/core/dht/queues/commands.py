@@ -45,7 +45,10 @@ class CommandSteps:
 
     async def pages(self, start: str, end: str, limit: int) -> AsyncIterator[list[tuple[str, bytes]]]:
         """Yields the keys and values of a range, up to `limit` at a time."""
-        while start < end and (found := await self.store.scan(start, end, limit)):
+        while start < end:
+            found = await self.store.scan(start, end, limit)
+            if not found:
+                return
             yield found
             start = found[-1][0] + "\0"
 
@@ -76,7 +79,8 @@ class CommandSteps:
     def follow_up(self, work: Callable[[], Awaitable[None]]) -> asyncio.Event:
         """Runs work in the background, where its failure does not fail the caller. Returns an event that is set when it
         ends, or after FOLLOW_UP_WAIT_S."""
-        self._follow_ups[ended := asyncio.Event()] = None
+        ended = asyncio.Event()
+        self._follow_ups[ended] = None
 
         def end() -> None:
             timer.cancel()

@@ -71,6 +71,13 @@ class LoadedJob:
         return self.stored.key
 
 
+def _has_failed(read: asyncio.Future[list[bytes] | None]) -> bool:
+    """Returns whether the read of a chunk has ended without its jobs."""
+    if not read.done():
+        return False
+    return bool(read.cancelled() or read.exception() or read.result() is None)
+
+
 class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
     """The producer and worker operations of one queue.
 
@@ -152,7 +159,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
 
     async def is_committed(self, job: StoredJob) -> bool:
         """Returns whether a transaction has completed this job (Q19)."""
-        return (await self.store.get([mark := self.keys.done(job)]))[mark] is not None
+        mark = self.keys.done(job)
+        return (await self.store.get([mark]))[mark] is not None
 
     async def acknowledge_committed(self, job: LoadedJob) -> bool:
         """Acknowledges a job that a transaction has completed. Returns whether it was still assigned to the worker."""
@@ -177,7 +185,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         requeued = msgspec.structs.replace(job.stored, tries=job.tries + 1)
         if requeued.tries < self.attempts and delay_s <= 0:
             return not (await self.change(NextJobs(job.worker, failed=[job.claim]))).lost
-        if not (before := await self.head()).is_assigned(job.worker, job.claim):
+        before = await self.head()
+        if not before.is_assigned(job.worker, job.claim):
             return False  # Another worker has it now, or its queue was deleted.
         if requeued.tries >= self.attempts:
             written = [self.keys.dead_job(requeued)]
@@ -203,7 +212,8 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
         (Q15)."""
         key = f"{self.keys.failed}{job.id}:{kind}"
         before = (await self.store.get([key]))[key]
-        await self.store.put({key: b"%d" % (count := int(before or 0) + 1)}, EXCUSED_FAILURES_TTL_S)
+        count = int(before or 0) + 1
+        await self.store.put({key: b"%d" % count}, EXCUSED_FAILURES_TTL_S)
         return count
 
     async def _first_failure_ms(self, attempt: bytes) -> int:
@@ -253,7 +263,7 @@ class QueueSteps(OutboxSteps, SweepSteps, LeaseSteps):
     async def _members(self, chunk: bytes) -> list[bytes] | None:
         """Returns a chunk's jobs, cached so that the process reads each chunk only once."""
         read = self._chunks.get(chunk)
-        if read is None or (read.done() and (read.cancelled() or read.exception() or read.result() is None)):
+        if read is None or _has_failed(read):
             read = self._chunks[chunk] = asyncio.ensure_future(self._read(chunk))
             read.add_done_callback(lambda done: done.cancelled() or done.exception())  # Its readers may be gone.
             while len(self._chunks) > CACHED_CHUNKS_MAX:

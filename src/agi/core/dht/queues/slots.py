@@ -45,7 +45,9 @@ class SlotPool:
         if not isinstance(command, AddJobs):
             return await send(command, retry_s)
         if self._pid != os.getpid():  # Two processes in one slot would suppress each other's additions.
-            self._pid, self._free, self._limits = os.getpid(), [], WeakValueDictionary()
+            self._pid = os.getpid()
+            self._free = []
+            self._limits = WeakValueDictionary()
         if (limit := self._limits.get(head)) is None:
             limit = self._limits[head] = asyncio.Semaphore(SLOTS_MAX)
         loop = asyncio.get_running_loop()

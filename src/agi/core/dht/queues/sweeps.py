@@ -84,7 +84,11 @@ class SweepSteps(AdditionSteps):
 
     async def schedule_sweep(self) -> None:
         """Sets the due time in the head record, for a producer that crashed after storing a delayed job."""
-        if (due_ms := await self.next_due_ms()) and not 0 < (await self.head()).due_ms <= due_ms:
+        due_ms = await self.next_due_ms()
+        if not due_ms:
+            return
+        head = await self.head()
+        if not 0 < head.due_ms <= due_ms:
             await self.change(JobsDue(due_ms))
 
     async def next_due_ms(self) -> int:

@@ -63,7 +63,8 @@ class ResultRescuer:
             self._start_check()
 
         if self._due and len(self._checks) < CONCURRENT_CHECKS:
-            result = self._due.pop(number := next(iter(self._due)))
+            number = next(iter(self._due))
+            result = self._due.pop(number)
             self._checks[number] = asyncio.create_task(self._check(number, result), name="expiring result")
             self._checks[number].add_done_callback(on_done)
 
@@ -71,7 +72,10 @@ class ResultRescuer:
         store, records, job_id, keep = result
         with contextlib.suppress(DHTError):  # The handle's own read reports it.
             (entry,) = (await store.get_entries([records.key_of(job_id)])).values()
-            if entry is None or not entry.expires_at or (record := record_of(entry.value)).result is None:
+            if entry is None or not entry.expires_at:
+                return
+            record = record_of(entry.value)
+            if record.result is None:
                 return
             spare_s = (entry.expires_at - store.wall_ms()) / 1000 - min(MARGIN_S, record.keep_s / 2)
             if spare_s > FIRST_CHECK_S:

@@ -74,10 +74,12 @@ class FailureRecorder:
     async def add(self, delivery: Delivery, error: str) -> None:
         """Starts deciding, in the background, whether a job's failure uses up an attempt. Waits if the worker's jobs
         fail faster than their failures are recorded."""
-        self._waits.append(is_due := asyncio.get_running_loop().create_future())
+        is_due = asyncio.get_running_loop().create_future()
+        self._waits.append(is_due)
         if len(self._waits) > PENDING_FAILURES_PER_TASK * self._concurrency:
             resolve(self._waits.popleft(), None)
-        self.pending.add(task := asyncio.create_task(self._count_unless_excused(delivery, error, is_due)))
+        task = asyncio.create_task(self._count_unless_excused(delivery, error, is_due))
+        self.pending.add(task)
         task.add_done_callback(self.pending.discard)
         if len(self._recording) >= self._concurrency:
             await asyncio.wait(self._recording, return_when=asyncio.FIRST_COMPLETED)
@@ -94,15 +96,12 @@ class FailureRecorder:
 
     async def _count_unless_excused(self, delivery: Delivery, error: str, is_due: asyncio.Future[None]) -> None:
         await asyncio.wait((self._shutdown, is_due), timeout=SIGNAL_WAIT_S, return_when=asyncio.FIRST_COMPLETED)
-        if (
-            not is_due.done()
-            and self._shutdown.done()
-            and not delivery.stopped_worker
-            and await self._try_excuse_failure(delivery)
-        ):
+        coincides_with_shutdown = not is_due.done() and self._shutdown.done()
+        if coincides_with_shutdown and not delivery.stopped_worker and await self._try_excuse_failure(delivery):
             self._excused(delivery)
         elif delivery.worker.check_lease():
-            self._recording.add(task := self.count_failed_attempt(delivery, error))
+            task = self.count_failed_attempt(delivery, error)
+            self._recording.add(task)
             task.add_done_callback(self._on_recorded)
 
     async def _try_excuse_failure(self, delivery: Delivery) -> bool:
@@ -114,7 +113,9 @@ class FailureRecorder:
 
     def _on_recorded(self, task: asyncio.Task[None]) -> None:
         self._recording.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             self._broken(error)
 
     async def _fail(self, delivery: Delivery, error: str) -> None:

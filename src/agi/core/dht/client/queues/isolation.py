@@ -69,7 +69,9 @@ class CrashIsolation:
         self._strays: set[Future[object]] = set()
 
     def reset(self) -> None:
-        self._calls, self._suspects, self._strays = [], [], set()
+        self._calls = []
+        self._suspects = []
+        self._strays = set()
 
     def _live_calls(self) -> list[WorkCall]:
         return [call for call in self._calls.copy() if call.loop.is_running()]  # An event loop may be abandoned.
@@ -112,7 +114,8 @@ class CrashIsolation:
     def claim(self, call: WorkCall, crashes: int, now: float) -> CrashSuspect | None:
         """Registers a job with `crashes` earlier crashes as a suspect, which the caller must later `release`. Returns
         None if it must not run beside a suspect that was registered earlier."""
-        self._suspects.append(suspect := CrashSuspect(call, crashes, now))
+        suspect = CrashSuspect(call, crashes, now)
+        self._suspects.append(suspect)
         suspects = self._live_suspects()
         earlier = suspects[: suspects.index(suspect)]
         if self._must_run_alone(earlier, now) or (suspect.is_exclusive and any(each.is_exclusive for each in earlier)):

@@ -107,8 +107,11 @@ class Job(Unsendable):
         """Removes a submitted job from `take` that can no longer be completed (J2)."""
         delivery = self._delivery
         worker = self._delivery.worker
-        if delivery.attempt and delivery.number in worker.manual and not delivery.finish_task and worker.check_lease():
-            delivery.abandoned, delivery.finish_task = True, worker.finish(delivery.discard())
+        if not delivery.attempt or delivery.number not in worker.manual:
+            return
+        if not delivery.finish_task and worker.check_lease():
+            delivery.finish_task = worker.finish(delivery.discard())
+            delivery.abandoned = True
 
     async def _end(self, result: Result) -> None:
         await self._finish(lambda: self._delivery.complete(result))

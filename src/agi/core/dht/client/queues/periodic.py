@@ -50,7 +50,8 @@ def new_schedule(
         raise InvalidRequest(f"timezone applies only to `cron`; got {timezone!r:.40} with `every`")
     if not isinstance(overlap, bool):
         raise InvalidRequest(f"overlap must be True or False; got {overlap!r:.40}")
-    if len(checked := checked_job_body(body)) > PERIODIC_BODY_BYTES_MAX:
+    checked = checked_job_body(body)
+    if len(checked) > PERIODIC_BODY_BYTES_MAX:
         raise InvalidRequest(f"a schedule's body must be at most {PERIODIC_BODY_BYTES_MAX} bytes; got {len(checked)}")
     every_s = None if every is None else seconds_of("every", every, least=INTERVAL_S_MIN)
     zone = "UTC" if timezone is None else timezone
@@ -137,8 +138,10 @@ class StoredQueueSettings:
                     ticks.pop(name, None)
                     continue
                 try:
-                    ticks[name] = (old := schedule_of(value)).next_tick
-                    if old.next_tick <= (now_ms := self._now_ms()):
+                    old = schedule_of(value)
+                    ticks[name] = old.next_tick
+                    now_ms = self._now_ms()
+                    if old.next_tick <= now_ms:
                         ticks[name] = old.tick_after(now_ms)
                         due.append(old)
                 except DHTError as error:  # This worker may lack its time zone, for example.
@@ -180,15 +183,21 @@ class StoredQueueSettings:
 
     async def _is_unfinished(self, tx: Transaction, job_id: str) -> bool:
         """Returns whether a job is waiting or running. The function of a cancelled job may still be running too."""
-        if not job_id or (value := await tx.get(self._keys.record(job_id))) is None:
+        if not job_id:
+            return False
+        value = await tx.get(self._keys.record(job_id))
+        if value is None:
             return False
         record = record_of(value)
         records = JobRecords(self._lanes.plain.store, self._keys)
         return record.is_pending or (record.state == "cancelled" and await records.is_in_flight(record))
 
     async def _read(self, tx: Transaction, name: str) -> tuple[Schedule | None, QueueSettings]:
-        found = await tx.get_many([key := self._keys.schedule(name), self._keys.settings])
-        return None if (value := found[key]) is None else schedule_of(value), settings_of(found[self._keys.settings])
+        key = self._keys.schedule(name)
+        found = await tx.get_many([key, self._keys.settings])
+        value = found[key]
+        schedule = None if value is None else schedule_of(value)
+        return schedule, settings_of(found[self._keys.settings])
 
     def _write(
         self, tx: Transaction, name: str, old: Schedule | None, new: Schedule | None, settings: QueueSettings

@@ -72,7 +72,8 @@ class WorkerMaintenance:
         return is_recent and any(head.ready for head in self._view.state.heads.values())
 
     def _wake_within(self, worker: QueueWorker, seconds: float) -> None:
-        if (pause := self._pauses.get(worker)) is not None and not pause.expired():
+        pause = self._pauses.get(worker)
+        if pause is not None and not pause.expired():
             wake_at = asyncio.get_running_loop().time() + seconds
             if wake_at < (pause.when() or math.inf):
                 pause.reschedule(wake_at)
@@ -118,7 +119,8 @@ class WorkerMaintenance:
     async def _submit_scheduled_jobs(self) -> None:
         left = self._due()
         while left:
-            self._postpone_failed(outcomes := await self._tick(left))
+            outcomes = await self._tick(left)
+            self._postpone_failed(outcomes)
             with contextlib.suppress(DHTError):
                 await self._view.read()  # Other workers may have handled the rest.
             untried = set(left) - outcomes.keys()

@@ -270,7 +270,8 @@ class WorkLoop:
             if delivery.finish_task is not None:
                 raise
             if isinstance(error, SystemExit):  # It is ending this process, and would end the next worker too.
-                note_traceback(delivery, described := DescribedFailure(error))
+                described = DescribedFailure(error)
+                note_traceback(delivery, described)
                 self._failures.count_failed_attempt(delivery, str(described))
             else:
                 self._unfinished.append(delivery)
@@ -332,7 +333,8 @@ class WorkLoop:
         try:
             error = task.exception()
         except asyncio.CancelledError as cancellation:  # Its traceback shows where a coroutine was waiting.
-            note_traceback(delivery, DescribedFailure(error := cancellation))
+            error = cancellation
+            note_traceback(delivery, DescribedFailure(error))
         if timed_out:
             _log.warning("the job %s of %r exceeded its time limit of %g s", job.id, name, self._time_limit_s)
             return f"it exceeded its time limit of {self._time_limit_s:g} s"
@@ -346,7 +348,8 @@ class WorkLoop:
 
     async def _result(self, delivery: Delivery) -> None:
         """Notes a success in the job's own task, because the function's last step may trigger a shutdown."""
-        if not inspect.isawaitable(running := self._function(delivery)):
+        running = self._function(delivery)
+        if not inspect.isawaitable(running):
             raise WrongFunctionKind
         value = await running
         for pause_s in ENCODING_PAUSES_S:
