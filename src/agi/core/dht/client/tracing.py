@@ -104,8 +104,10 @@ class TracedFutures(list["asyncio.Future[Any]"]):
 
 def _done(call: CallSpan, future: asyncio.Future[Any]) -> None:
     error = asyncio.CancelledError() if future.cancelled() else future.exception()
-    if error is None and isinstance(result := future.result(), OpResult) and result.error is not None:
-        error = from_wire(*result.error)
+    if error is None:
+        result = future.result()
+        if isinstance(result, OpResult) and result.error is not None:
+            error = from_wire(*result.error)
     call.end(error)
 
 

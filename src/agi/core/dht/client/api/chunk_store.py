@@ -155,7 +155,8 @@ class ChunkStore:
     async def commit(self, key: str, manifest: bytes, work: str, terms: WriteTerms, lease: UploadLease) -> int:
         """Stores a manifest under its key while its chunks still exist, and returns the version."""
         deadline_ms = lease.deadline_ms
-        if lease.expires_ms and (left_s := self.left_s(terms)):  # The TTL counts from the write's arrival.
+        left_s = self.left_s(terms) if lease.expires_ms else 0
+        if left_s:  # The TTL counts from the write's arrival.
             deadline_ms = min(deadline_ms, lease.expires_ms + int((OUTLIVE_S / 2 - left_s) * 1000))
         try:
             return (await self.replace(key, manifest, work, terms, deadline_ms))[0]
@@ -248,7 +249,8 @@ class ChunkStore:
             is_blind = True
         while True:
             found, old = (0, None) if record is None else (hlc_of(record), record[HEADER:])
-            if stored is None and old is None and terms.version is None and terms.level is not Consistency.ALL:
+            deletes_absent_key = stored is None and old is None
+            if deletes_absent_key and terms.version is None and terms.level is not Consistency.ALL:
                 version = 0
                 chunks = []
                 break

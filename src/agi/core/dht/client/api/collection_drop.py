@@ -33,7 +33,10 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
     drop_id = 1 + core_of(client).rng.getrandbits(48)
 
     def mark(stored: bytes | None) -> bytes | None:
-        if stored is None or (found := definition_of(stored)).drop_id:  # Overlapping drops share a mark.
+        if stored is None:
+            return None
+        found = definition_of(stored)
+        if found.drop_id:  # Overlapping drops share a mark.
             return stored
         return msgspec.structs.replace(found, dropping=True, drop_id=drop_id).packed
 
@@ -42,7 +45,9 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
         the store's own keys, which must stay."""
         is_item = (inline_part(entry.value, 0) or entry.value).startswith(MARK)
         is_foreign = entry.key.startswith(RESERVED_PREFIXES) and not is_item
-        return not (is_foreign or is_internal(entry.key) or entry.key.startswith(nested)) and chosen(entry.key)
+        if is_foreign or is_internal(entry.key) or entry.key.startswith(nested):
+            return False
+        return chosen(entry.key)
 
     marked = await client.update(key, mark, timeout=timeout)
     if marked is None:

@@ -35,7 +35,8 @@ class CollectionLease:
     """
 
     def __init__(self, client: KeyValueClient, prefix: str, definition: Definition) -> None:
-        self._client, self._core = client, core_of(client)
+        self._client = client
+        self._core = core_of(client)
         self.prefix = prefix
         self.definition = self.expected = definition
         self.confirmed_at = -inf
@@ -70,8 +71,10 @@ class CollectionLease:
         except (NotFound, InvalidRequest):  # A read at ONE may be stale.
             stored = await client.get(key, consistency=Consistency.QUORUM, timeout=timeout)
             check_current(self.prefix, stored, self.expected)
-        if stored and (language := definition_of(stored).language) != self.definition.language:
-            self.definition = msgspec.structs.replace(self.definition, language=language)  # (M15)
+        if stored:
+            language = definition_of(stored).language
+            if language != self.definition.language:
+                self.definition = msgspec.structs.replace(self.definition, language=language)  # (M15)
         self.confirmed_at = began
 
     async def write_items(

@@ -83,9 +83,10 @@ class SpooledParts(EntryWithParts):
 def entries_of(whole: EntryWithParts) -> Iterator[Entry]:
     """Yields a value's parts with their content, one at a time, and then its main entry."""
     for part in whole.parts:
-        if isinstance(whole, SpooledParts) and (place := whole.places.get(part.key)):
-            whole.file.seek(place[0])
-            yield replace(part, value=whole.file.read(place[1]))
+        if isinstance(whole, SpooledParts) and part.key in whole.places:
+            offset, size = whole.places[part.key]
+            whole.file.seek(offset)
+            yield replace(part, value=whole.file.read(size))
         else:
             yield part
     yield whole.entry
@@ -227,7 +228,8 @@ class PartsStore:
     async def _is_claimed(self, parts: list[str], timeout: float | None) -> bool:
         """Returns whether these parts of one value may belong to another key too, or the user may not find out. The
         nodes then garbage-collect them."""
-        if not parts or (prefix := claims_on(parts[0])) is None:
+        prefix = claims_on(parts[0]) if parts else None
+        if prefix is None:
             return False
         cursor = start_scan(self._core, prefix, consistency=Consistency.QUORUM, timeout=timeout)
         try:
@@ -354,7 +356,8 @@ class PartsStore:
         return found
 
     async def _read_current_entry(self, key: str, timeout: float | None) -> list[EntryWithParts]:
-        entry = await self._core.read_entry(key, level := self._level(GET), timeout)
+        level = self._level(GET)
+        entry = await self._core.read_entry(key, level, timeout)
         # An application's manifest may itself be chunked, and can be parsed only in memory.
         may_have_parts = any(key.startswith(each.heads) for each in declared()[len(OWN) :])
         if entry is None or self.spool is None or may_have_parts or size_of(entry.value) <= VALUE_BYTES_MAX:

@@ -27,7 +27,8 @@ class ReadWindow:
     async def run(self, read: Callable[[], Awaitable[T]]) -> T:
         """Calls `read` once the number of reads in flight is below the limit."""
         loop = asyncio.get_running_loop()
-        self._waiting.append(turn := loop.create_future())
+        turn = loop.create_future()
+        self._waiting.append(turn)
         self._admit()
         try:
             await turn
@@ -46,6 +47,7 @@ class ReadWindow:
 
     def _admit(self) -> None:
         while self._waiting and self._running < self._width:
-            if not (turn := self._waiting.popleft()).done():
+            turn = self._waiting.popleft()
+            if not turn.done():
                 self._running += 1
                 turn.set_result(None)

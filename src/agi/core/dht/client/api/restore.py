@@ -65,10 +65,12 @@ class ClusterRestore:
         restoring = {state["restoring"] for state in states.values()} - {""}
         if others := restoring - {self._name}:
             raise FolderUnusable(f"the cluster has an unfinished restore of snapshot {min(others)}: restore that one")
-        if not restoring and (used := sorted(node for node, state in states.items() if not state["empty"])):
-            raise FolderUnusable(
-                f"a restore needs a new cluster, but there are keys, deleted keys or roles on {', '.join(used)}"
-            )
+        if not restoring:
+            used = sorted(node for node, state in states.items() if not state["empty"])
+            if used:
+                raise FolderUnusable(
+                    f"a restore needs a new cluster, but there are keys, deleted keys or roles on {', '.join(used)}"
+                )
         self._failed = "the restore is unfinished, and the cluster serves no data until you run it again"
         is_sent = not all(state["empty"] for state in states.values())  # `finished` may be from an earlier restore.
         if restoring and is_sent and any(state["finished"] == self._name for state in states.values()):

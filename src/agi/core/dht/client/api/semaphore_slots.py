@@ -96,7 +96,10 @@ class SlotRecords:
         cluster = self._core.live().cluster
         dead = {member["node_id"] for member in cluster.topology["members"] if member.get("status") == "DEAD"}
         dead -= {node.node_id for node in cluster.up}
-        if not dead or (ring := cluster.ring) is None:
+        if not dead:
+            return keys
+        ring = cluster.ring
+        if ring is None:
             return keys
         return [key for key in keys if 2 * len(dead.intersection(ring.replicas(key.encode()))) < cluster.replica_count]
 

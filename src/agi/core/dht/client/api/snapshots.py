@@ -203,7 +203,9 @@ class SnapshotRound:
         now = self._session.clock.monotonic
         deadline = None
         try:
-            while pending and self._sets.have_quorum({*results, *pending}) and (deadline is None or now() < deadline):
+            while pending and self._sets.have_quorum({*results, *pending}):
+                if deadline is not None and now() >= deadline:
+                    break
                 timeout = None if deadline is None else deadline - now()
                 await asyncio.wait(pending.values(), timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
                 for node in [node for node, task in pending.items() if task.done()]:
@@ -301,7 +303,8 @@ class SnapshotTransfer:
         self._backup = backup
         self._on_progress = on_progress
         self._done = self._total = self._transferred = 0
-        self._reading, self._checking = asyncio.Semaphore(READS_AT_ONCE), asyncio.Semaphore(CHECKS_AT_ONCE)
+        self._reading = asyncio.Semaphore(READS_AT_ONCE)
+        self._checking = asyncio.Semaphore(CHECKS_AT_ONCE)
 
     async def run(self, keep: int | None, *, confirm: bool) -> SnapshotSummary:
         taken = self._taken

@@ -137,8 +137,9 @@ async def fetch_status(core: ClientCore) -> dict[str, NodeStatus]:
 async def fetch_topology(core: ClientCore) -> ClusterTopology:
     """Returns the topology as reported by any one node."""
     answer = await _query_any(core, "topology")
+    session = core.live()
     # Adopt a newer topology now, so that the caller's next call knows the members that it lists.
-    if answer["epoch"] > (session := core.live()).cluster.epoch:
+    if answer["epoch"] > session.cluster.epoch:
         session.topology.adopt(copy.deepcopy(answer))
     topology: ClusterTopology = answer
     return topology

@@ -137,13 +137,17 @@ class Barrier:
             found = await self._read_new_arrivals([each for each in self._children if each not in arrivals])
             fresh = {child: each for child, each in found.items() if _answers(each, self._release)}
             arrivals |= fresh
-            if len(arrivals) == len(self._children) or (now := self._now()) > give_up_at:
+            if len(arrivals) == len(self._children):
+                return arrivals
+            now = self._now()
+            if now > give_up_at:
                 return arrivals
             if combined(self._rank.number, self._call, None, fresh).error:
                 give_up_at = min(give_up_at, now + report_s)
             if now >= report_at:
                 report_at = now + HEARTBEAT_S
-                if (takeovers := takeovers + await self._restore_release()) >= TAKEOVERS_MAX:
+                takeovers += await self._restore_release()
+                if takeovers >= TAKEOVERS_MAX:
                     raise InvalidRequest(
                         f"another process is also rank {self._rank.number} at {self._name!r}: jobs that run at the "
                         "same time must use different names"
@@ -177,7 +181,9 @@ class Barrier:
 
     async def _challenge_anew(self) -> None:
         """Keeps the last release, which a slow child may not have seen yet (A2)."""
-        await self._publish((await self._read(Release, [own := self._rank.number])).get(own, self._release))
+        own = self._rank.number
+        releases = await self._read(Release, [own])
+        await self._publish(releases.get(own, self._release))
 
     async def _publish(self, release: Release) -> None:
         self._release = replace(release, call=self._call, challenge=secrets.token_bytes(8))
@@ -246,12 +252,15 @@ class Barrier:
             missing.append(parent)
         for child in children_of(parent, size):
             arrival = arrivals.get(child)
+            if arrival is not None and _answers(arrival, release):
+                continue
             # If the release has expired, so has every arrival that nobody renews.
-            if arrival is None or not (_answers(arrival, release) or (arrival.token and not release.challenge)):
-                if children_of(child, size):
-                    parents.append(child)
-                elif child != own:
-                    missing.append(child)
+            if arrival is not None and arrival.token and not release.challenge:
+                continue
+            if children_of(child, size):
+                parents.append(child)
+            elif child != own:
+                missing.append(child)
         return disagreement(own, self._call, parent, release.call)
 
     # --- keys

@@ -93,7 +93,8 @@ class ReopenedAfterFork(SyncWrapper[S_co]):
 
     @property
     def _inner(self) -> S_co:  # type: ignore[override]  # Nothing assigns it.
-        if (pid := os.getpid()) == self._pid or self._reopen is None:
+        pid = os.getpid()
+        if pid == self._pid or self._reopen is None:
             return self._original
         if pid not in self._reopened:
             with greenlets.once_free(self._reopening.setdefault(pid, threading.Lock())):

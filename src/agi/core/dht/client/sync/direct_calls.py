@@ -217,7 +217,8 @@ class DirectCalls:
 
     async def finish(self, put: ThreadPut) -> int:
         callers = Futures(PUT, put.sent, lambda count, done: self._now(), self._core.calls)
-        callers.futures.append(future := self._core.loop.create_future())
+        future = self._core.loop.create_future()
+        callers.futures.append(future)
         self._hand_over(put, callers)
         return int(await future)
 

@@ -76,7 +76,8 @@ class JobThreads:
 
     def _run_job(self, job: SyncJob, done: Future[object]) -> None:
         thread_job.set((self._queue.name, job))
-        attribute_calls_to(delivery := delivery_of(unwrap(job)))
+        delivery = delivery_of(unwrap(job))
+        attribute_calls_to(delivery)
         if done.set_running_or_notify_cancel():
             try:
                 result = self._encoded(delivery, self._do(job.body))
@@ -116,5 +117,7 @@ async def _outcome(job: SyncJob, done: Future[object]) -> object:
         try:
             return await asyncio.wrap_future(done)
         except asyncio.CancelledError:
-            if done.done() or delivery.abandoned or not (job.cancelled or delivery.overdue):
+            if done.done() or delivery.abandoned:
+                raise
+            if not (job.cancelled or delivery.overdue):
                 raise

@@ -138,8 +138,10 @@ class SyncSemaphore(ReopenedAfterFork[Semaphore]):
         return None if permit is None else SyncPermit(permit, self._call)
 
     def __enter__(self) -> SyncPermit:
-        self._blocks.check_has_no_permit(thread := threading.get_ident())
-        self._blocks.begin(thread, permit := self.acquire().__enter__())
+        thread = threading.get_ident()
+        self._blocks.check_has_no_permit(thread)
+        permit = self.acquire().__enter__()
+        self._blocks.begin(thread, permit)
         return permit
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:

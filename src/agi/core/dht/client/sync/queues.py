@@ -198,9 +198,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
         The call is not atomic. If it fails, repeat it.
         """
-        given = (
-            jobs if isinstance(jobs, str) else [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in jobs]
-        )
+        if isinstance(jobs, str):
+            return self._call(self._inner.cancel_many(jobs))
+        given = [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in jobs]
         return self._call(self._inner.cancel_many(given))
 
     def handle(self, job_id: str) -> SyncJobHandle:
@@ -277,7 +277,8 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
         A retry that is more than an hour away does not count either. The call needs only read permission.
         """
-        if not callable(progress) or (timeout is not None and not (real_number(timeout) or 0) > 0):
+        has_time_left = timeout is None or (real_number(timeout) or 0) > 0
+        if not callable(progress) or not has_time_left:
             return self._call(self._inner.join(timeout=timeout, progress=progress))
         until = math.inf if timeout is None else time.monotonic() + timeout
         while True:  # In steps, so that `progress` runs in the calling thread.
