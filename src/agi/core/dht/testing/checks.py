@@ -148,7 +148,8 @@ def check_order(calls: Sequence[Call]) -> Iterable[Finding]:
             continue
         if call.action is not Action.READ:
             known.append((call.returned, call.invoked, call))
-        elif call.value is not None and (seen := writes.get(call.value)) is not None:
+        elif call.value is not None and call.value in writes:
+            seen = writes[call.value]
             final = call.version and call.version == seen.version
             known.append((call.returned, seen.invoked if final else min(seen.invoked, call.invoked), seen))
     reads = [call for call in calls if call.action is Action.READ and _is_quorum_success(call)]

@@ -367,11 +367,13 @@ class FaultDriver:
     def _should_drop(self, dst: str, message: Message) -> bool:
         if isinstance(message, ReplicaWrite):
             return any(dst in fault.hosts and self._chance.randrange(100) < fault.amount for fault in self._deaf)
-        if isinstance(message, TopologyUpdate) and (order := _order(message)) > self._newest:
-            self._newest = order
-            for fault in self._untold:
-                self._late |= dict.fromkeys(fault.hosts, self._sim.now + fault.for_s)
-            self._untold.clear()
+        if isinstance(message, TopologyUpdate):
+            order = _order(message)
+            if order > self._newest:
+                self._newest = order
+                for fault in self._untold:
+                    self._late |= dict.fromkeys(fault.hosts, self._sim.now + fault.for_s)
+                self._untold.clear()
         return isinstance(message, _EPOCH_MESSAGES) and self._late.get(dst, 0.0) > self._sim.now
 
     def _revive(self) -> None:

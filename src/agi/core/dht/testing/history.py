@@ -378,7 +378,9 @@ def _is_result(operation: RecordedOperation, result: Value) -> bool:
             return _is_int(result)
         case Function.CAS | Function.FENCED_WRITE if result is False:
             return True
-    return result is None or result is True or (result == operation.value and type(result) is type(operation.value))
+    if result is None or result is True:
+        return True
+    return result == operation.value and type(result) is type(operation.value)
 
 
 def _format_value(value: object) -> str:

@@ -278,7 +278,8 @@ class SimLoop(asyncio.BaseEventLoop):
         for process in self.processes:
             # A dead process may have been about to handle an error, but not a failed assertion.
             kind = AssertionError if process.state is ProcessState.DEAD else BaseException
-            errors += [error for task in process.tasks.failed() if isinstance(error := task.exception(), kind)]
+            raised = (task.exception() for task in process.tasks.failed())
+            errors += [error for error in raised if isinstance(error, kind)]
         return self._failures + [error for error in errors if error is not None]
 
     def fail(self, error: BaseException) -> None:
@@ -398,8 +399,10 @@ def _close(coro: object) -> None:
 
 def _where(task: asyncio.Task[Any]) -> str:
     coro = task.get_coro()
-    while inspect.iscoroutine(inner := getattr(coro, "cr_await", None)):
+    inner = getattr(coro, "cr_await", None)
+    while inspect.iscoroutine(inner):
         coro = inner
+        inner = getattr(coro, "cr_await", None)
     frame = getattr(coro, "cr_frame", None)
     return "?" if frame is None else f"{frame.f_code.co_qualname}, {frame.f_code.co_filename}:{frame.f_lineno}"
 

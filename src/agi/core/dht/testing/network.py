@@ -259,7 +259,8 @@ class SimTransport(MemoryTransport):
         assert isinstance(link, _MemoryLink) and isinstance(self.network, SimNetwork)
         principals = self.network.principals
         link.other.backlog_s = backlog_s
-        link.principal, link.other.principal = principals.get(link.other._transport.host), principals.get(self.host)
+        link.principal = principals.get(link.other._transport.host)
+        link.other.principal = principals.get(self.host)
         await self._yield()
         return link
 
@@ -269,7 +270,8 @@ class SimTransport(MemoryTransport):
         host = address.rpartition(":")[0]
         assert isinstance(network, SimNetwork)
         network.dialed[self.host] += 1
-        if (cpu := network.cpu_of(host)) is None or not network.can_connect(self.host, host):
+        cpu = network.cpu_of(host)
+        if cpu is None or not network.can_connect(self.host, host):
             return
         accepted = asyncio.Event()
         network.at(network.now(), partial(cpu.accept, accepted.set))

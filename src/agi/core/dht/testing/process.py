@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Protocol
 
@@ -66,19 +66,22 @@ class Tasks:
         refs = self._refs
         refs.append(weakref.ref(task))
         if len(refs) > self._limit:
-            self._refs = [
-                ref for ref in refs if (held := ref()) is not None and (not held.done() or _has_unretrieved_error(held))
-            ]
+            self._refs = [ref for ref in refs if _is_worth_keeping(ref())]
             self._limit = 64 + 2 * len(self._refs)
 
     def pending(self) -> list[asyncio.Task[Any]]:
-        return [task for ref in self._refs if (task := ref()) is not None and not task.done()]
+        return [task for task in self._alive() if not task.done()]
 
     def failed(self) -> list[asyncio.Task[Any]]:
         """Returns the tasks that raised an exception that was never retrieved."""
-        return [
-            task for ref in self._refs if (task := ref()) is not None and task.done() and _has_unretrieved_error(task)
-        ]
+        return [task for task in self._alive() if task.done() and _has_unretrieved_error(task)]
+
+    def _alive(self) -> Iterator[asyncio.Task[Any]]:
+        return (task for ref in self._refs if (task := ref()) is not None)
+
+
+def _is_worth_keeping(task: asyncio.Task[Any] | None) -> bool:
+    return task is not None and (not task.done() or _has_unretrieved_error(task))
 
 
 def _has_unretrieved_error(task: asyncio.Task[Any]) -> bool:

@@ -275,28 +275,34 @@ class Scenario:
         peers |= {name: _peers(nodes, 0, everyone) for name in joiners}
         start_s |= dict.fromkeys(joiners, 0.0)
         nodes += joiners
+        settings = {
+            "ring.virtual_nodes": 8,
+            "replication.factor": factor,
+            "network.connection_pool_size": rng.choice((1, 1, 2)),
+            "requests.hedge_budget": rng.choice((0.0, 0.05, 0.5)),
+            **_health(random.Random(f"{seed}/health")),
+            **_repair(random.Random(f"{seed}/repair")),
+            **_reclaim(random.Random(f"{seed}/reclaim"), profile),
+            "migration.join_timeout_ms": changing.choice((1000, 3000)),
+        }
+        skews_ms = {name: rng.randint(-SKEW_MS_MAX, SKEW_MS_MAX) for name in nodes}
+        rates = {name: 1.0 + rng.uniform(-DRIFT, DRIFT) for name in nodes}
+        faults_from_start = rng.getrandbits(2) == 0 and profile is not Profile.CONSENSUS
+        epochs_every_s = rng.choice((0.0, 0.2, 1.0))
+        workload = _widened(_workload(rng, profile, seed), seed, profile, count > factor)
         return cls(
             seed,
             profile,
             nodes,
             factor,
             peers,
-            {
-                "ring.virtual_nodes": 8,
-                "replication.factor": factor,
-                "network.connection_pool_size": rng.choice((1, 1, 2)),
-                "requests.hedge_budget": rng.choice((0.0, 0.05, 0.5)),
-                **_health(random.Random(f"{seed}/health")),
-                **_repair(random.Random(f"{seed}/repair")),
-                **_reclaim(random.Random(f"{seed}/reclaim"), profile),
-                "migration.join_timeout_ms": changing.choice((1000, 3000)),
-            },
-            {name: rng.randint(-SKEW_MS_MAX, SKEW_MS_MAX) for name in nodes},
-            {name: 1.0 + rng.uniform(-DRIFT, DRIFT) for name in nodes},
+            settings,
+            skews_ms,
+            rates,
             start_s,
-            rng.getrandbits(2) == 0 and profile is not Profile.CONSENSUS,
-            rng.choice((0.0, 0.2, 1.0)),
-            (workload := _widened(_workload(rng, profile, seed), seed, profile, count > factor)),
+            faults_from_start,
+            epochs_every_s,
+            workload,
             _plan(rng, profile, nodes, safety_s, workload.locking),
             random.Random(f"{seed}/read last").getrandbits(1) == 0,
             joiners,
@@ -383,9 +389,16 @@ def _churn(seed: int, turn: Turn | None) -> Scenario:
     lags = turn in (Turn.LAG, Turn.STRAY)
     renews = turn is Turn.RENEW
     factor = 5 if shrinks and rng.getrandbits(1) else 3
-    count = 5 if factor == 5 or lags else rng.choice((4, 5) if not shrinks else (3, 4))
-    count = 3 if renews else count
-    nodes = tuple(f"n{number}" for number in range(1, 1 + count + (3 if renews else 1 if shrinks else 2)))
+    if factor == 5 or lags:
+        count = 5
+    else:
+        count = rng.choice((3, 4) if shrinks else (4, 5))
+    if renews:
+        count = 3
+        joiner_count = 3
+    else:
+        joiner_count = 1 if shrinks else 2
+    nodes = tuple(f"n{number}" for number in range(1, 1 + count + joiner_count))
     first = nodes[:count]
     joiners = nodes[count:]
     safety_s = rng.uniform(8.0, 12.0)
@@ -453,6 +466,7 @@ def _churn_settings(seed: int, rng: random.Random, factor: int, *, evicts: bool)
 
 
 def _churn_workload(seed: int, rng: random.Random, clients: int, locking: Locking | None, *, lags: bool) -> Workload:
+    registers = random.Random(f"{seed}/registers")
     return Workload(
         clients,
         workers=3 if lags else 2,
@@ -469,7 +483,7 @@ def _churn_workload(seed: int, rng: random.Random, clients: int, locking: Lockin
         think_s=rng.choice((0.005, 0.015)) * clients * 2,
         timeout_s=rng.choice((0.2, 0.3) if lags else (0.3, 0.5)),
         batch_max=3,
-        registers=(registers := random.Random(f"{seed}/registers")).choice((0, 1, 3)),
+        registers=registers.choice((0, 1, 3)),
         counters=registers.choice((0, 1)),
         sets=random.Random(f"{seed}/sets").choice((0, 1)),
         locking=locking,
@@ -585,6 +599,7 @@ def _workload(rng: random.Random, profile: Profile, seed: int) -> Workload:
     }
     clients = rng.randint(1, 3)
     workers = rng.randint(2, 4)
+    registers = random.Random(f"{seed}/registers")
     return Workload(
         clients,
         workers,
@@ -595,7 +610,7 @@ def _workload(rng: random.Random, profile: Profile, seed: int) -> Workload:
         batch_max=4,
         page_size=rng.choice((2, 1000)),
         all_share=rng.choice((0.0, 0.0, 0.1)),
-        registers=(registers := random.Random(f"{seed}/registers")).choice((0, 1, 1, 2)),
+        registers=registers.choice((0, 1, 1, 2)),
         counters=registers.choice((0, 1)),
         large=_large(seed),
     )

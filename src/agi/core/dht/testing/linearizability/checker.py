@@ -174,7 +174,12 @@ def check(operations: Iterable[RecordedOperation], *, limit: int = LIMIT, model:
             violations.append(_violation(models[name], key, own_operations, limit))
         elif verdict is Verdict.UNKNOWN:
             undecided.append(f"{name} {key!r}")
-    verdict = Verdict.VIOLATION if violations else Verdict.UNKNOWN if undecided else Verdict.LINEARIZABLE
+    if violations:
+        verdict = Verdict.VIOLATION
+    elif undecided:
+        verdict = Verdict.UNKNOWN
+    else:
+        verdict = Verdict.LINEARIZABLE
     return Result(verdict, len(objects), count, explored, tuple(violations), tuple(undecided))
 
 
@@ -277,7 +282,8 @@ class _Events:
         self.return_of = [0] * (end // 2)
         for node, (_, owner, begins) in enumerate(events):
             (self.call_of if begins else self.return_of)[owner] = node
-        self.after, self.before = [*range(1, end + 1), 0], [end, *range(end)]
+        self.after = [*range(1, end + 1), 0]
+        self.before = [end, *range(end)]
 
     def unlink(self, op: int) -> None:
         after = self.after
@@ -349,8 +355,12 @@ class _Path:
             self._chosen += 1
             step = self._steps[op]
             may_follow = not (self._idle and step.blind) and not self._supply.loses(op, self._held)
-            if may_follow and (following := step.apply(self.state)) is not None:
-                self.state, self._held = following, self._take(_KNOWN, op)
+            if not may_follow:
+                continue
+            following = step.apply(self.state)
+            if following is not None:
+                self._held = self._take(_KNOWN, op)
+                self.state = following
                 return True
         return self._advance_by_unknown_op()
 
@@ -362,13 +372,17 @@ class _Path:
             invoked, step = self._unknown[op]
             if invoked > self.first_return:
                 break
-            if used >> op & 1 or (twins[op] >= 0 and not used >> twins[op] & 1) or (self._idle and step.blind):
+            if used >> op & 1:
+                continue
+            has_unused_twin = twins[op] >= 0 and not used >> twins[op] & 1
+            if has_unused_twin or (self._idle and step.blind):
                 continue
             if not self._supply.loses(known + op, self._held):
                 following = step.apply(self.state)
                 if following is not None and following != self.state:
                     self._chosen = known + op + 1
-                    self.state, self._held = following, self._take(_UNKNOWN, known + op)
+                    self._held = self._take(_UNKNOWN, known + op)
+                    self.state = following
                     return True
         return False
 
@@ -413,7 +427,8 @@ class _Supply:
         self.initial = numbers.setdefault(model.initial_value, 0)
         self._needs = [numbers.setdefault(step.needs, len(numbers)) for step in known] + [-1] * len(unknown)
         self._gives = [numbers.setdefault(step.gives, len(numbers)) for step in steps]
-        self._needed, self._given = [0] * (len(numbers) + 1), [0] * (len(numbers) + 1)  # The last entry is that of -1.
+        self._needed = [0] * (len(numbers) + 1)  # The last entry of both lists is that of -1.
+        self._given = [0] * (len(numbers) + 1)
         for step in range(len(steps)):
             self.put_back(step)
         for value in sums or ():  # One more than can be taken, so the count never reaches 0.
@@ -422,7 +437,9 @@ class _Supply:
 
     def short(self) -> bool:
         """Whether some operation needs a value that no operation produces."""
-        return self._on and any(
+        if not self._on:
+            return False
+        return any(
             needed and not given and value != self.initial
             for value, (needed, given) in enumerate(zip(self._needed[:-1], self._given[:-1], strict=True))
         )

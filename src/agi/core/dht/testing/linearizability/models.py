@@ -267,9 +267,10 @@ class LockModel:
 
     def show(self, state: State) -> str:
         low, exact, held = _lock(state)
-        token = (
-            ("no token" if exact else "some token") if low is None else f"token {low}{'' if exact else ' or greater'}"
-        )
+        if low is None:
+            token = "no token" if exact else "some token"
+        else:
+            token = f"token {low}" if exact else f"token {low} or greater"
         return f"{token}, {'held' if held else 'free'}"
 
 
