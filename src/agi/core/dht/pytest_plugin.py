@@ -240,7 +240,8 @@ def _note_dynamic_dependency(name: str, request: pytest.FixtureRequest) -> None:
 
     def get_and_note(argname: str) -> Any:
         value = get(argname)
-        if (shared := _SHARED_CLUSTERS.get(config)) is not None and argname in shared.fixtures:
+        shared = _SHARED_CLUSTERS.get(config)
+        if shared is not None and argname in shared.fixtures:
             shared.fixtures.add(name)
         return value
 

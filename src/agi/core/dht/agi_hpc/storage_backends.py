@@ -77,8 +77,10 @@ class StorageBackend(abc.ABC):
         """Yields all entries in pages of up to `size`; entries may change in the meantime. This default implementation
         reads the whole store into memory."""
         limit = await self.count() + 1
-        while len(entries := await self.scan("", limit)) >= limit:  # Others have added entries since the count.
+        entries = await self.scan("", limit)
+        while len(entries) >= limit:  # Others have added entries since the count.
             limit *= 2
+            entries = await self.scan("", limit)
         for first in range(0, len(entries), size):
             yield entries[first : first + size]
 

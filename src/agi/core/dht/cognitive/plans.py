@@ -261,11 +261,13 @@ class PlanCache(Generic[V]):
                 version = await retry_until_known(lambda timeout: self._claim(name, mine, lease, timeout))
                 if version:  # Check again: the previous holder may have just stored its plan.
                     making = PlanClaim(self, name, version, mine, lease)
-                elif clock() + (pause := backoff.next_s()) > until:
+                    continue
+                now = clock()
+                pause = backoff.next_s()
+                if now + pause > until:
                     raise late
-                elif not await wait_for_key(
-                    self._client, _claim(name), min(until, clock() + FALLBACK_POLL_S), held=False
-                ):
+                poll_until = min(until, clock() + FALLBACK_POLL_S)
+                if not await wait_for_key(self._client, _claim(name), poll_until, held=False):
                     await asyncio.sleep(pause)
         finally:
             if making is not None:

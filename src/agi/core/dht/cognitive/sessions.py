@@ -217,7 +217,8 @@ class Sessions:
                 except NeedsOlderTurns as behind:
                     older = await self._load_older(behind, older)
                 except _HeadFull:  # Re-read, because `added` may have seen turns that are not stored yet.
-                    if (current := await self._head(session_id)) is not None and _count_movable_turns(current):
+                    current = await self._head(session_id)
+                    if current is not None and _count_movable_turns(current):
                         await self._move(current)
             raise TimedOut("timed out reading or moving the session's older turns; nothing was appended")
 
@@ -296,7 +297,8 @@ class Sessions:
         if last is None:
             return False
         self._older.pop(session_id, None)
-        if not atomic and (rest := named(last)):  # If this call is interrupted, nodes delete them within a day.
+        rest = [] if atomic else named(last)
+        if rest:  # If this call is interrupted, nodes delete them within a day.
             await retry_until_known(lambda timeout: self._client.delete_many(rest, timeout=timeout))
         return True
 

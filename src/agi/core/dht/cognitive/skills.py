@@ -170,12 +170,11 @@ class SkillRegistry:
             skill = self._skills[name]
             score = _score(skill, words)
             rate = _rate(self._stats.get(skill_id))
-            if (
-                (score or not words)
-                and category in ("", skill.category)
-                and (conditions is None or set(skill.preconditions) <= set(conditions))
-                and rate >= min_success
-            ):
+            is_match = (score or not words) and category in ("", skill.category)
+            if not is_match:
+                continue
+            is_applicable = conditions is None or set(skill.preconditions) <= set(conditions)
+            if is_applicable and rate >= min_success:
                 found.append((-score, -rate, skill_id, name))
         return [_SKILL.message(self._skills[name]) for _, _, _, name in sorted(found)[:limit]]
 

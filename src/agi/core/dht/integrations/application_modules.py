@@ -100,7 +100,10 @@ def _find(name: str) -> ModuleSpec | None:
         return None
     parent = _find(package)
     finders = map(pkgutil.get_importer, (parent and parent.submodule_search_locations) or ())
-    return next((spec for finder in finders if finder and (spec := finder.find_spec(name))), None)
+    for finder in filter(None, finders):
+        if spec := finder.find_spec(name):
+            return spec
+    return None
 
 
 @functools.lru_cache(maxsize=1024)

@@ -109,8 +109,11 @@ class SharedClient:
                 if self._failed and time.monotonic() < self._failed[0] + RECONNECT_S:
                     raise self._failed[1].with_traceback(None)  # Each raise would otherwise extend the traceback.
                 addresses, identity = self.place
-                if self.store and self.store != store_identity(first := addresses_of(addresses)[0]):
-                    raise FolderUnusable(f"{directory_of(first)} was deleted, moved or replaced since it was opened")
+                if self.store:
+                    first = addresses_of(addresses)[0]
+                    if self.store != store_identity(first):
+                        directory = directory_of(first)
+                        raise FolderUnusable(f"{directory} was deleted, moved or replaced since it was opened")
                 client = SyncDHTClient(identity=identity)
                 try:
                     client.connect(
@@ -139,8 +142,10 @@ class SharedClient:
             self.store = store_identity(first)
         elif not identity:
             certificate = os.environ.get(IDENTITY_VARIABLE)
-        if certificate and not (path := Path(certificate).expanduser()).is_absolute():
-            identity = str(path.absolute())
+        if certificate:
+            path = Path(certificate).expanduser()
+            if not path.is_absolute():
+                identity = str(path.absolute())
         self.place = addresses, identity
 
     @property

@@ -66,6 +66,15 @@ def _terms_of(items: Iterable[CollectionItem]) -> list[bytes]:
     return [stored.terms for item in items if (stored := item_of(item.entry.value))]
 
 
+def _satisfies(known: Definition, wanted: Definition) -> bool:
+    """Returns whether a collection that was opened as `known` can be used as `wanted` without being opened again."""
+    if not known.fits(structs.replace(wanted, dims=wanted.dims or known.dims)):
+        return False
+    if wanted.model and not known.model:
+        return False
+    return wanted.language in ("", known.language)
+
+
 class OwnCollection:
     """Searches and lists an integration's items, with retries.
 
@@ -87,7 +96,8 @@ class OwnCollection:
 
         for some in slices_of(items):
             collection = await self._keys.call_with_retries(partial(self._open_to_write, definition))
-            if (language := collection.definition.language) and not definition.language and not self._has_warned:
+            language = collection.definition.language
+            if language and not definition.language and not self._has_warned:
                 self._has_warned = True
                 log.warning(
                     "keyword searches of %r miss items written without language=%r", collection.prefix, language
@@ -281,7 +291,8 @@ class OwnCollection:
                 raise
         if not wanted.dims:  # A search for keywords alone suits items with any dimensions.
             async for entry in self._keys.iterate_entries(page_size=1):
-                wanted = structs.replace(wanted, dims=item.dims) if (item := item_of(entry.value)) else wanted
+                if item := item_of(entry.value):
+                    wanted = structs.replace(wanted, dims=item.dims)
                 break
         return await open_without_definition(
             client, await self._keys.start(), wanted, timeout, self._keys.owns_key, under
@@ -296,7 +307,9 @@ class OwnCollection:
                     f"the items under {collection.prefix!r:.80} need vectors with {known.dims} dimensions; got none: "
                     "pass their embedding model"
                 )
-            if (known.model or not wanted.model) and (known.language or not wanted.language):
+            adds_model = wanted.model and not known.model
+            adds_language = wanted.language and not known.language
+            if not adds_model and not adds_language:
                 return collection
         except NotFound:  # Check the items of a loaded dump, which a definition with other dimensions would hide.
             with suppress(AccessDenied):
@@ -310,11 +323,7 @@ class OwnCollection:
         if self._opened is not None and self._opened[0] is client:
             collection = self._opened[1]
             known = lease_of(collection).expected
-            if wanted is None or (
-                known.fits(structs.replace(wanted, dims=wanted.dims or known.dims))
-                and (known.model or not wanted.model)
-                and wanted.language in ("", known.language)
-            ):
+            if wanted is None or _satisfies(known, wanted):
                 with suppress(NotFound, InvalidRequest):  # It was dropped, so it is opened again.
                     await lease_of(collection).verify(timeout)
                     return collection

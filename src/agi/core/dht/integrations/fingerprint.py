@@ -114,7 +114,8 @@ def cache_version(version: str | int) -> Callable[[F], F]:
         raise InvalidRequest(f"cache_version requires a str or an int; got {type(version).__name__}")
 
     def mark(function: F) -> F:
-        if not isinstance(inner := _decorator_chain(function)[-1], types.FunctionType):
+        inner = _decorator_chain(function)[-1]
+        if not isinstance(inner, types.FunctionType):
             raise InvalidRequest(f"cache_version must decorate a Python function; got {type(inner).__name__}")
         vars(inner)[_VERSION] = (*vars(inner).get(_VERSION, ()), str(version))
         return function
@@ -362,7 +363,8 @@ class _Describer:
             return value.__forward_arg__
         if isinstance(value, types.ModuleType):
             return self._inner(value)
-        if (origin := typing.get_origin(value)) is not None and origin is not value:
+        origin = typing.get_origin(value)
+        if origin is not None and origin is not value:
             return self.describe((origin, *typing.get_args(value)), self._describe_declaration)
         if not _is_of_schema_library(value):
             return self.describe(value, self._describe_declaration)
@@ -484,7 +486,8 @@ def _runs_application_code(value: object) -> bool:
     left = [value]
     seen = {}
     while left:
-        if id(each := left.pop()) in seen:
+        each = left.pop()
+        if id(each) in seen:
             continue
         seen[id(each)] = each
         if _is_application_callable(each):
@@ -567,12 +570,13 @@ def _class_declarations(kind: type) -> dict[str, object]:
     """Returns what a class declares besides its ordinary attributes: its docstring and annotations, and the fields and
     options that a metaclass or decorator has stored in special attributes."""
     of_struct = {name: getattr(kind, name) for name in dir(type(kind)) if name.startswith("__struct_")}
-    found = {
-        name: each
-        for name, each in (vars(kind) | of_struct).items()
-        if (name == "model_config" or (name[:2] == name[-2:] == "__" and not _BOOKKEEPING_ATTRIBUTES.fullmatch(name)))
-        and ((isinstance(each, PLAIN + _CONTAINERS) and each) or _is_of_schema_library(each))
-    }
+    found = {}
+    for name, each in (vars(kind) | of_struct).items():
+        is_special = name[:2] == name[-2:] == "__" and not _BOOKKEEPING_ATTRIBUTES.fullmatch(name)
+        if not is_special and name != "model_config":
+            continue
+        if (isinstance(each, PLAIN + _CONTAINERS) and each) or _is_of_schema_library(each):
+            found[name] = each
     if "__dataclass_fields__" in found and str(kind.__doc__).startswith(f"{kind.__name__}("):
         found.pop("__doc__", None)  # It was generated, and may contain memory addresses.
     if issubclass(kind, enum.Enum):
@@ -585,7 +589,8 @@ def _class_declarations(kind: type) -> dict[str, object]:
 def _quoted_names(annotations: Iterable[object]) -> Iterator[str]:
     """Yields the names that occur in string annotations, including nested ones."""
     for each in annotations:
-        if isinstance(text := getattr(each, "__forward_arg__", each), str):
+        text = getattr(each, "__forward_arg__", each)
+        if isinstance(text, str):
             yield from re.findall(r"(?<![\w.])[^\W\d]\w*", re.sub(r"""(?<==)(['"]).*?\1""", "", text))
         elif (origin := typing.get_origin(each)) is not typing.Literal:
             yield from _quoted_names(typing.get_args(each)[: 1 if origin is typing.Annotated else None])

@@ -125,7 +125,8 @@ class DHTStoreBackend(StoreBackendBase, StoreBackendMixin):
 
     def dump_item(self, call_id: Sequence[str], item: object, verbose: int = 1) -> None:
         try:
-            numpy_pickle.dump(item, data := io.BytesIO(), compress=self.compress)
+            data = io.BytesIO()
+            numpy_pickle.dump(item, data, compress=self.compress)
             self._results.write("/".join((self.location, *call_id, "output.pkl")), data.getvalue())
         except Exception as error:  # A cache error must not lose the computed result.
             if is_from_handler(error):

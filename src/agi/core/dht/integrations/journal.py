@@ -129,7 +129,8 @@ class Journal:
             runs = opened(value).runs
             count = wanted(_count(runs))
             last = await self._last_runs(runs, count)
-            if last is not None and (records := await self._read(last)) is not None:
+            records = None if last is None else await self._read(last)
+            if records is not None:
                 return records[max(0, len(records) - count) :]
             retries.missed([run for run in runs if run.is_index] if last is None else last)
         return None

@@ -470,7 +470,9 @@ class OwnKeys:
             return None
         for marker, prefix in markers.items():
             longer = len(prefix) > len(self._prefix)
-            if (found[marker] == HELD and longer) or (found[marker] == FREE and is_word(prefix)):
+            if found[marker] == HELD and longer:
+                return prefix
+            if found[marker] == FREE and is_word(prefix):
                 return prefix
         return None
 

@@ -168,7 +168,9 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
 
     def _forked(self) -> None:
         """Clears the buffer in a forked process, because the parent flushes it."""
-        self._waiting, self._flush_scheduled, self._storing = [], False, asyncio.Lock()
+        self._waiting = []
+        self._flush_scheduled = False
+        self._storing = asyncio.Lock()
         self._parents_lines = {id for id, _ in self._early}
         self._trial_run = _RunningTrial()  # The parent finishes the trial.
 
@@ -189,7 +191,10 @@ class DHTJournalBackend(Integration, BaseJournalBackend, BaseJournalSnapshot):
             if is_counted and end == self._read + len(self._early) + len(lines):  # Only our lines are new.
                 self._read = end - len(lines)
                 self._early.clear()
-                self._stored, self._end, self._polled_at = lines, end, time.monotonic()
+                now = time.monotonic()
+                self._stored = lines
+                self._end = end
+                self._polled_at = now
             return
         self._waiting += lines
         self._unread[threading.get_ident()] = lines
@@ -346,7 +351,8 @@ class DHTStorage(JournalStorage, BaseHeartbeat):
             raise InvalidRequest(f"grace_period must be longer than heartbeat_interval; got {grace_period!r:.40}")
         if heartbeat_stale_trial_callback is not None and failed_trial_callback is not None:
             raise InvalidRequest("give either heartbeat_stale_trial_callback or failed_trial_callback; got both")
-        if not interval_s and (grace_period is not None or heartbeat_stale_trial_callback or failed_trial_callback):
+        has_callback = heartbeat_stale_trial_callback or failed_trial_callback
+        if not interval_s and (grace_period is not None or has_callback):
             log.warning("grace_period and the callback for stale trials have no effect with heartbeat_interval=None")
         super().__init__(backend)
         self.heartbeat_interval = interval_s or None

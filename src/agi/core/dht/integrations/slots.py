@@ -59,8 +59,10 @@ class LockSlots:
 
     async def acquire(self) -> Lock:
         """Waits for a free slot, and returns its lock. Raises DHTError if the cluster fails."""
-        if not self._line and (lock := await self._try_lock(self._any_slot())):
-            return lock
+        if not self._line:
+            lock = await self._try_lock(self._any_slot())
+            if lock:
+                return lock
         loop = asyncio.get_running_loop()
         turn: asyncio.Future[Lock] = loop.create_future()
         self._line.append(turn)
@@ -96,7 +98,8 @@ class LockSlots:
 
     def _next_waiter(self) -> asyncio.Future[Lock] | None:
         while self._line:
-            if not (turn := self._line.popleft()).done():
+            turn = self._line.popleft()
+            if not turn.done():
                 return turn
         return None
 
@@ -120,7 +123,10 @@ class LockSlots:
                 if follower.done():
                     follower.result()
         except Exception as error:  # noqa: BLE001  # The callers raise it.
-            while self._server is asyncio.current_task() and (turn := self._next_waiter()) is not None:
+            while self._server is asyncio.current_task():
+                turn = self._next_waiter()
+                if turn is None:
+                    break
                 turn.set_exception(error)
         finally:
             if self._server is asyncio.current_task():
@@ -205,7 +211,8 @@ class _SlotStates:
         left_s = 0.0
         if record is not None and record.holder:  # A wrong wall clock only makes the next try early or late.
             left_s = max(0, record.lease_ms - max(0, self._clock.wall_ms() - physical_ms(version))) / 1000
-        self._versions[name], self._due[name] = version, self._clock.monotonic() + left_s
+        self._versions[name] = version
+        self._due[name] = self._clock.monotonic() + left_s
         if not left_s:
             self.changed.set()
 

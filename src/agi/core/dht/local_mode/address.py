@@ -21,13 +21,15 @@ def directory_of(text: object) -> str | None:
         path = os.fsdecode(text)
     elif not isinstance(text, str):
         return None
-    elif (path := text.strip()).startswith(SCHEME):
-        path = path.removeprefix(SCHEME)
-        if path.startswith("//"):  # A URI. The addresses from `address_of` have a single slash and no escapes.
-            path = _path_of_uri(path)
-        path = path[1:] if path.startswith("/") and _has_drive(path[1:]) else path
-    elif path not in (".", "..") and not path.startswith(_PATH_PREFIXES) and not _has_drive(path):
-        return None
+    else:
+        path = text.strip()
+        if path.startswith(SCHEME):
+            path = path.removeprefix(SCHEME)
+            if path.startswith("//"):  # A URI. The addresses from `address_of` have a single slash and no escapes.
+                path = _path_of_uri(path)
+            path = path[1:] if path.startswith("/") and _has_drive(path[1:]) else path
+        elif path not in (".", "..") and not path.startswith(_PATH_PREFIXES) and not _has_drive(path):
+            return None
     return _absolute(os.path.expanduser(path))  # noqa: PTH111  # Path's raises for an unknown user
 
 

@@ -93,7 +93,8 @@ def _restore_on_error(directory: str) -> Iterator[list[str]]:
     place = Path(directory)
     new = not place.exists()
     check_directory(directory, Purpose.NODE)
-    if not has_store(place) and (old := retire.kept(place)):
+    old = [] if has_store(place) else retire.kept(place)
+    if old:
         raise BootstrapConflict(
             f"the node of {directory} was removed from its cluster, and its data is in {old[0]}: connect to the "
             "cluster, or delete that data to start a new store"
@@ -196,7 +197,8 @@ def _python() -> str:
     if Path(given).name.lower().startswith(("python", "pypy")):
         return given
     for name in ("bin/python3", "python.exe", "Scripts/python.exe"):
-        if (beside := Path(sys.exec_prefix, name)).exists():
+        beside = Path(sys.exec_prefix, name)
+        if beside.exists():
             return str(beside)
     raise FolderUnusable(f"cannot start a node: {given!r} is not Python; call multiprocessing.set_executable()")
 

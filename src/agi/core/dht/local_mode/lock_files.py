@@ -117,8 +117,10 @@ def starting(folder: str, timeout_s: float, lock: str = LOCK) -> Iterator[bool]:
     key = (directory.st_dev, directory.st_ino, lock)
     file = None
     try:
-        while _held.setdefault(key, me) is not me or (file := _try_lock(folder, lock)) is None:
-            if time.monotonic() >= until:
+        while True:
+            if _held.setdefault(key, me) is me:
+                file = _try_lock(folder, lock)
+            if file is not None or time.monotonic() >= until:
                 break
             pause(POLL_INTERVAL_S)
         yield file is not None

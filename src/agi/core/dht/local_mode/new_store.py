@@ -39,7 +39,9 @@ class NewStore:
     def _remove(self) -> None:
         path = self._path
         with starting(str(path), 0) as locked:  # No node can start meanwhile.
-            if not locked or has_foreign_lease(path) or in_use(path) or (has_store(path) and _has_values(path)):
+            if not locked or has_foreign_lease(path) or in_use(path):
+                return
+            if has_store(path) and _has_values(path):
                 return
             for file in list(path.iterdir()):
                 if is_store_file(file.name) and file.name != LOCK:

@@ -155,7 +155,8 @@ def _with_new_ids(key: str, value: bytes, rename: Rename) -> tuple[str, bytes]:
 
 def _describe_if_unmovable(value: bytes) -> str:
     with contextlib.suppress(msgspec.DecodeError):
-        if (head := head_of(value)) is not None and head.home:  # A copy would share the original's nodes.
+        head = head_of(value)
+        if head is not None and head.home:  # A copy would share the original's nodes.
             return "a large Redis collection that has been renamed"
     return ""
 

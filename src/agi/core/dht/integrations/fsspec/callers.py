@@ -23,7 +23,8 @@ class Usage:
         self.is_entered = self.is_waiting = self.is_complete = False
         self._opener = _find_opener()
         # A crash report is opened while these are being handled, so they are no failure of its block.
-        self._earlier_error, self._handled_error = _error_passed_to_exit(), sys.exception()
+        self._earlier_error = _error_passed_to_exit()
+        self._handled_error = sys.exception()
 
     def note_flush(self) -> None:
         self.is_complete |= self._opener is Opener.PANDAS_WRITER and _is_archive_finished()

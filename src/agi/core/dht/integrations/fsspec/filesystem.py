@@ -256,8 +256,10 @@ class DHTFileSystem(AsyncFileSystem):
         _check_keywords("ls", hints)
         path = self._strip_protocol(path)
         found = await self._store.run(path, self._store.listing(path, 1))
-        if not found and (info := await self._info(path))["type"] == "file":
-            found = [info]
+        if not found:
+            info = await self._info(path)
+            if info["type"] == "file":
+                found = [info]
         return found if detail else [info["name"] for info in found]
 
     async def _find(
@@ -533,7 +535,8 @@ class DHTFileSystem(AsyncFileSystem):
             await write_to(lpath)
             return
         sources = _current_get.get()
-        if sources is not None and (other := sources.setdefault(os.fspath(lpath), path)) != path:
+        other = path if sources is None else sources.setdefault(os.fspath(lpath), path)
+        if other != path:
             raise failure(errno.EINVAL, path, f"{other!r} and {path!r} cannot be downloaded to the same path {lpath!r}")
         with contextlib.closing(Download()) as download:
             await in_thread(download.open, lpath)
@@ -636,11 +639,18 @@ class DHTFileSystem(AsyncFileSystem):
         if mode not in _MODES:
             raise ValueError(f"mode must be one of {', '.join(_MODES)}; got {mode!r}")
         store = self._store
-        old = self._entry(path) if mode[0] == "r" else None if mode[0] == "w" else store.wait(path, store.entry(path))
+        old: Entry | None
+        if mode[0] == "r":
+            old = self._entry(path)
+        elif mode[0] == "w":
+            old = None
+        else:
+            old = store.wait(path, store.entry(path))
         if mode[0] == "x" and old is not None:
             raise failure(errno.EEXIST, path)
         if mode[0] != "w":
-            if version not in (None, found := 0 if old is None else old.version):
+            found = 0 if old is None else old.version
+            if version not in (None, found):
                 raise changed(path)
             version = found
         if mode == "rb":

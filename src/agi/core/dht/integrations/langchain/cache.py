@@ -175,7 +175,8 @@ class DHTByteStore(KeepsValues, BaseStore[str, bytes]):
     async def _iterate(self, prefix: str) -> AsyncIterator[str]:
         async for name in self._keys.iterate_keys(_safe_prefix(prefix)):
             key = name
-            if HASHED.fullmatch(name) and (value := await self._keys.get(name)) and value.startswith(KEY_HEADER):
+            value = await self._keys.get(name) if HASHED.fullmatch(name) else None
+            if value and value.startswith(KEY_HEADER):
                 key = _split_key(value)[0].decode(errors="surrogatepass")
             if key.startswith(prefix):
                 yield key
@@ -235,7 +236,8 @@ def _serialize(answers: list[Generation]) -> bytes:
         text: str = dumps(answers)
         if "not_implemented" not in text:
             return text.encode()
-    _Pickler(data := io.BytesIO()).dump(answers)
+    data = io.BytesIO()
+    _Pickler(data).dump(answers)
     value = PICKLED + data.getvalue()
     _deserialize(value)  # Raises if no lookup could read it.
     return value

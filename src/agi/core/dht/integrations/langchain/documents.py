@@ -55,7 +55,8 @@ def pack_document(text: str, metadata: Mapping[str, Any], vector: Vector, dims: 
         except InvalidRequest as refusal:
             plain[name] = _as_json(value, refusal)
             complete = False
-            if isinstance(name, str) and isinstance(number := plain[name], int | float) and abs(number) >= 1 << 63:
+            number = plain[name]
+            if isinstance(name, str) and isinstance(number, int | float) and abs(number) >= 1 << 63:
                 fields[name] = float(max(-sys.float_info.max, min(number, sys.float_info.max)))  # For comparisons.
         else:
             if _is_too_long(field):
@@ -150,7 +151,9 @@ def _proven(where: Mapping[str, Any], *, outcome: bool) -> dict[str, Any]:
             parts.append(NOTHING)
         else:
             parts.append({name: {EXISTS: True}, AND if outcome else NOT: [{name: each}]})
-    return {AND if outcome else OR: parts} if len(parts) > 1 else parts[0]
+    if len(parts) > 1:
+        return {AND if outcome else OR: parts}
+    return parts[0]
 
 
 def _is_containment(name: str, wanted: Any) -> bool:

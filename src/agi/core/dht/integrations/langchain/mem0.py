@@ -110,7 +110,8 @@ def parse(where: Mapping[str, Any] | None) -> tuple[dict[str, Any] | None, Metad
     timed = dict[str, Any]()
     fields = set[str]()
     for name, wanted in (where or {}).items():
-        _translate_filter({name: wanted}, found := set[str]())
+        found = set[str]()
+        _translate_filter({name: wanted}, found)
         (timed if found else plain)[name] = wanted
     ranges = Filter(_translate_filter(timed, fields))
 

@@ -375,10 +375,8 @@ class DHTVectorStore(Integration, VectorStore):
         threshold = arguments.pop("score_threshold", None)
         if threshold is not None and (not isinstance(threshold, SupportsFloat) or math.isnan(threshold)):
             raise InvalidRequest(f"score_threshold must be a number; got {threshold!r:.40}")
-        wanted, definition = (
-            _filter(filter, arguments, "a search"),
-            self._definition(0 if vector is None else len(vector)),
-        )
+        wanted = _filter(filter, arguments, "a search")
+        definition = self._definition(0 if vector is None else len(vector))
         if self._language and text is not None:
             keywords["certain"] = certain or certain_of(wanted)
         where = where_of(wanted, lists=all(node.filters for node in core_of(self._dht).live().cluster.up))
@@ -412,7 +410,8 @@ def _relevance(cosine: float) -> float:
 
 def _filter(filter: Where, arguments: dict[str, Any], call: str) -> Filter:
     """Parses a call's filter, which Chroma's users know as `where`. Raises InvalidRequest for any other argument."""
-    if (where := arguments.pop("where", None)) is not None and filter is not None:
+    where = arguments.pop("where", None)
+    if where is not None and filter is not None:
         raise InvalidRequest("`where` is another name for `filter`, so only one can be given; got both")
     refuse_arguments(arguments, call)
     return Filter(where if filter is None else filter)

@@ -170,10 +170,12 @@ class Steps:
             step = msgspec.structs.replace(step, lease=lease.id)
             floor = lease.floor
             values = values if has_parent else all_values()
-        elif (expiring := self._expiring) is None or place.thread in expiring:
-            await self._leases.persist(self._thread(place.thread))
-            if expiring is not None:
-                expiring.discard(place.thread)
+        else:
+            expiring = self._expiring
+            if expiring is None or place.thread in expiring:
+                await self._leases.persist(self._thread(place.thread))
+                if expiring is not None:
+                    expiring.discard(place.thread)
         await self._keys.put_many(self._items(place, step, values))
         await self._advance(self._head(place.thread, place.namespace), place.id.encode(), floor.encode())
 
@@ -224,13 +226,15 @@ class Steps:
         lease = markers.lease or markers.intact
         has_parent = lease is not None and written_under is not None and lease.covers(parent or "", written_under)
         adopts = lease is None and written_under == ""
-        if needs_parent and parent is not None and not (has_parent or adopts or (markers.lease and entry is None)):
+        has_history = has_parent or adopts or (markers.lease and entry is None)
+        if needs_parent and parent is not None and not has_history:
             raise InvalidRequest(
                 f"thread {place.thread!r} expired or was deleted during the run, with the history of its delta "
                 "channels; no checkpoint was written"
             )
         # A subgraph's first checkpoint has no parent, although its run may continue the thread.
-        if lease is not None and (markers.lease or has_parent or (parent is None and place.namespace)):
+        starts_subgraph = parent is None and place.namespace
+        if lease is not None and (markers.lease or has_parent or starts_subgraph):
             await self._leases.keep(thread, lease, markers)
             return lease, has_parent
         floor = "" if adopts else max(await self._ids(place.thread), default="")
@@ -423,7 +427,9 @@ class Steps:
             under = "" if thread is None else f"{self._thread(thread)}s:"
             names = [name async for name in self._keys.iterate_keys(under) if self._kind(name) == "s"]
         for name in sorted(names, key=_id, reverse=True):
-            if (checkpoint is None or _id(name) == checkpoint) and (before is None or _id(name) < before):
+            if checkpoint is not None and _id(name) != checkpoint:
+                continue
+            if before is None or _id(name) < before:
                 yield name
 
     async def _read(self, names: Iterable[str]) -> dict[str, tuple[CheckpointStep, list[Write]]]:
@@ -432,11 +438,12 @@ class Steps:
         both = {name: self._writes_name(name) for name in names}
         stored = await self._keys.get_many([*both, *both.values()])
         steps = {name: _step(value) for name in both if (value := stored[name]) is not None}
-        return {
-            name: (step, opened(writes) if (writes := stored[both[name]]) else [])
-            for name, step in steps.items()
-            if self._is_own(name, step)
-        }
+        found = {}
+        for name, step in steps.items():
+            if self._is_own(name, step):
+                writes = stored[both[name]]
+                found[name] = step, opened(writes) if writes else []
+        return found
 
     async def _load_values(
         self, steps: Mapping[str, tuple[CheckpointStep, list[Write]]], allow_missing: bool = False
@@ -481,7 +488,8 @@ class Steps:
                 if self._kind(name) == "h":
                     heads[name] = stored.pop(name)
                 elif self._kind(name) == "s" and value:
-                    if not shows(_id(name), (step := _step(value)).lease):
+                    step = _step(value)
+                    if not shows(_id(name), step.lease):
                         del stored[name]
                         continue
                     lease = lease or await self._copy_lease(target)
@@ -531,9 +539,14 @@ class Steps:
         async for names in _batches((n async for n in self._keys.iterate_keys(under) if self._kind(n) == "s"), PAGE):
             stored = await self._keys.get_many(names)
             for name in names:
-                if (value := stored[name]) is None or not self._is_own(name, step := _step(value)):
+                value = stored[name]
+                if value is None:
                     continue
-                if (group := name.rpartition(":")[0]) != last and steps:
+                step = _step(value)
+                if not self._is_own(name, step):
+                    continue
+                group = name.rpartition(":")[0]
+                if group != last and steps:
                     yield steps
                     steps = {}
                 steps[name] = step

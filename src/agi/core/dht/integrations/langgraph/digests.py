@@ -46,7 +46,8 @@ _UNKNOWN = _Bounds(certain=False, possible=True)
 def fields_with_digests(value: Mapping[str, Any]) -> dict[str, Field]:
     fields = fields_of(value)
     digests = dict[str, Any]()
-    if len(found := [*islice(_digests(value, (), fields), DIGESTS_MAX + 1)]) > DIGESTS_MAX:
+    found = [*islice(_digests(value, (), fields), DIGESTS_MAX + 1)]
+    if len(found) > DIGESTS_MAX:
         return fields
     for path, digest in found:
         digests.setdefault(_field(path), []).append(digest)
@@ -96,7 +97,8 @@ def _is_exact_number(value: Any) -> bool:
 
 def _digests(value: Mapping[str, Any], outer: Path, fields: Mapping[str, Field]) -> Iterator[tuple[Path, int]]:
     for name, each in value.items():
-        yield (path := (*outer, str(name))), _digest(each)
+        path = (*outer, str(name))
+        yield path, _digest(each)
         if isinstance(each, dict):
             yield path, DICT
             yield from _digests(each, path, fields)
@@ -171,7 +173,8 @@ def _operator(name: str, operand: Any, path: Path) -> _Bounds:
     parts = [_has_any(path, [_digest(operand, "in")])] if name == filters.CONTAINS else []
     field = BETWEEN.join(path)
     is_copied = not any(each.startswith((NUMBER, "$")) for each in path)
-    if name in ORDER and (number := number_of(operand)) is not None:
+    number = number_of(operand) if name in ORDER else None
+    if number is not None:
         # Numbers that differ may round to the same float, so the digest decides at the bound.
         near = _Bounds(*({NUMBER + field: {name[:3] + end: number}} for end in ("", "e"))) if is_copied else _UNKNOWN
         equal = _equals_any(path, [operand])
@@ -194,11 +197,13 @@ def _has_any(path: Path, digests: list[int]) -> _Bounds:
 
 
 def _exists(path: Path) -> _Bounds:
-    return _Bounds(where := {_field(path): {EXISTS: True}}, where)
+    where = {_field(path): {EXISTS: True}}
+    return _Bounds(where, where)
 
 
 def _is_dict(path: Path) -> _Bounds:
-    return _Bounds(where := not path or _has_any(path, [DICT]).certain, where)
+    where = not path or _has_any(path, [DICT]).certain
+    return _Bounds(where, where)
 
 
 def _negate(bounds: _Bounds) -> _Bounds:
@@ -214,4 +219,6 @@ def _join(operator: str, parts: Iterable[Where]) -> Where:
     left = [part for part in parts if part is not neutral]
     if any(isinstance(part, bool) for part in left):
         return not neutral
-    return {operator: left} if len(left) > 1 else left[0] if left else neutral
+    if not left:
+        return neutral
+    return {operator: left} if len(left) > 1 else left[0]

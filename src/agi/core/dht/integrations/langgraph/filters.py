@@ -147,12 +147,13 @@ def _conditions(wanted: Any, path: tuple[str, ...]) -> Iterator[dict[str, Any]]:
     bounds = {}
     for name, given in wanted.items():
         operand = from_numpy(given)
+        number = number_of(operand) if name in ORDER else None
         if name == AND:
             yield from (where_of(each, path) for each in operand)
         elif name == OR:
             branches = [where_of(each, path) for each in operand]
             yield {OR: branches} if all(branches) else {}
-        elif name in ORDER and (number := number_of(operand)) is not None:
+        elif number is not None:
             bounds[name[:3] + "e"] = number  # Inclusive, because numbers that differ may round to the same float.
         elif name in (filters.EQUAL, filters.AMONG):
             values = [operand] if name == filters.EQUAL else [*map(from_numpy, operand)]

@@ -178,7 +178,10 @@ class Leases:
         markers = {thread + marker for marker in LEASE_KEY_SUFFIXES}
 
         def own(value: bytes | None) -> _RenewalState:
-            if value is None or (renewals := _renewals(value)).lease != lease:
+            if value is None:
+                raise _ThreadGone
+            renewals = _renewals(value)
+            if renewals.lease != lease:
                 raise _ThreadGone
             return renewals
 

@@ -126,8 +126,11 @@ class _PostgresTables(Tables):
         )
         values |= {channel: _typed(kind, blob) for channel, kind, blob in blobs if kind != "empty"}
         # Before format 4, a checkpoint's `Send` objects were stored only among the writes of its parent.
-        if checkpoint["v"] < 4 and parent and (sends := self._sends(place._replace(id=parent))):
-            values[_TASKS], versions[_TASKS] = ("msgpack", msgspec.msgpack.encode(sends)), max(versions.values())
+        if checkpoint["v"] < 4 and parent:
+            sends = self._sends(place._replace(id=parent))
+            if sends:
+                values[_TASKS] = "msgpack", msgspec.msgpack.encode(sends)
+                versions[_TASKS] = max(versions.values())
         return Copy(place, parent or None, _plain(checkpoint), _plain(metadata), versions, values, self._writes(place))
 
     def _sends(self, place: StepPlace) -> list[msgspec.Raw]:

@@ -130,7 +130,10 @@ class WriteLists:
             if _is_paged(writes):  # One scan instead of a round trip for each page.
                 stored |= {entry.key: entry.value async for entry in self._keys.iterate_entries(f"{key}:")}
                 pages = [writes]
-                while _is_paged(pages[-1]) and (page := stored.get(f"{key}:{pages[-1][0].hash}")):
+                while _is_paged(pages[-1]):
+                    page = stored.get(f"{key}:{pages[-1][0].hash}")
+                    if not page:
+                        break
                     pages.append(opened(typed(page)[1]))
                 whole[key] = _deduplicated(
                     each for page in reversed(pages) for each in page if each.channel != PAGE_LINK_CHANNEL
@@ -139,7 +142,8 @@ class WriteLists:
         stored |= await self._keys.get_many(sorted(large - stored.keys()))
 
         def value_of(key: str, write: Write) -> Typed | None:
-            return typed(value) if (value := stored[f"{key}:{write.hash}"]) else None
+            value = stored[f"{key}:{write.hash}"]
+            return typed(value) if value else None
 
         return {
             key: [(each, value) for each in writes if (value := each.value or value_of(key, each))]
