@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from functools import partial
 from inspect import isawaitable
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 import msgspec
 import structlog
@@ -383,6 +383,7 @@ class Queries:
         expire."""
         node = self._node
         identity = node.guard.identity if node.guard is not None else None
+        tls: Literal["off", "optional", "required"]
         if identity is None:
             tls = "off"
         elif identity.plain:
@@ -437,6 +438,7 @@ class Queries:
             return {"state": "absent"}
         state = state_of(record)
         live = state.value is not None and not 0 < state.expires_ms <= self._node.clock.wall_ms()
+        kind: Literal["live", "tombstone", "expired"]
         if live:
             kind = "live"
         elif record[FLAGS] & TOMBSTONE:
