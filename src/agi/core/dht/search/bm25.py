@@ -51,7 +51,8 @@ class KeywordQuery(NamedTuple):
     def of(cls, terms: bytes, weights: bytes, share: float) -> KeywordQuery:
         """Decodes the fields of a request. Raises InvalidRequest."""
         if len(weights) == _HEAD.size + len(terms) // 2:
-            (mean_length, ceiling), idf = _HEAD.unpack_from(weights), np.frombuffer(weights, "<f4", offset=_HEAD.size)
+            mean_length, ceiling = _HEAD.unpack_from(weights)
+            idf = np.frombuffer(weights, "<f4", offset=_HEAD.size)
             if all(1e-12 < number < 1e12 for number in (mean_length, ceiling, idf.min(initial=1), idf.max(initial=1))):
                 return cls(hashes_of(terms), idf.astype(float), mean_length, ceiling, share, _words_of(terms))
         raise InvalidRequest("`after` must be a hit of the same search's previous page; got one of another text")
@@ -95,7 +96,8 @@ def _words_of(terms: bytes) -> Array | None:
 def _best_of_each(groups: Array, values: Array) -> tuple[Array, Array]:
     """Returns the distinct groups, ascending, and the highest value of each."""
     distinct, places = np.unique(groups, return_inverse=True)
-    np.maximum.at(best := np.zeros(len(distinct)), places, values)
+    best = np.zeros(len(distinct))
+    np.maximum.at(best, places, values)
     return distinct, best
 
 
@@ -150,7 +152,8 @@ def estimated_weights(terms: bytes, hits: Sequence[bytes], sample: Sequence[byte
 def find_directly(terms: Array, rows: Array, texts: Sequence[bytes]) -> Matches:
     """Finds a query's terms among the encoded terms of these rows."""
     entries = np.frombuffer(b"".join(texts) if len(terms) else b"", "<u8")
-    places = terms.searchsorted(hashes := entries & ~LOW_BITS).clip(max=len(terms) - 1)
+    hashes = entries & ~LOW_BITS
+    places = terms.searchsorted(hashes).clip(max=len(terms) - 1)
     found = np.flatnonzero(terms[places] == hashes)
     ends = np.cumsum(np.fromiter(map(len, texts), int, len(texts)) // 8)
     return Matches(rows[ends.searchsorted(found, "right")], places[found], (entries[found] & FREQUENCY).astype(float))

@@ -115,7 +115,8 @@ class Metadata:
         if not where.packed:
             return among
         selection = self._selection(where)
-        if (unknown := selection.unknown(among)).any():
+        unknown = selection.unknown(among)
+        if unknown.any():
             selection.learn(unknown, await self._evaluate(where.root, unknown, Pace()))
         return selection.selected(among)
 
@@ -189,7 +190,8 @@ class Selection:
         """Returns those of these rows that must be passed to `learn`."""
         if len(self._known) < len(among):
             size = len(among) + len(among) // 8
-            self._known, self._selected = grown(self._known, size), grown(self._selected, size)
+            self._selected = grown(self._selected, size)
+            self._known = grown(self._known, size)
         found: Array = among & ~self._known[: len(among)]
         return found
 
@@ -235,7 +237,8 @@ class Column:
 
     def code_of(self, value: Any) -> int:
         """Returns a value's code, and adds the value if it is new."""
-        return self._code_of.get(token := token_of(value)) or self._add(token, value)
+        token = token_of(value)
+        return self._code_of.get(token) or self._add(token, value)
 
     def _add(self, token: Any, value: Any) -> int:
         code = self._code_of[token] = self.distinct
@@ -288,7 +291,8 @@ class Column:
             if operator == filters.CONTAINS:
                 verdicts[self._lists_with.get(token_of(operand), [])] = True
             if isinstance(operand, str):
-                texts = self._values[codes := self._of_kind(wanted, ValueKind.TEXT)].tolist()
+                codes = self._of_kind(wanted, ValueKind.TEXT)
+                texts = self._values[codes].tolist()
                 any_case = operator == filters.CONTAINS_ANY_CASE
                 operand = operand.casefold() if any_case else operand
                 for part, size in _slices(texts):
@@ -332,7 +336,8 @@ def _size_of(token: Hashable) -> int:
     size = 0
     left = list[Any]([token])
     while left:
-        if not isinstance(each := left.pop(), type):
+        each = left.pop()
+        if not isinstance(each, type):
             size += sys.getsizeof(each)
             if isinstance(each, (tuple, frozenset)):
                 left += each

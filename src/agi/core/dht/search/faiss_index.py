@@ -129,7 +129,8 @@ class FaissVectors(DenseVectors):
             if len(best) >= limit and float(scores[-1]) > bound:
                 return best, scores
         except OSError as error:  # Also a TimeoutError.
-            self._finder, self._retry_at = None, time.monotonic() + RETRY_S
+            self._finder = None
+            self._retry_at = time.monotonic() + RETRY_S
             _log.warning("faiss_failed", reason=repr(error), again_in_s=RETRY_S)
         finally:
             self._turn.release()

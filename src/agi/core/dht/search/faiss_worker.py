@@ -87,7 +87,8 @@ class QuantizedIndex:
             self._codes[some] = codes = self._index.sq.compute_codes(few)
             exact = few.astype(float)
             errors = np.linalg.norm(exact - self._index.sq.decode(codes), axis=1)
-            self._outside[some] = ~(inside := errors <= tolerated)
+            inside = errors <= tolerated
+            self._outside[some] = ~inside
             self._error = float(errors.max(where=inside, initial=self._error))
             self._longest = max(self._longest, float(np.linalg.norm(exact, axis=1).max()))
 
@@ -164,7 +165,10 @@ def serve(stream: BinaryIO, answer: socket.socket, index: QuantizedIndex, dims: 
             raise EOFError
         return np.frombuffer(data, kind).reshape(shape)
 
-    while len(head := stream.read(REQUEST.size)) == REQUEST.size:
+    while True:
+        head = stream.read(REQUEST.size)
+        if len(head) != REQUEST.size:
+            return
         kind, count, rows = REQUEST.unpack(head)
         if kind == LEARN:
             index.learn(numbers(np.float32, count, dims))

@@ -38,7 +38,10 @@ NOT_AMONG = "$nin"
 CONTAINS = "$contains"
 CONTAINS_ANY_CASE = "$icontains"
 EXISTS = "$exists"
-AND, OR, NOT = LOGICAL = "$and", "$or", "$not"
+AND = "$and"
+OR = "$or"
+NOT = "$not"
+LOGICAL = AND, OR, NOT
 EQUALITY_OPERATORS = EQUAL, NOT_EQUAL, AMONG, NOT_AMONG
 BASIC = (*EQUALITY_OPERATORS, *ORDER)
 """The operators of version 0.7."""
@@ -166,7 +169,8 @@ class Filter:
                 plain[name] = [each for each, _ in parsed]
                 parts.append(Clause(name, tuple(Clause(AND, tuple(each)) for _, each in parsed)))
             elif name in OPERATORS and path:
-                parts.append(condition := self._condition(path, name, wanted))
+                condition = self._condition(path, name, wanted)
+                parts.append(condition)
                 plain[name] = condition.operand
             elif name.startswith("$") and (path or name in OPERATORS or isinstance(wanted, list | tuple)):
                 raise InvalidRequest(
@@ -177,7 +181,8 @@ class Filter:
                 plain[name], inner = self._parse(wanted, (*path, name), depth + 1)
                 parts += inner
             else:
-                parts.append(condition := self._condition((*path, name), EQUAL, wanted))
+                condition = self._condition((*path, name), EQUAL, wanted)
+                parts.append(condition)
                 plain[name] = condition.operand
         return plain, parts
 
@@ -256,7 +261,8 @@ def update_at(fields: dict[str, Any], name: str, new: Any, *, nested: bool = Tru
     dict."""
     *outer, last = name.split(".")
     above = (value_at(fields, tuple(outer[: depth + 1])) for depth in range(len(outer)))
-    if not nested or name in fields or any(each is not MISSING and not isinstance(each, dict) for each in above):
+    non_dicts = (each is not MISSING and not isinstance(each, dict) for each in above)
+    if not nested or name in fields or any(non_dicts):
         outer = []
         last = name
     for step in outer:

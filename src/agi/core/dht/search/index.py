@@ -275,8 +275,11 @@ class Index:
     ) -> None:
         """Appends the item that starts at offset `at` of a value, if there is one. Raises StorageCorrupt."""
         sections = sections_of(value, at)
-        if sections is None and (inline := inline_part(value, at)):
-            sections = sections_of(value := inline)
+        if sections is None:
+            inline = inline_part(value, at)
+            if inline:
+                value = inline
+                sections = sections_of(value)
         if sections is not None:
             dims, fields, vectors, terms, end = sections
             if dims == self._item_dims:
@@ -325,10 +328,10 @@ class Index:
         for row, key in zip(rows, keys, strict=True):
             row_keys[row] = key
         self._fills += 1
-        if (ahead := self._ahead) and any(
-            ahead.start <= key and (not ahead.floor or key < ahead.floor[1]) for key in keys
-        ):
-            self._ahead = None
+        if ahead := self._ahead:
+            are_in_range = (ahead.start <= key and (not ahead.floor or key < ahead.floor[1]) for key in keys)
+            if any(are_in_range):
+                self._ahead = None
         places = np.array(rows)
         self._order.invalidate(places)
         self._versions[places] = versions
@@ -345,7 +348,8 @@ class Index:
         self._keys += [b""] * len(new)
         if new.stop > len(self._used):
             size = new.stop + new.stop // 4
-            self._versions, self._expires = grown(self._versions, size), grown(self._expires, size)
+            self._versions = grown(self._versions, size)
+            self._expires = grown(self._expires, size)
             self._used = grown(self._used, size)
         return [*rows, *new]
 

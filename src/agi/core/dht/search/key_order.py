@@ -70,7 +70,8 @@ class KeyOrder:
     def snapshot(self) -> KeyOrder:
         """Returns a copy that any thread may use for the rows that are now in use, as long as they are not reused."""
         copy = KeyOrder(self._keys)
-        copy._blocks, copy._stale = self._blocks.copy(), self._stale.copy()
+        copy._blocks = self._blocks.copy()
+        copy._stale = self._stale.copy()
         return copy
 
     def keys_from(self, start: bytes, rows: Array, count: int) -> Iterable[bytes]:

@@ -53,7 +53,8 @@ async def records_under(replica: ScannedReplica, prefix: bytes) -> Pages:
     try_tokens = replica.store.token_ordered
     while True:
         page = await _page(partial(replica.scan, start, end, PAGE_KEYS, PAGE_BYTES))
-        yield dict(page.items), (last := page.complete or not page.items)
+        last = page.complete or not page.items
+        yield dict(page.items), last
         if last:
             return
         start = page.items[-1][0] + b"\0"

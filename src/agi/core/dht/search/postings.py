@@ -74,13 +74,15 @@ class PostingsSnapshot(NamedTuple):
         last = terms | LOW_BITS
         for number, (block, fresh) in enumerate(zip(self.blocks, self.fresh, strict=True)):
             first = number * BLOCK_ROWS
-            if not (mask := chosen[first : first + BLOCK_ROWS]).any():
+            mask = chosen[first : first + BLOCK_ROWS]
+            if not mask.any():
                 continue
             if rows := [row for row in fresh if mask[row]]:
                 yield first, find_directly(terms, np.array(rows), [fresh[row] for row in rows])
             starts = block.searchsorted(terms)
             ends = block.searchsorted(last, "right")
-            if len(present := np.flatnonzero(starts < ends)):
+            present = np.flatnonzero(starts < ends)
+            if len(present):
                 starts = starts[present]
                 ends = ends[present]
                 entries = np.concatenate([block[a:b] for a, b in zip(starts.tolist(), ends.tolist(), strict=True)])
@@ -116,8 +118,12 @@ class Postings:
         now = self._now
         fresh = self._now.fresh[row // BLOCK_ROWS]
         self.term_bytes += _size(terms) - _size(fresh.get(row % BLOCK_ROWS))
-        fresh[row % BLOCK_ROWS], now.stale[row], now.lengths[row] = terms, True, length_of(terms)
-        now.text_rows[row], now.counted[row], now.tokens[row] = text_row, bool(terms) and token is not None, token or 0
+        fresh[row % BLOCK_ROWS] = terms
+        now.stale[row] = True
+        now.lengths[row] = length_of(terms)
+        now.text_rows[row] = text_row
+        now.counted[row] = bool(terms) and token is not None
+        now.tokens[row] = token or 0
 
     def _grow(self, size: int) -> None:
         blocks, fresh, *arrays = self._now

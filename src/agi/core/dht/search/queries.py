@@ -60,7 +60,8 @@ async def set_query(request: Nearest, definition: Definition, vector: Any, text:
         if weight is not None:
             raise InvalidRequest("keyword_weight applies only to a search with both a vector and a text")
         return
-    if (share := KEYWORD_WEIGHT if weight is None else real_number(weight)) is None or not 0 <= share <= 1:
+    share = KEYWORD_WEIGHT if weight is None else real_number(weight)
+    if share is None or not 0 <= share <= 1:
         raise InvalidRequest(f"keyword_weight must be a number from 0 to 1; got {weight!r:.40}")
     if definition.metric != COSINE:
         raise InvalidRequest(f"a hybrid search needs the cosine metric; this collection has {definition.metric}")

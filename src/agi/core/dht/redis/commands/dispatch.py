@@ -26,8 +26,10 @@ async def run(session: Session, title: str, request: list[bytes]) -> Any:
     keys = await session.store()
     words = request[2:]
     fast_path = FAST_PATHS.get(title)
-    if fast_path is not None and (reply := await fast_path(keys, name, words)) is not NONE:
-        return reply
+    if fast_path is not None:
+        reply = await fast_path(keys, name, words)
+        if reply is not NONE:
+            return reply
     if not command.writes:
         return await keys.query(name, command, words)
     reply = await change(session, request[1], command, words)

@@ -40,8 +40,10 @@ async def _set(keys: Executor, name: str, words: list[bytes]) -> Any:
         return NONE
     ttl: float | None = None
     for unit, unit_ms in ((b"EX", 1000), (b"PX", 1)):
-        if unit in more[:-1] and (seconds := _ttl_seconds(keys, more[more.index(unit) + 1], unit_ms)):
-            at = more.index(unit)
+        if unit not in more[:-1]:
+            continue
+        at = more.index(unit)
+        if seconds := _ttl_seconds(keys, more[at + 1], unit_ms):
             ttl = seconds
             del more[at : at + 2]
             break

@@ -65,7 +65,9 @@ def _describe(what: bytes, item: Item, idle_s: int) -> Any:
             if type(value) is not bytes:
                 return b"listpack"
             is_number = value.removeprefix(b"-").isdigit() and len(value) < 20
-            return b"int" if is_number else b"embstr" if len(value) < 45 else b"raw"
+            if is_number:
+                return b"int"
+            return b"embstr" if len(value) < 45 else b"raw"
         case b"REFCOUNT":
             return 1
         case b"IDLETIME":

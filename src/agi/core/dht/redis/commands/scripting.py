@@ -188,7 +188,8 @@ async def script(session: Session, what: bytes, *words: bytes) -> Any:
             need(words, 1, "script|load")
             if has_lua():
                 work = ScriptRequest(_COMPILE, [], [_parsed(words[0])[0]], {}, "", 0, session.version, True)
-                if (reply := (await known.run(work)).reply).startswith(b"-"):
+                reply = (await known.run(work)).reply
+                if reply.startswith(b"-"):
                     return EncodedReply(reply)
             return known.add(words[0])
         case b"EXISTS" if words:

@@ -262,8 +262,10 @@ async def info(session: Session, *words: bytes) -> Any:
     wanted = {word.lower().decode("latin-1") for word in words}
     if not wanted or wanted & {"default", "all", "everything"}:
         wanted = set(parts)
-    if wanted == {"keyspace"} and (count := await CALLS["DBSIZE"].run(session)):
-        parts["keyspace"] = {f"db{session.database}": f"keys={count},expires=0,avg_ttl=0"}
+    if wanted == {"keyspace"}:
+        count = await CALLS["DBSIZE"].run(session)
+        if count:
+            parts["keyspace"] = {f"db{session.database}": f"keys={count},expires=0,avg_ttl=0"}
     shown = [
         "\r\n".join([f"# {title.capitalize()}", *(f"{name}:{value}" for name, value in part.items()), ""])
         for title, part in parts.items()
@@ -295,7 +297,8 @@ async def config(session: Session, what: bytes, *words: bytes) -> Any:
         need(words, 0, "config|resetstat")
         session.port.counts.clear()
         return OK
-    if (what.upper() == b"GET" and not words) or (what.upper() == b"SET" and len(words) < 2):
+    words_min = {b"GET": 1, b"SET": 2}.get(what.upper(), 0)
+    if len(words) < words_min:
         raise wrong_arity(f"config|{what.decode()}")
     if what.upper() == b"SET" and len(words) % 2:
         raise SYNTAX

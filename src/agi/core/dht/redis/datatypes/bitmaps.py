@@ -159,7 +159,9 @@ def _bitfield(name: str, *, writes: bool) -> None:
                 new = max(least, min(most, new)) if overflow == b"SAT" else new
             new &= (1 << bits) - 1
             _set_bits(value, place, bits, new)
-            replies.append(old if title == b"SET" else new - ((new >> bits - 1) << bits if signed else 0))
+            if signed:
+                new -= (new >> bits - 1) << bits
+            replies.append(old if title == b"SET" else new)
         return replies
 
     command(-2, writes=writes, name=name)(run)

@@ -44,13 +44,15 @@ def _expire(item: Item, now: int, at: int, words: tuple[bytes, ...]) -> int:
     if {"GT", "LT"} <= found.keys():
         raise RedisError("ERR GT and LT options at the same time are not compatible")
     old = item.expires
-    if (
-        item.value is None
-        or ("NX" in found and old)
-        or ("XX" in found and not old)
-        or ("GT" in found and (not old or at <= old))
-        or ("LT" in found and old and at >= old)
-    ):
+    if item.value is None:
+        return 0
+    if "NX" in found and old:
+        return 0
+    if "XX" in found and not old:
+        return 0
+    if "GT" in found and (not old or at <= old):
+        return 0
+    if "LT" in found and old and at >= old:
         return 0
     if at > now:
         item.expire(at)
@@ -89,7 +91,9 @@ def _register_ttl_query(name: str, find: Callable[[Item, int], int]) -> None:
     milliseconds."""
 
     def run(item: Item, now: int) -> int:
-        return -2 if item.value is None else find(item, now) if item.expires else -1
+        if item.value is None:
+            return -2
+        return find(item, now) if item.expires else -1
 
     def run_in_seconds(item: Item, now: int) -> int:
         ms = run(item, now)

@@ -102,7 +102,8 @@ def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) ->
     value = load(dump(value))  # Deep copy: later commands may modify either key.
     if isinstance(value, LargeCollection):  # Its nodes are claimed or copied before the commit (redis/engine/trees.py).
         head = value.tree.head
-        head.home, head.pending = head.home or name_of(key, loaded.prefix), max(head.pending, how)
+        head.home = head.home or name_of(key, loaded.prefix)
+        head.pending = max(head.pending, how)
     sequences = sequences_in(value)
     stored = [run for runs in sequences for run in runs if run.level == PIECE]
     if sum(map(bytes_of, stored)) > 2 * CHUNKS_BYTES_MAX:  # The estimate is up to twice the actual size.
@@ -125,7 +126,8 @@ def _database(word: bytes) -> str:
 def copy(loaded: LoadedKeys, old: bytes, new: bytes, *words: bytes) -> int:
     found = options(words, "REPLACE", "DB")
     prefix = _database(found["DB"]) if "DB" in found else None
-    (source,), (item,) = loaded.of(old), loaded.of(new, prefix=prefix)
+    (source,) = loaded.of(old)
+    (item,) = loaded.of(new, prefix=prefix)
     if source is item:
         raise _SAME
     if source.value is None or (item.value is not None and "REPLACE" not in found):
@@ -136,7 +138,8 @@ def copy(loaded: LoadedKeys, old: bytes, new: bytes, *words: bytes) -> int:
 
 @multi_key_command(3, 1, 1, 1)
 def move(loaded: LoadedKeys, key: bytes, database: bytes) -> int:
-    (source,), (item,) = loaded.of(key), loaded.of(key, prefix=_database(database))
+    (source,) = loaded.of(key)
+    (item,) = loaded.of(key, prefix=_database(database))
     if source is item:
         raise _SAME
     if source.value is None or item.value is not None:

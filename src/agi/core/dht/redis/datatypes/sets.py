@@ -42,7 +42,9 @@ def srandmember(item: Item, now: int, *words: bytes) -> Any:
         raise SYNTAX
     count = integer(words[0]) if words else 1
     found = picked(item, set, count)
-    return found if words else found[0] if found else None
+    if words:
+        return found
+    return found[0] if found else None
 
 
 @command(-2, writes=True)

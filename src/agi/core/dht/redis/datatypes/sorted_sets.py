@@ -56,7 +56,8 @@ def _keeping_order(item: Item, members: Collection[bytes], write: Callable[[], A
     """Runs a write that changes only these members, and updates the cached order instead of sorting again."""
     order = item.ranked
     item.ranked = None
-    if order is None or len(members) > RERANKED_MAX or type(value := item.value) is not Scores:
+    value = item.value
+    if order is None or len(members) > RERANKED_MAX or type(value) is not Scores:
         return write()
     for member in value.keys() & members:
         del order[bisect_left(order, (value[member], member))]
@@ -110,15 +111,20 @@ def _add(item: Item, given: list[Entry], found: set[bytes]) -> Any:
         new = score + old if b"INCR" in found and old is not None else score
         if new != new:
             raise RedisError("ERR resulting score is not a number (NaN)")
-        if old is not None and ((b"GT" in found and new <= old) or (b"LT" in found and new >= old)):
-            continue
+        if old is not None:
+            if b"GT" in found and new <= old:
+                continue
+            if b"LT" in found and new >= old:
+                continue
         added = added + (old is None)
         changed = changed + (old is not None and old != new)
         result = new
         value[member] = new
     if added or changed:
         item.put(value, members=(member for _, member in given))
-    return result if b"INCR" in found else added + changed if b"CH" in found else added
+    if b"INCR" in found:
+        return result
+    return added + changed if b"CH" in found else added
 
 
 @command(4, writes=True)
@@ -184,10 +190,14 @@ def _by_name(item: Item, low: bytes, high: bytes) -> tuple[Order, range]:
 
 def _between_names(low: bytes, high: bytes) -> Callable[[Entry], bool]:
     def above(member: bytes) -> bool:
-        return low == b"-" or (low != b"+" and (member > low[1:] or (low[:1] == b"[" and member == low[1:])))
+        if low in (b"-", b"+"):
+            return low == b"-"
+        return member >= low[1:] if low[:1] == b"[" else member > low[1:]
 
     def below(member: bytes) -> bool:
-        return high == b"+" or (high != b"-" and (member < high[1:] or (high[:1] == b"[" and member == high[1:])))
+        if high in (b"-", b"+"):
+            return high == b"+"
+        return member <= high[1:] if high[:1] == b"[" else member < high[1:]
 
     return lambda entry: above(entry[1]) and below(entry[1])
 
@@ -231,7 +241,12 @@ def select_range(item: Item, first: bytes, last: bytes, words: tuple[bytes, ...]
         ranks = ranks[part(len(ranks), begin, end)]
     if limit:
         skip, count = limit
-        ranks = range(0) if skip < 0 else ranks[skip:] if count < 0 else ranks[skip : skip + count]
+        if skip < 0:
+            ranks = range(0)
+        elif count < 0:
+            ranks = ranks[skip:]
+        else:
+            ranks = ranks[skip : skip + count]
     return _entries(order, ranks), "WITHSCORES" in found
 
 

@@ -44,7 +44,8 @@ def _parse(words: tuple[bytes, ...], *, may_store: bool) -> _Options:
             case b"ALPHA":
                 found.is_alpha = True
             case b"LIMIT" if len(left) > 1:
-                found.offset, found.count = max(0, integer(left.pop())), integer(left.pop())
+                found.offset = max(0, integer(left.pop()))
+                found.count = integer(left.pop())
             case b"BY" if left:
                 found.by = left.pop()
                 found.should_sort &= b"*" in found.by
@@ -68,7 +69,8 @@ def _look_up(loaded: LoadedKeys, pattern: bytes, members: list[bytes]) -> list[b
     spend(len(members))
     for member in members if star else ():
         with contextlib.suppress(RedisError):  # A key that is too long cannot exist.
-            name_of(key := before + member + (after if hash_field else rest), loaded.prefix)
+            key = before + member + (after if hash_field else rest)
+            name_of(key, loaded.prefix)
             keys[member] = key
     found = {}
     missing = []
@@ -87,7 +89,8 @@ def _score(text: bytes | None) -> float:
     """Parses a number as C's `strtod` does, which Redis uses here. An absent or empty string is 0."""
     if not (text := (text or b"").partition(b"\0")[0]):
         return 0.0
-    if not _HEXADECIMAL.fullmatch(text := text.lstrip()):
+    text = text.lstrip()
+    if not _HEXADECIMAL.fullmatch(text):
         return floating(text, _INVALID_SCORE)
     try:
         return float.fromhex(text.decode())
@@ -98,7 +101,8 @@ def _score(text: bytes | None) -> float:
 def _range(source: Item, now: int, begin: int, end: int, *, is_descending: bool = False) -> list[bytes]:
     """Returns the members of a list or sorted set from one position up to another, in its own order or the reverse."""
     size = 0 if source.value is None else len(source.value)
-    if begin >= (end := min(end, size)):
+    end = min(end, size)
+    if begin >= end:
         return []
     first, last = (size - end, size - begin - 1) if is_descending else (begin, end - 1)
     read = ONE_KEY["LRANGE" if kind_of(source.value) == "list" else "ZRANGE"]

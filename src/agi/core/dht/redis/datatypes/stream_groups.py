@@ -140,7 +140,9 @@ def _has_gap(stream: Stream, since: bytes) -> bool:
 def _added_until(stream: Stream, name: bytes) -> int:
     """Returns how many entries were ever added up to and including this id, or -1 if unknown."""
     entries = stream.entries
-    if not stream.added or name == stream.last or (not len(entries) and name < stream.last):
+    if not stream.added or name == stream.last:
+        return stream.added
+    if not len(entries) and name < stream.last:
         return stream.added
     if name > stream.last or (name != FIRST and name < stream.deleted):
         return -1
@@ -155,7 +157,8 @@ def _lag(stream: Stream, group: StreamGroup) -> int | None:
     if not stream.added:
         return 0
     first = stream.entries[:1]
-    is_known = group.read >= 0 and not _has_gap(stream, group.last) and not (first and group.last < first[0][:ID_BYTES])
+    is_before_first = first and group.last < first[0][:ID_BYTES]
+    is_known = group.read >= 0 and not _has_gap(stream, group.last) and not is_before_first
     read = group.read if is_known else _added_until(stream, group.last)
     return stream.added - read if read >= 0 else None
 

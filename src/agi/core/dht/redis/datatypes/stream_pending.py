@@ -124,7 +124,8 @@ def give(group: StreamGroup, given: list[PendingEntry]) -> None:
     members = [each.name + _encode((each.since, each.times)) for each in given]
     if runs and not before and newest_of(runs[-1]) < members[0]:
         kept = len(runs) - (runs[-1].level == MEMBERS and runs[-1].count < LAST_SEGMENT_ENTRIES_MAX)
-        _insert(tail := Sequence(_copied(runs[kept:])), members)
+        tail = Sequence(_copied(runs[kept:]))
+        _insert(tail, members)
         group.consumers[owner].runs = runs[:kept] + tail.runs
         return
     changed = {who: Sequence(_copied(group.consumers[who].runs)) for who in {owner, *before}}

@@ -342,7 +342,9 @@ class StreamReadArgs:
                 if self.block < 0:
                     raise RedisError("ERR timeout is negative")
             elif option == b"GROUP" and len(words) > 1 and title == "XREADGROUP":
-                self.group, self.consumer, named = words.pop(0), words.pop(0), True
+                self.group = words.pop(0)
+                self.consumer = words.pop(0)
+                named = True
             elif option == b"NOACK" and title == "XREADGROUP":
                 self.forgets = True
             else:
@@ -357,7 +359,9 @@ class StreamReadArgs:
             )
         if title == "XREADGROUP" and not named:
             raise RedisError("ERR Missing GROUP option for XREADGROUP")
-        self.keys, self.ids = rest[: len(rest) // 2], rest[len(rest) // 2 :]
+        half = len(rest) // 2
+        self.keys = rest[:half]
+        self.ids = rest[half:]
         for word in self.ids:
             if word == b">" and title == "XREAD":
                 raise RedisError(

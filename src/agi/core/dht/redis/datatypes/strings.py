@@ -26,7 +26,9 @@ def set_(item: Item, now: int, value: bytes, *words: bytes) -> Any:
     if {"NX", "XX"} <= found.keys() or ("KEEPTTL" in found and expires is not None):
         raise SYNTAX
     old = get(item, now) if "GET" in found else None
-    if ("NX" in found and item.value is not None) or ("XX" in found and item.value is None):
+    if "NX" in found and item.value is not None:
+        return old
+    if "XX" in found and item.value is None:
         return old
     item.put(value if expires is None or expires > now else None, item.expires if "KEEPTTL" in found else expires or 0)
     return old if "GET" in found else OK
@@ -74,7 +76,8 @@ def getex(item: Item, now: int, *words: bytes) -> Any:
     if "PERSIST" in found and expires is not None:
         raise SYNTAX
     value = get(item, now)
-    if value is not None and (expires is not None or ("PERSIST" in found and item.expires)):
+    removes_expiry = "PERSIST" in found and item.expires
+    if value is not None and (expires is not None or removes_expiry):
         item.put(value if expires is None or expires > now else None, expires or 0)
     return value
 

@@ -140,7 +140,8 @@ def _batches(parts: dict[bytes, bytes]) -> Iterator[dict[bytes, bytes]]:
             yield window
             window = {}
             size = 0
-        window[key], size = part, size + len(part)
+        window[key] = part
+        size += len(part)
     yield window
 
 
@@ -168,10 +169,13 @@ class ChunkStore:
         found = dict.fromkeys(keys)
         for level in (Consistency.ONE, Consistency.QUORUM):  # Parts are immutable, so any replica that has one will do.
             match [key for key, packed in found.items() if packed is None]:
-                case [key] if (alone := core_of(client).read_alone(key.encode(), level)) is not None:
-                    found[key] = None if (record := await alone) is None else record[HEADER:]
                 case [key]:
-                    found[key] = await client.get(key, level)
+                    alone = core_of(client).read_alone(key.encode(), level)
+                    if alone is None:
+                        found[key] = await client.get(key, level)
+                    else:
+                        record = await alone
+                        found[key] = None if record is None else record[HEADER:]
                 case [_, *_] as absent:
                     found |= await client.get_many(absent, consistency=level)
         CHUNK_CACHE.add({keys[key]: packed for key, packed in found.items() if packed is not None}, ids)
@@ -203,7 +207,8 @@ class ChunkStore:
 
     def free(self, name: str, steps: Awaitable[None]) -> None:
         """Deletes parts of a key's value in the background."""
-        self.later(task := self._rng.randbytes(16).hex(), steps)
+        task = self._rng.randbytes(16).hex()
+        self.later(task, steps)
         self._freeing[name] = self._tasks[task]
 
     async def wait_until_freed(self, names: Iterable[str]) -> None:
@@ -234,7 +239,8 @@ class ChunkStore:
             if not await all_ports_support_chunks(await self._own()):
                 return
             item.value = Sequence.of(item.value)
-        while self.must_shrink(name, value := item.value):
+        while self.must_shrink(name, item.value):
+            value = item.value
             placed = [new.put_in(sequences_in(value)) for new in await self._store_chunks(name, value, may_move)]
             if not any(placed):
                 return

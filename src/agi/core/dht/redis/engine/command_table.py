@@ -77,7 +77,8 @@ def keys_in(title: str, request: list[bytes]) -> list[bytes]:
         at = upper.index(b"STREAMS") + 1 if b"STREAMS" in upper else len(request)
         return request[at : at + (len(request) - at) // 2]
     first, last, step = CALLS[title][1:4]
-    keys = request[first : (last if last > 0 else len(request) + last) + 1 : step] if first else []
+    end = (last if last > 0 else len(request) + last) + 1
+    keys = request[first:end:step] if first else []
     if title in _COUNTED:
         at = _COUNTED[title]
         count = integer(request[at], _WRONG)

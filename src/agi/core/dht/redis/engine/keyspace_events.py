@@ -104,11 +104,16 @@ class KeyspaceNotifier:
                 try:
                     async with ProxiedWatch(await self._client(), self._proxy, prefix=prefix) as watch:
                         expiries: dict[str, int] = {}
-                        while not (event := await watch.next()).complete:
+                        while True:
+                            event = await watch.next()
+                            if event.complete:
+                                break
                             if event.expires_ms and event.value is not None:
                                 expiries[event.key] = event.expires_ms
                         began.set()
-                        while (events := await watch.next_batch()) and prefix in self._wanted():
+                        while events := await watch.next_batch():
+                            if prefix not in self._wanted():
+                                break
                             await self._publish(prefix, list(_notices(events, expiries)))
                         began.clear()  # A client that subscribes while this watch closes must wait for the next.
                 except DHTError as error:
@@ -152,7 +157,8 @@ class KeyspaceNotifier:
 
 def _prefix_to_watch(subscription: bytes) -> str:
     """Returns the key prefix to watch for a channel or pattern. It is empty for database 0, and for all databases."""
-    return prefix_of(int(found[1])) if (found := _SUBSCRIBED.match(subscription)) else ""
+    found = _SUBSCRIBED.match(subscription)
+    return prefix_of(int(found[1])) if found else ""
 
 
 def _notices(events: list[PolledEvent], expiries: dict[str, int]) -> Iterator[_Notice]:

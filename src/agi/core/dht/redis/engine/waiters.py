@@ -45,7 +45,8 @@ class Waiter:
     """
 
     def __init__(self, names: Iterable[str], slow: Iterable[str]) -> None:
-        self.names, self.slow = frozenset(names), frozenset(slow)
+        self.names = frozenset(names)
+        self.slow = frozenset(slow)
         self.waits = self.checking = self.found_nothing = self.reads_stream = False
         self.late: set[str] = set()
         self._called: set[str] = set()

@@ -158,7 +158,9 @@ def pack(value: Any, depth: int = 0) -> bytes:
     if isinstance(value, bool):
         return b"\xc3" if value else b"\xc2"
     if isinstance(value, int):
-        return bytes((value & 0xFF,)) if -32 <= value < 128 else _number(value, _ABOVE if value > 0 else _BELOW)
+        if -32 <= value < 128:
+            return bytes((value & 0xFF,))
+        return _number(value, _ABOVE if value > 0 else _BELOW)
     if isinstance(value, float):
         try:
             short = struct.pack(">f", value)

@@ -445,23 +445,30 @@ class _Script:
         if not is_table(value):
             return value if isinstance(value, bytes) else None
         pairs: Any = dict(value.items())  # Replies ignore metatables.
-        if isinstance(error := pairs.get(b"err"), bytes):
+        error = pairs.get(b"err")
+        if isinstance(error, bytes):
             return RedisError(_text(error))
-        if isinstance(status := pairs.get(b"ok"), bytes):
+        status = pairs.get(b"ok")
+        if isinstance(status, bytes):
             return Status(_text(status))
-        if type(number := pairs.get(b"double")) in (int, float):
+        number = pairs.get(b"double")
+        if type(number) in (int, float):
             return float(number)
-        if isinstance(digits := pairs.get(b"big_number"), bytes):
+        digits = pairs.get(b"big_number")
+        if isinstance(digits, bytes):
             digits = digits.replace(b"\r", b" ").replace(b"\n", b" ")
             return digits if self.work.version == 2 else EncodedReply(b"(%b\r\n" % digits)
-        if is_table(verbatim := pairs.get(b"verbatim_string")):
+        verbatim = pairs.get(b"verbatim_string")
+        if is_table(verbatim):
             form, text = (dict(verbatim.items()).get(name) for name in (b"format", b"string"))
             if isinstance(form, bytes) and isinstance(text, bytes):
                 formatted = b"=%d\r\n%-3.3b:%b\r\n" % (len(text) + 4, form, text)
                 return text if self.work.version == 2 else EncodedReply(formatted)
-        if is_table(members := pairs.get(b"map")):
+        members = pairs.get(b"map")
+        if is_table(members):
             return self._aggregate(b"%", list(members.items()), depth)
-        if is_table(members := pairs.get(b"set")):
+        members = pairs.get(b"set")
+        if is_table(members):
             return self._aggregate(b"~", [(member,) for member in members], depth)
         ends = next(at for at in itertools.count(1) if at not in pairs)
         return [self._reply(pairs[at], depth + 1) for at in range(1, ends)]
@@ -489,9 +496,10 @@ class _Script:
             raise RedisError(f"ERR Invalid request to unpack {most} values from {at}")
         unpacker = Unpacker(packed, at, self.lua.table_from)
         found: list[Any] = []
-        while unpacker.at < len(packed) and (not (most or at) or len(found) < most):
+        wants_all = not (most or at)
+        while unpacker.at < len(packed) and (wants_all or len(found) < most):
             found.append(unpacker.next())
-        if not (most or at):
+        if wants_all:
             return tuple(found)
         return (unpacker.at if unpacker.at < len(packed) else -1, *found)
 
@@ -535,7 +543,12 @@ def _bits(name: bytes, first: float, *others: float) -> int | bytes:
     number, *more = (int(each) & 0xFFFFFFFF for each in (first, *others))
     by = more[0] & 31 if more else 0
     for other in more if name in (b"band", b"bor", b"bxor") else ():
-        number = number & other if name == b"band" else number | other if name == b"bor" else number ^ other
+        if name == b"band":
+            number &= other
+        elif name == b"bor":
+            number |= other
+        else:
+            number ^= other
     if name == b"tohex":
         digits = int(others[0]) if others else 8
         shown = b"%08x" % number if digits > 0 else b"%08X" % number

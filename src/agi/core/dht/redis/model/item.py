@@ -97,21 +97,25 @@ class Item:
     def is_drained(self) -> bool:
         """Whether the changes since the read only consume data: a collection has lost members, or a stream has no new
         entries. A full store admits such a write, although it may take space at first (S1)."""
-        if (
-            (old := self._read) is None
-            or self.value is None
-            or (new := _CollectionSize.of(self.value)).kind != old.kind
-        ):
+        old = self._read
+        if old is None or self.value is None:
+            return False
+        new = _CollectionSize.of(self.value)
+        if new.kind != old.kind:
             return False
         if new.kind == "stream":
             return new.members == old.members
-        return new.members < old.members and (old.size is None or (new.size or 0) <= old.size)
+        has_not_grown = old.size is None or (new.size or 0) <= old.size
+        return new.members < old.members and has_not_grown
 
     def put(self, value: Any, expires: int | None = None, members: Iterable[bytes] | None = None) -> None:
         """Sets the value. `expires=None` keeps the expiry. An empty collection deletes the key. If `members` is given,
         only those members may have changed."""
         self.value = value if type(value) in STRING_TYPES or value else None
-        self.expires = 0 if self.value is None else self.expires if expires is None else expires
+        if self.value is None:
+            self.expires = 0
+        elif expires is not None:
+            self.expires = expires
         self.changed = True
         self.ranked = None
         if members is None:
@@ -195,7 +199,8 @@ def register_query(name: str, arity: int, kind: type, find: Callable[..., Any]) 
 def integer(word: bytes, error: AnyError = NO_INTEGER) -> int:
     """Parses an integer as strictly as Redis: no plus sign, leading zeros or spaces. Raises `error`."""
     digits = word.removeprefix(b"-")
-    if not digits.isdigit() or (digits[:1] == b"0" and word != b"0") or len(digits) > 19:
+    has_leading_zero = digits[:1] == b"0" and word != b"0"
+    if not digits.isdigit() or has_leading_zero or len(digits) > 19:
         raise error
     number = int(word)
     if not INT_MIN <= number <= INT_MAX:
@@ -211,7 +216,9 @@ def floating(word: bytes, error: AnyError = NO_FLOAT) -> float:
         raise error from None
     if number != number or word != word.strip() or b"_" in word:
         raise error
-    if (number == 0 and _NOT_ZERO.match(word)) or (abs(number) == float("inf") and b"n" not in word.lower()):
+    underflows = number == 0 and _NOT_ZERO.match(word)
+    overflows = abs(number) == float("inf") and b"n" not in word.lower()
+    if underflows or overflows:
         raise error
     return number
 

@@ -123,7 +123,8 @@ class LoadedKeys:
             by_tree.setdefault(each[:TREE_ID_BYTES], []).append(each)
         left = set(ids)
         for name in chain(self._latest, self.items):  # Try the latest command's keys first, as there may be thousands.
-            if isinstance(value := self.items[name].value, LargeCollection):
+            value = self.items[name].value
+            if isinstance(value, LargeCollection):
                 head = value.tree.head
                 home = head.home or name
                 own = by_tree.pop(head.id, [])

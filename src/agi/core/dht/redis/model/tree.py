@@ -266,7 +266,8 @@ class BTree:
             values = []
             _apply(keys, values, changes)
         while keys and (not level or len(keys) > 1):
-            level, (keys, values) = level + 1, self._split(keys, values, b"", level)
+            keys, values = self._split(keys, values, b"", level)
+            level += 1
         head.root = values[0] if values else b""
         head.buffer = {}
         self._absent.clear()
@@ -309,7 +310,12 @@ class BTree:
             name = new_name(level, self.head.generation)
             self.added[self.head.id + name] = encode_chunk(keys[begin:end] + some)
             refs.append(name + (_total(some) if level else len(some)).to_bytes(COUNT_BYTES))
-            bounds.append(low if not begin else keys[begin] if level else _separator(keys[begin - 1], keys[begin]))
+            if not begin:
+                bounds.append(low)
+            elif level:
+                bounds.append(keys[begin])
+            else:
+                bounds.append(_separator(keys[begin - 1], keys[begin]))
             begin = end
         return bounds, refs
 

@@ -261,7 +261,9 @@ def key_of(name: str, prefix: str = "") -> bytes:
 
 def kind_of(value: Value) -> str:
     """Returns a value's type name, as reported by TYPE."""
-    return "none" if value is None else "string" if type(value) in STRING_TYPES else _KINDS[type(value)][1]
+    if value is None:
+        return "none"
+    return "string" if type(value) in STRING_TYPES else _KINDS[type(value)][1]
 
 
 def kind_stored(stored: bytes | None) -> str:
@@ -330,7 +332,11 @@ def _stored(value: Any) -> Any:
         return value.tree.head
     if type(value) is Stream:
         return _StoredStream.of(value)
-    return list(value) if type(value) is set else SequenceHead(value.runs) if type(value) is Sequence else value
+    if type(value) is set:
+        return list(value)
+    if type(value) is Sequence:
+        return SequenceHead(value.runs)
+    return value
 
 
 def sequences_in(value: Any) -> list[list[Segment]]:

@@ -64,7 +64,10 @@ def _parse_fast(buffer: bytes) -> list[list[bytes]] | None:
     requests = []
     while at < end:
         count = _COUNTS.get(parts[at])
-        if count is None or (stop := at + 1 + 2 * count) > end:
+        if count is None:
+            return None
+        stop = at + 1 + 2 * count
+        if stop > end:
             return None
         words = parts[at + 2 : stop : 2]
         if list(map(_SIZES.get, parts[at + 1 : stop : 2])) != list(map(len, words)):
@@ -112,8 +115,10 @@ class Parser:
     def feed(self, data: bytes) -> list[list[bytes]]:
         """Adds input and returns the requests that it completes. Raises ProtocolError."""
         is_new = not self._size and self._begun is None
-        if is_new and self.trusted and len(data) < QUICK_BYTES_MAX and (found := _parse_fast(data)) is not None:
-            return found
+        if is_new and self.trusted and len(data) < QUICK_BYTES_MAX:
+            found = _parse_fast(data)
+            if found is not None:
+                return found
         self._parts.append(data)
         self._size += len(data)
         if self._size < self._needed:
@@ -241,7 +246,8 @@ def _quoted(text: bytes, at: int, quote: int) -> tuple[bytes, int]:
         following = text[at + 1 : at + 2]
         if char == quote:
             return bytes(word), at + 1
-        if char != 92 or not following or (quote == 39 and following != b"'"):  # A lone backslash is literal.
+        can_escape = following and (quote != 39 or following == b"'")
+        if char != 92 or not can_escape:  # A lone backslash is literal.
             word.append(char)
             at += 1
         elif following == b"x" and quote == 34 and _is_hex(text[at + 2 : at + 4]):

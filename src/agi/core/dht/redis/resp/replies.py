@@ -169,8 +169,10 @@ def _write_all(out: list[bytes], items: Any, sign: bytes, version: int) -> None:
 
 def number_text(number: float) -> bytes:
     """Formats a float as Redis clients expect: the shortest string that round-trips, without a trailing `.0`."""
-    if number != number or number in (float("inf"), float("-inf")):
-        return b"nan" if number != number else b"inf" if number > 0 else b"-inf"
+    if number != number:
+        return b"nan"
+    if number in (float("inf"), float("-inf")):
+        return b"inf" if number > 0 else b"-inf"
     if number == int(number) and abs(number) < 1e17:
         return b"-0" if number == 0 and str(number)[0] == "-" else b"%d" % int(number)
     return repr(number).encode()
