@@ -245,8 +245,12 @@ class BackupDirectory:
             return self.manifest(name)
         manifests, damaged = self.survey()
         is_ahead = bool(manifests) and manifests[-1].info.taken_ms > (time.time() + CLOCK_SKEW_S) * 1000
-        if damaged and (not manifests or is_ahead or max(damaged) > _second_of(manifests[-1].info.name)):
-            raise StorageCorrupt(f"{damaged[max(damaged)]}; it may be the latest, so choose another with --snapshot")
+        if damaged:
+            may_be_latest = not manifests or is_ahead or max(damaged) > _second_of(manifests[-1].info.name)
+            if may_be_latest:
+                raise StorageCorrupt(
+                    f"{damaged[max(damaged)]}; it may be the latest, so choose another with --snapshot"
+                )
         if not manifests:
             raise InvalidRequest(f"{self.path} has no complete snapshot")
         if len({manifest.origin for manifest in manifests}) > 1:  # The latest may be of an empty replacement.
@@ -274,7 +278,9 @@ class BackupDirectory:
         """Raises StorageCorrupt unless all files of a snapshot are intact. Skips those in `intact`, and adds to it."""
         for node, files in manifest.files.items():
             for name, file in files.items():
-                if file not in intact and (defect := self.defect(file)):
+                if file in intact:
+                    continue
+                if defect := self.defect(file):
                     raise StorageCorrupt(
                         f"snapshot {manifest.info.name} is damaged: {self.path_of(file)} ({name} of {node}) {defect}"
                     )

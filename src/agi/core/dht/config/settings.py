@@ -317,7 +317,8 @@ class Config:
                 f"{self._label('dht.cluster.replaces')} is {self.cluster.replaces!r}, but no other member is named: "
                 "set dht.cluster.bootstrap_nodes (--peers), through which the node joins"
             )
-        if self.cluster.stay_out and not (self.network.port or self.node.id) and "{node_id}" in self.storage.path:
+        has_stable_id = self.network.port or self.node.id
+        if self.cluster.stay_out and not has_stable_id and "{node_id}" in self.storage.path:
             raise ConfigError(
                 f"{self._label('dht.cluster.stay_out')} requires a stable data directory: set "
                 "dht.node.id, or dht.network.port"

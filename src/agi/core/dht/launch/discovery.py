@@ -109,11 +109,8 @@ class LaunchClaim:
                     Path(data).mkdir(parents=True, exist_ok=True)
                     if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
                         raise ConfigError(f"another launch on {data} has not formed its cluster within {wait_s:g} s")
-            if (
-                data
-                and (holder := _notice_in_data_directory(data)) is not None
-                and _is_running(holder, self._files[0], wait_s)
-            ):
+            holder = _notice_in_data_directory(data) if data else None
+            if holder is not None and _is_running(holder, self._files[0], wait_s):
                 raise ConfigError(
                     f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
                 )

@@ -64,7 +64,8 @@ class LaunchedNodes:
         self.members: list[MemberPlace] = []
         self._places = places
         self._has_started_nodes = self._has_job_ended = False
-        self._unread, self._failed = b"", set[int]()
+        self._unread = b""
+        self._failed = set[int]()
         self._are_all_gone = False
         self._ask_at = math.inf
         self._logs = order.logs
@@ -177,7 +178,8 @@ class LaunchedNodes:
     def _new_lines(self) -> list[bytes]:
         with contextlib.suppress(BlockingIOError):
             os.set_blocking(self._read_fd, False)
-            self._unread += (data := os.read(self._read_fd, 1 << 16))
+            data = os.read(self._read_fd, 1 << 16)
+            self._unread += data
             self._are_all_gone |= not data
         *lines, self._unread = self._unread[-LINE_BYTES_MAX:].split(b"\n")
         return lines

@@ -52,7 +52,10 @@ def _stdin_ends(within_s: float) -> bool:
 def _supervise(command: list[str], more: list[str] | None, environ: Mapping[str, str]) -> int:
     backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
     argv = command
-    while (code := _wait(subprocess.Popen(argv, env=environ))) < 0 and not _stdin_ends(0):
+    while True:
+        code = _wait(subprocess.Popen(argv, env=environ))
+        if code >= 0 or _stdin_ends(0):
+            break
         killed = f"{signal.Signals(-code).name} killed a node on {socket.gethostname()}"
         if more is None:
             sys.stderr.write(f"error: {killed}. To restart, it needs --path or a cluster of at least three nodes\n")

@@ -169,7 +169,10 @@ class AuditLog:
             with mmap.mmap(descriptor, 0, access=mmap.ACCESS_READ) as content:
                 end = content.rfind(b"\n") + 1
                 # After a power loss, unsynced lines may read as zeros.
-                while b"\0" in (last := content[content.rfind(b"\n", 0, max(end - 1, 0)) + 1 : end]):
+                while True:
+                    last = content[content.rfind(b"\n", 0, max(end - 1, 0)) + 1 : end]
+                    if b"\0" not in last:
+                        break
                     end -= len(last)
                 first = json_decoder(AuditLine)(content[: content.find(b"\n") + 1])
                 has_hole = content.find(b"\0", 0, end) >= 0
@@ -232,7 +235,8 @@ class AuditLog:
         now_ms = time.time_ns() // 1_000_000
         second, ms = divmod(now_ms, 1000)
         if second != self._second:
-            self._second, self._time = second, time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+            self._time = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+            self._second = second
         at = f"{self._time}.{ms:03}Z"
         line = AuditLine(self._next, at, what, who, source, keys, trace, **fields)  # type: ignore[arg-type]  # fields
         body = _encode(line)[:-1]

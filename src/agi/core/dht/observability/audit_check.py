@@ -121,8 +121,10 @@ def check(files: Iterable[Path], authorities: bytes = b"", retired: bytes = b"")
                 log.blame(f"{path.name} does not continue the file before it")
             chain = _check_file(path, first, log, authorities, retired)
             number_before = number
-        if log.heads and (number := max(log.heads)) > log.last:
-            log.blame(f"its end is missing: {log.heads[number][0].by} witnessed line {number}")
+        if log.heads:
+            number = max(log.heads)
+            if number > log.last:
+                log.blame(f"its end is missing: {log.heads[number][0].by} witnessed line {number}")
         for witnessed in log.strange.values():
             log.blame(
                 f"{witnessed.by} witnessed line {witnessed.head.number} in another log of {log.node}, which is not here"

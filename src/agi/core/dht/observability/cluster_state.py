@@ -62,7 +62,8 @@ def verdict(
     if copies <= 2:
         sentence = f"{_NUMBERS[copies].capitalize()} cop{'y' if copies == 1 else 'ies'} of each key."
         more = 3 - copies
-        advice = f" With {_NUMBERS[more]} more node{'s' if more > 1 else ''}, any one can fail." if factor > 2 else ""
+        plural = "s" if more > 1 else ""
+        advice = f" With {_NUMBERS[more]} more node{plural}, any one can fail." if factor > 2 else ""
         return Headline(sentence + advice, "warn" if copies < factor or not whole else "good")
     if not tolerated:
         return Headline("All keys are available, but another node failure cannot be tolerated.", "warn")
@@ -178,7 +179,9 @@ class ClusterState:
     @property
     def is_fully_replicated(self) -> bool:
         is_cluster = self.tolerated is not None and not self._is_healthy_local_store
-        return is_cluster and not self.lacking and not self.reasons and all(node["reachable"] for node in self.nodes)
+        if not is_cluster or self.lacking or self.reasons:
+            return False
+        return all(node["reachable"] for node in self.nodes)
 
     def cells(self, node: Mapping[str, Any], *, people: bool) -> dict[str, str]:
         """Returns a node's table cells by column, formatted for a terminal or in the stable format for scripts."""
@@ -251,8 +254,10 @@ class ClusterState:
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():
                 if link["status"] != "ALIVE":
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
-                if not link["connected"] and (line := f"{node['node_id']} to {peer}: {link['error']}") not in reasons:
-                    yield line
+                if not link["connected"]:
+                    line = f"{node['node_id']} to {peer}: {link['error']}"
+                    if line not in reasons:
+                        yield line
         yield from backlog_warnings({node["node_id"]: node for node in self.nodes})
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
@@ -297,13 +302,15 @@ class ClusterState:
     def _host_advice(self) -> Iterator[str]:
         """Yields what to do if replicas share hosts, and a warning if their placement overloads a node."""
         placed = self._placed
-        if placed is not None and (loads := overloaded(placed)):
+        if placed is None:
+            return
+        if loads := overloaded(placed):
             name = max(loads, key=loads.__getitem__)
             yield (
                 f"the ring is uneven: {name} stores {loads[name]:.1f} times its share, because racks or zones differ "
                 "in size (agi-dht ring)"
             )
-        if placed is None or not self._shares_hosts or placed.in_transition:
+        if not self._shares_hosts or placed.in_transition:
             return
         if can_spread(placed):
             yield f"{SPREAD} agi-dht spread"
@@ -315,7 +322,8 @@ class ClusterState:
     def _local_mode_advice(self) -> Iterator[str]:
         """Yields a warning that a local-mode store is not replicated, and how to grow it into a cluster."""
         for node in self.nodes:
-            if node["address"] == NOWHERE and (directory := node.get("data_folder")):
+            directory = node.get("data_folder")
+            if node["address"] == NOWHERE and directory:
                 serve = f"agi-dht serve --path {shlex.quote(directory)}"
                 yield f"if this disk fails, all data is lost. Serve the directory, and start two more nodes: {serve}"
 
@@ -415,7 +423,8 @@ def missing(topology: Mapping[str, Any], states: Answers) -> list[str]:
             lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} arcs{left}")
         not_compared = [peer for peer in state["repair"].get("not_compared", ()) if "error" not in states.get(peer, ())]
         if not_compared:
-            doing = f" (its {repair_text(progress)})" if (progress := state["repair"].get("progress")) else ""
+            progress = state["repair"].get("progress")
+            doing = f" (its {repair_text(progress)})" if progress else ""
             lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}{doing}")
     return lines
 

@@ -90,7 +90,8 @@ class LeftoverCleaner:
     async def drop_handed_over(self) -> None:
         """Drops leftover data after a membership change. On a full disk that takes several attempts."""
         while True:
-            await asyncio.wait([dropping := self._start_dropping()])
+            dropping = self._start_dropping()
+            await asyncio.wait([dropping])
             if not isinstance(dropping.exception(), StorageFull):
                 return
             await asyncio.sleep(ROOM_S)
@@ -105,7 +106,8 @@ class LeftoverCleaner:
     async def _drop_for(self, dropping: asyncio.Future[None]) -> None:
         try:
             placement = ""
-            while placement != (placement := self._node.known_topology.placement):  # A change interrupts the drop.
+            while placement != self._node.known_topology.placement:  # A change interrupts the drop.
+                placement = self._node.known_topology.placement
                 await self.drop()
         except (DHTError, TimeoutError) as error:
             _log.warning("store_not_cleared", error=str(error) or "no answer in time")
@@ -122,7 +124,8 @@ class LeftoverCleaner:
         replica = self._node.replica
         try:
             async for page in merkle.walk(span):
-                for at in range(0, len(page), step := DROP_KEYS if merkle.pace.demand.busy else len(page)):
+                step = DROP_KEYS if merkle.pace.demand.busy else len(page)
+                for at in range(0, len(page), step):
                     if at:
                         await merkle.pace.turn()
                     if not allowed():

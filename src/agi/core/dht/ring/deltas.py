@@ -59,7 +59,10 @@ class TopologyDeltas:
     def encode(self, packed: bytes) -> bytes:
         """Returns a topology's delta, or nothing if the topology is small or no earlier one is known."""
         self.add(packed)
-        if len(packed) <= WHOLE_BYTES_MAX or (new := self._known.get(packed)) is None:
+        if len(packed) <= WHOLE_BYTES_MAX:
+            return b""
+        new = self._known.get(packed)
+        if new is None:
             return b""
         if packed != self._encoded[0]:
             earlier = [each for each, old in self._known.items() if old.origin == new.origin and old.order < new.order]

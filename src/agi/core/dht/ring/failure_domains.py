@@ -53,12 +53,14 @@ class FailureDomains:
         racks = [self._racks[each] for each in chosen]
         for in_zone, in_rack in self._ranks[distinct:count]:
             at = start
+            owner = owners[at % points]
             while (
-                (owner := owners[at % points]) in chosen
+                owner in chosen
                 or zones.count(self._zones[owner]) != in_zone
                 or racks.count(self._racks[owner]) != in_rack
             ):
                 at += 1
+                owner = owners[at % points]
             chosen.append(owner)
             zones.append(self._zones[owner])
             racks.append(self._racks[owner])

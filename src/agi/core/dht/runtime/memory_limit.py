@@ -122,7 +122,9 @@ def _job_bytes(environ: Mapping[str, str]) -> Iterator[int]:
     for name, counted in JOB_MEMORY.items():
         amount = environ.get(name, "")
         count = environ.get(counted, "") if counted else "1"
-        if amount.isdecimal() and count.isdecimal() and (size := int(amount) * int(count) * MIB):  # 0 means unlimited.
+        if not (amount.isdecimal() and count.isdecimal()):
+            continue
+        if size := int(amount) * int(count) * MIB:  # 0 means unlimited.
             yield size
 
 

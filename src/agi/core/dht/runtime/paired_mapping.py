@@ -74,7 +74,8 @@ class _Keys(KeysView[str]):
     creating_instruction = 0
 
     def __iter__(self) -> Iterator[str]:
-        if hash(instruction := _calling_instruction()) != self.creating_instruction:
+        instruction = _calling_instruction()
+        if hash(instruction) != self.creating_instruction:
             return iter(self._mapping)
         values = dict(self._mapping._pairs())
         _copy_in_progress.copy = (self._mapping, instruction, values) if values else None

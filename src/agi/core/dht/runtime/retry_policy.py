@@ -79,7 +79,8 @@ class RetryPolicy(NamedTuple):
         backoff = Backoff(self.first_pause_s, PAUSE_MAX_S, self.rng)
         reason = reason_of(error)
         if isinstance(error, OutcomeUnknown):
-            if not is_idempotent or (errors := errors + 1) > self.retries_max:
+            errors += 1
+            if not is_idempotent or errors > self.retries_max:
                 return error
             pause_s = 0.0 if has_other_node else backoff.after(errors)
             took_s = 0.0
@@ -96,7 +97,8 @@ class RetryPolicy(NamedTuple):
             pause_s = 0.0 if has_other_node else backoff.after(waits)
             took_s = 0.0
         elif is_busy_refusal(error):
-            if errors + (refusals := refusals + 1) > self.refusals_max:
+            refusals += 1
+            if errors + refusals > self.refusals_max:
                 return error
             if (spare_s := left_s - 2 * took_s) < Backoff(self.first_pause_s, PAUSE_MAX_S).after(refusals):
                 return _timed_out(error)

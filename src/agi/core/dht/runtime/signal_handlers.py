@@ -92,7 +92,8 @@ def wrap_handlers() -> None:
     _signal.getsignal = _get_handler
     with contextlib.suppress(ValueError):  # This is not the main thread of the main interpreter.
         for number in _SIGNALS:
-            if _needs_wrapper(handler := _get_raw_handler(number)):
+            handler = _get_raw_handler(number)
+            if _needs_wrapper(handler):
                 with system.keep_signal_action(number):
                     _set_handler(number, handler)
     _this_thread.has_wrapped = True

@@ -137,7 +137,9 @@ async def all_of(work: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
         for task in tasks:
-            if task in done and not task.cancelled() and (error := task.exception()) is not None:
+            if task not in done or task.cancelled():
+                continue
+            if (error := task.exception()) is not None:
                 raise error
         return [task.result() for task in tasks]
     finally:

@@ -21,7 +21,8 @@ class TransferWindow:
     """
 
     def __init__(self, now: Callable[[], float], bytes_max: int = WINDOW_BYTES) -> None:
-        self._now, self._bytes_max = now, min(WINDOW_BYTES, bytes_max)
+        self._now = now
+        self._bytes_max = min(WINDOW_BYTES, bytes_max)
         self._in_flight = 0
         self._stalled_s = 0.0
         """How long the last transfer took if it failed, and otherwise 0."""
@@ -40,7 +41,8 @@ class TransferWindow:
             while self._in_flight and self._in_flight + size > self._bytes_max:
                 self._freed.clear()
                 await self._freed.wait()
-        if (began := self._now()) >= until and self._stalled_s >= timeout_s / 2:
+        began = self._now()
+        if began >= until and self._stalled_s >= timeout_s / 2:
             raise TimedOut("timed out behind other transfers, which failed")
         self._in_flight += size
         try:

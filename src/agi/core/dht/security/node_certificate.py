@@ -45,11 +45,9 @@ def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[s
 def _reader(directory: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
     """Returns a function that loads or issues the node's certificate, and returns None if it is unchanged. The files
     may change at any time, because the directory may be mounted late."""
-    own, other, trusted = (
-        directory / f"{file_name(principal.name)}.pem",
-        directory / ANY_NODE,
-        directory / CA_CERTIFICATES,
-    )
+    own = directory / f"{file_name(principal.name)}.pem"
+    other = directory / ANY_NODE
+    trusted = directory / CA_CERTIFICATES
     seen: object = None
     made_at: float | None = None
 

@@ -238,7 +238,8 @@ def _state(path: Path) -> object:
 async def _is_empty(store: RecordStore) -> bool:
     count = await store.count()
     hints = await store.load_hints(b"", 1)
-    return count == Count(0, True) and not (hints.hints or hints.damaged or hints.next)
+    has_hints = hints.hints or hints.damaged or hints.next
+    return count == Count(0, True) and not has_hints
 
 
 def _bound(number: int, whole: bool) -> bytes:

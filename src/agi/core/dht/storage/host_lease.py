@@ -64,7 +64,8 @@ def _read(directory: Path, number: int) -> _Seen | None:
 
 def _leases(directory: Path) -> list[_Seen]:
     names = map(_NAME.fullmatch, os.listdir(directory))  # noqa: PTH208  # A Path for each table would be slow.
-    return [seen for name in names if name and (seen := _read(directory, int(name[1])))]
+    leases = (_read(directory, int(name[1])) for name in names if name)
+    return [seen for seen in leases if seen]
 
 
 def _foreign_leases(directory: Path) -> set[_Seen]:
@@ -122,7 +123,8 @@ class HostLease:
     """
 
     def __init__(self, directory: Path) -> None:
-        self._directory, self._scope = directory, system.lock_scope(directory)
+        self._directory = directory
+        self._scope = system.lock_scope(directory)
         holder = f"process {os.getpid()} on {socket.gethostname()}"
         self._content = os.fsencode(f"{self._scope}\n{holder}\n{os.urandom(8).hex()}\n")
         self._number = 0

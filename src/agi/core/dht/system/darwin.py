@@ -154,7 +154,10 @@ def path_of(file: int) -> Path:
 
 def change_access(path: Path, choose: Callable[[os.stat_result], tuple[int, int, int] | None]) -> None:
     file = path.lstat()
-    if stat.S_ISLNK(file.st_mode) or (wanted := choose(file)) is None:
+    if stat.S_ISLNK(file.st_mode):
+        return
+    wanted = choose(file)
+    if wanted is None:
         return
     if wanted[0] != stat.S_IMODE(file.st_mode):
         os.lchmod(path, wanted[0])

@@ -49,7 +49,8 @@ def keep_signal_action(number: int) -> Iterator[None]:
     except ImportError:  # Python was built without ctypes.
         is_saved = False
     else:
-        is_saved = sigaction(number, None, action := action_type()) == 0
+        action = action_type()
+        is_saved = sigaction(number, None, action) == 0
     yield  # A block that raises has changed nothing.
     if is_saved:
         sigaction(number, action, None)

@@ -45,7 +45,12 @@ def despite_conflicts(work: Callable[[], _T]) -> _T:
 def open_file(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:
     writes = flags & (os.O_WRONLY | os.O_RDWR)
     access = (0 if flags & os.O_WRONLY else api.GENERIC_READ) | (api.GENERIC_WRITE if writes else 0)
-    disposition = api.CREATE_NEW if flags & os.O_EXCL else api.OPEN_ALWAYS if flags & os.O_CREAT else api.OPEN_EXISTING
+    if flags & os.O_EXCL:
+        disposition = api.CREATE_NEW
+    elif flags & os.O_CREAT:
+        disposition = api.OPEN_ALWAYS
+    else:
+        disposition = api.OPEN_EXISTING
     return api.create_file(path, access, api.SHARE_ALL, disposition, private=not mode & 0o077)
 
 

@@ -187,7 +187,8 @@ def _read_endpoint(path: str) -> tuple[_Endpoint, bool]:
     if is_locked(Path(path)):
         file = open_file(path, os.O_RDONLY)
         try:
-            if len(content := os.read(file, _ENDPOINT.size + 1)) == _ENDPOINT.size:
+            content = os.read(file, _ENDPOINT.size + 1)
+            if len(content) == _ENDPOINT.size:
                 return _Endpoint(*_ENDPOINT.unpack(content)), api.is_own(file)
         finally:
             os.close(file)
@@ -207,7 +208,10 @@ async def _expect(loop: asyncio.AbstractEventLoop, sock: _LocalConnection, secre
     import hmac
 
     received = b""
-    while len(received) < len(secret) and (part := await loop.sock_recv(sock, len(secret) - len(received))):
+    while len(received) < len(secret):
+        part = await loop.sock_recv(sock, len(secret) - len(received))
+        if not part:
+            break
         received += part
     if not hmac.compare_digest(received, secret):
         raise ConnectionRefusedError(errno.ECONNREFUSED, "the peer did not present the socket's secret")
@@ -248,7 +252,8 @@ async def serve_local(
             greetings[task] = connection
             task.add_done_callback(close_unless_admitted)
             if len(greetings) > _GREETINGS_MAX:
-                (oldest := next(iter(greetings))).cancel()
+                oldest = next(iter(greetings))
+                oldest.cancel()
                 await asyncio.wait([oldest])
 
     def stop() -> None:

@@ -80,7 +80,8 @@ class BusyNodes:
     def note_client(self, backlog_s: float) -> None:
         """Call this after a client's handshake, with `Link.backlog_s`."""
         self.note_messages()
-        self._arrivals.append(now := self._clock.monotonic())
+        now = self._clock.monotonic()
+        self._arrivals.append(now)
         is_burst = len(self._arrivals) == BURST and now - self._arrivals[0] < BURST_S
         self._note(max(backlog_s, BURST_DELAY_S * is_burst), BURST_DELAY_S * is_burst)
 
@@ -120,7 +121,8 @@ class BusyNodes:
         self._longest = _longer(self._longest, Delays(link_s, reply_s))
         if quiet_s >= NOTICE_EVERY_S:
             self._notify(_longer(self._longest, self._longest_before))
-            self._longest_before, self._longest = self._longest, Delays()
+            self._longest_before = self._longest
+            self._longest = Delays()
 
     def _notify(self, delays: Delays) -> None:
         self._notified_at = self._clock.monotonic()

@@ -81,7 +81,8 @@ class Greeter:
         which tells it to repeat the handshake. Raises StaleEpoch if this node is already fetching a large one, because
         all peers connect at once to a node that has restarted."""
         if theirs.digests and "topology" in theirs.digests:
-            self._abbreviated(own := self.hello())
+            own = self.hello()
+            self._abbreviated(own)
             self._restore(theirs, ("topology",))
             if not theirs.topology:
                 if theirs.digests["topology"] in self._fetches and len(own.topology) > deltas.WHOLE_BYTES_MAX:
@@ -111,7 +112,11 @@ class Greeter:
         brief = copy.copy(hello)
         brief.digests = {}
         for name, empty in _FIELDS.items():
-            if (value := getattr(hello, name)) and len(packed := msgspec.msgpack.encode(value)) > INLINE_BYTES:
+            value = getattr(hello, name)
+            if not value:
+                continue
+            packed = msgspec.msgpack.encode(value)
+            if len(packed) > INLINE_BYTES:
                 digest = brief.digests[name] = _set_digest(value) if name == "peers" else xxhash.xxh3_128_digest(packed)
                 self._values[digest] = self._values.pop(digest, value)
                 setattr(brief, name, empty())
@@ -125,18 +130,24 @@ class Greeter:
         """Fills in the named fields whose digests are known. Returns a key of `_fetches` for each of the others."""
         unknown = []
         for name in names:
-            if hello.digests and (digest := hello.digests.get(name)):
-                if isinstance(value := self._values.get(digest), _FIELDS[name]):
-                    setattr(hello, name, value)
-                elif name == "topology" and (packed := self.deltas.decode(hello.topology_delta)):
+            digest = hello.digests.get(name) if hello.digests else None
+            if not digest:
+                continue
+            value = self._values.get(digest)
+            if isinstance(value, _FIELDS[name]):
+                setattr(hello, name, value)
+            elif name == "topology":
+                if packed := self.deltas.decode(hello.topology_delta):
                     hello.topology = packed
                     self._abbreviated(hello)
-                elif name != "peers":
-                    unknown.append(digest)
-                elif peers := self._peer_list(digest):
-                    hello.peers = peers
                 else:
-                    unknown.append(b"peers")  # One list in full usually explains all others.
+                    unknown.append(digest)
+            elif name != "peers":
+                unknown.append(digest)
+            elif peers := self._peer_list(digest):
+                hello.peers = peers
+            else:
+                unknown.append(b"peers")  # One list in full usually explains all others.
         return unknown
 
     def _peer_list(self, digest: bytes) -> list[str]:

@@ -62,7 +62,8 @@ class _CallSocket(asyncio.Transport):
         self._high = 0
         self._paused = False
         self._closing = False
-        self._wake, self._reading = asyncio.Event(), asyncio.Event()
+        self._wake = asyncio.Event()
+        self._reading = asyncio.Event()
         self._reading.set()
         self._tasks: list[asyncio.Task[None]] = []
 

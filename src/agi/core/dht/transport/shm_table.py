@@ -106,7 +106,8 @@ class TableWriter:
             self._words[RUN] = run
             self._words[SLOTS] = self._slots_count
             self._words[RING] = self._first
-            self._words[PREFIXES_SIZE], self._words[CLOCKS] = len(listed), own_clocks()
+            self._words[PREFIXES_SIZE] = len(listed)
+            self._words[CLOCKS] = own_clocks()
             self._words[HEAD] = FORMAT
             made.rename(path)  # Readers see the whole page or no file.
         except BaseException:

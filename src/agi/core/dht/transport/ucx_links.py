@@ -318,7 +318,8 @@ class UcxLink(NativeLink):
     def _await(self, mark: Aside, following: Iterator[Message]) -> None:
         self._more = []
         self._more_bytes = 0
-        self._awaited, self._tail = mark.number, chain((mark,), following, self._more)
+        self._awaited = mark.number
+        self._tail = chain((mark,), following, self._more)
         self._late = self.loop.call_later(AWAITED_S, self._give_up)
         self.handling_paused = True
         self.owner.awaiting.add(self)
@@ -378,7 +379,9 @@ class UcxLink(NativeLink):
             self._late.cancel()
             self._late = None
             self.owner.awaiting.discard(self)
-            tail, self._awaited, self._tail = self._tail, None, iter(())
+            tail = self._tail
+            self._awaited = None
+            self._tail = iter(())
             self.resume_handling(self.incoming(tail))
 
     # --- closing

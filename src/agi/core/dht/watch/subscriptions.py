@@ -328,7 +328,8 @@ class Subscription:
             return
         self._advance(now)
         for name, feed in self.feeds.items():
-            if feed.link is not None and feed.synced and not feed.probe and feed.proven < self.wanted:
+            is_live = feed.link is not None and feed.synced
+            if is_live and not feed.probe and feed.proven < self.wanted:
                 self._probe(name, feed, now)
 
     def _advance(self, now: float, *, by_ring: bool = False) -> None:

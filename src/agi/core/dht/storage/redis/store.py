@@ -138,7 +138,9 @@ class RedisStore(MemoryStore):
         self._working[0].add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        if (error := task.exception()) is not None:
             self._server.fail(StorageError(f"the store's background task failed: {error!r}"))
             _log.critical("replica_task_failed", error=repr(error))
 
