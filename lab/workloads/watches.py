@@ -167,7 +167,7 @@ class Watcher(HostProgram):
                     while True:
                         await self.copy.changed()
                         if self._rng.random() < self._catch_up_share:
-                            await self._catch_up(self.copy)
+                            await self._recover_gap(self.copy)
             except Unavailable:  # The cluster did not respond while the copy was opening.
                 continue
 
@@ -180,7 +180,7 @@ class Watcher(HostProgram):
                     self._compare(copy, since)
             await asyncio.sleep(self._rng.expovariate(1.0 / REOPENED_S))
 
-    async def _catch_up(self, copy: LiveCopy) -> None:
+    async def _recover_gap(self, copy: LiveCopy) -> None:
         """Catches up, after which the copy counts as a read of all keys that began with this call."""
         since = asyncio.get_running_loop().time()
         with contextlib.suppress(TimedOut):  # It may be cut off.

@@ -46,7 +46,7 @@ def test_repr_of_a_batch_shows_its_possible_outcome() -> None:
     batch.keys += [b"secret", b"k"]
     assert repr(batch) == "<Batch: PUT of 2 keys at QUORUM, waiting, tries 0>"
     batch.failures = batch.failures._replace(errors=1)
-    batch.may_be_done()
+    batch.note_outcome_unknown()
     assert repr(batch) == "<Batch: PUT of 2 keys at QUORUM, waiting, tries 1, may have been carried out>"
 
 

@@ -138,7 +138,7 @@ def test_errors_are_classified_by_their_possible_effect(
 
 def test_only_non_idempotent_writes_wait_for_the_same_process() -> None:
     waits = {kind for kind in BatchKind if batch(kind).classify_lost_links() is BatchEvent.LINKS_BROKE}
-    operations = {BatchKind.UPDATE, BatchKind.STEP, BatchKind.WINDOW}
+    operations = {BatchKind.UPDATE, BatchKind.TX_STEP, BatchKind.WINDOW}
     assert waits == {BatchKind.PUT, BatchKind.DELETE, *operations}
     assert batch(BatchKind.GET).classify_lost_links() is BatchEvent.NOTHING_DONE
     versioned = batch()
@@ -150,7 +150,7 @@ def test_only_non_idempotent_writes_wait_for_the_same_process() -> None:
     ("kind", "asked_us", "has_reply", "at"),
     [
         (BatchKind.GET, 0, False, -math.inf),
-        (BatchKind.BOUND, 0, False, -math.inf),
+        (BatchKind.IDEMPOTENT_UPDATE, 0, False, -math.inf),
         (BatchKind.PUT, 0, True, math.inf),
         (BatchKind.DELETE, 0, False, math.inf),
         (BatchKind.UPDATE, 0, True, -math.inf),

@@ -228,7 +228,7 @@ async def test_lost_or_slow_node_affects_only_its_own_keys() -> None:
 
 
 async def test_retry_budget_limits_retries_when_all_reads_are_late(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 2.0)
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.RETRY_CREDIT_MAX", 2.0)
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client(timeout=20.0)
@@ -314,7 +314,7 @@ async def test_large_reads_leave_a_node_that_answers_everything_else() -> None:
 
 
 async def test_reads_do_not_wait_for_an_unresponsive_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.SPARED_MAX", 0.0)
+    monkeypatch.setattr("agi.core.dht.client.batching.direct_reads.RETRY_CREDIT_MAX", 0.0)
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client(timeout=30.0)

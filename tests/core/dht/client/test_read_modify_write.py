@@ -170,7 +170,7 @@ async def test_functions_run_again_after_the_write_of_another_client() -> None:
 
 
 async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    read, has_read, go_on = record_reads.read_quorum, asyncio.Event(), asyncio.Event()
+    read, has_read, go_on = record_reads.read_for_update, asyncio.Event(), asyncio.Event()
 
     async def read_slowly(self: ClientCore, key: str, timeout: float) -> bytes | None:
         record = await read(self, key, timeout)
@@ -181,7 +181,7 @@ async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch
     def refuse(value: bytes | None) -> bytes:
         raise KeyError(value)
 
-    monkeypatch.setattr(record_reads, "read_quorum", read_slowly)
+    monkeypatch.setattr(record_reads, "read_for_update", read_slowly)
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("log", b"old")

@@ -124,7 +124,7 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
 ) -> None:
     old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
     client.put("wide", old, consistency="ALL")
-    wrong = runner_of(client)(record_reads.read_quorum(client._core, "wide", HANG_S))
+    wrong = runner_of(client)(record_reads.read_for_update(client._core, "wide", HANG_S))
     client.put("wide", new, consistency="ALL")
     calls = _loop_calls(client, monkeypatch)
 

@@ -10,7 +10,7 @@ from cluster import CLOCK, Cluster
 from waiting import until
 
 from agi.core.dht import DHTClient, InvalidRequest, Lock
-from agi.core.dht.coordinator.locks import PLACES_MAX, LockWaitQueues, _LockWaiter
+from agi.core.dht.coordinator.locks import WAITERS_MAX, LockWaitQueues, _LockWaiter
 from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.wire.messages import LockWait
 
@@ -53,9 +53,9 @@ async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.Monkey
         assert wire.heard[2].id == 3
         for bad in (LockWait(20, 1, b"", 1, "w"), LockWait(21, 1, b"k", 1, ""), LockWait(22, 1, b"k", 1, "w" * 300)):
             assert isinstance(from_wire(*(await wire.ask(bad)).error), InvalidRequest)
-        line._places += PLACES_MAX
+        line._waiter_count += WAITERS_MAX
         assert (await wire.ask(LockWait(30, 1, b"k", 1, "w"))).error[0] == 32
-        line._places -= PLACES_MAX
+        line._waiter_count -= WAITERS_MAX
         await until(lambda: line.places == 0)
         assert not line._queues and _LockWaiter().reply is None
 

@@ -101,9 +101,9 @@ def test_prefix_role_grants_access_to_exactly_one_queue() -> None:
     prefix = jobs.prefix.encode()
     may = Permissions((prefix,), (prefix,))
     for keys, allowed in ((jobs, True), (QueueKeys("jobs2"), False), (QueueKeys("jobs:2"), False)):
-        assert may.does(Op(b"", keys.head.encode(), QUEUE)) is allowed
+        assert may.may_run(Op(b"", keys.head.encode(), QUEUE)) is allowed
         assert may.reads(keys.wake_key("w").encode()) is may.writes(keys.chunk_key(b"p").encode()) is allowed
-    assert not Permissions((prefix,)).does(Op(b"", jobs.head.encode(), QUEUE)), "a read-only user cannot take jobs"
+    assert not Permissions((prefix,)).may_run(Op(b"", jobs.head.encode(), QUEUE)), "a read-only user cannot take jobs"
 
 
 def test_only_the_lock_permission_writes_the_keys_of_locks() -> None:

@@ -266,7 +266,7 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
             await asyncio.sleep(1.3)
 
     beaten, reading = asyncio.Event(), asyncio.Event()
-    monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_PHASE_KEYS", 0)
+    monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_ROUND_KEYS", 0)
     monkeypatch.setattr(Attempt, "_beat", late_beat)
     monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
     async with Cluster(1, factor=1) as cluster:

@@ -14,7 +14,7 @@ import pytest
 from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.access import Permissions, prefix_end, reading, scanning, writing
+from agi.core.dht.protocol.access import Permissions, denied_reads, denied_writes, denies_scan, prefix_end
 from agi.core.dht.protocol.formats.metadata import pack_fields
 from agi.core.dht.protocol.formats.record import HEADER, TOMBSTONE, pack
 from agi.core.dht.protocol.formats.vectors import METRICS, Definition, Packed, item_of, pack_item, vectors_of
@@ -295,15 +295,15 @@ def test_search_needs_permission_to_read_its_whole_range() -> None:
     ada = Permissions((b"notes:ada:",), (b"notes:ada:",))
 
     def refused(under: bytes) -> bool:
-        return scanning(ada, Nearest(0, 1, 0, b"notes:", 2, "cosine", under, prefix_end(under), b"", 10))
+        return denies_scan(ada, Nearest(0, 1, 0, b"notes:", 2, "cosine", under, prefix_end(under), b"", 10))
 
     assert refused(b"notes:") and refused(b"notes:bob:") and refused(b"")
     for collection, denied in ((b"notes:", False), (b"other:", True)):  # Opening a collection returns no items.
-        assert scanning(ada, Nearest(0, 1, 0, collection, 2, "cosine", collection, b"", b"", 0)) is denied
+        assert denies_scan(ada, Nearest(0, 1, 0, collection, 2, "cosine", collection, b"", b"", 0)) is denied
     assert not refused(b"notes:ada:") and not refused(b"notes:ada:2026")
     definitions = [b"vectors:notes:ada:", b"vectors:notes:", b"vectors:other:", b"vectors:"]
-    assert reading(ada, Get(0, 1, 0, definitions)) == [2, 3]
-    assert writing(ada, Put(0, 1, 0, definitions, [b""] * 4)) == [1, 2, 3]
+    assert denied_reads(ada, Get(0, 1, 0, definitions)) == [2, 3]
+    assert denied_writes(ada, Put(0, 1, 0, definitions, [b""] * 4)) == [1, 2, 3]
 
 
 @pytest.mark.parametrize("size", [1280, 5120])

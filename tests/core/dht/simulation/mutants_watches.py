@@ -121,7 +121,7 @@ def reclaimed_unnoticed() -> AbstractContextManager[Any]:
 
 
 def gap_ignored() -> AbstractContextManager[Any]:
-    real = Subscription._catch_up
+    real = Subscription._recover_gap
 
     def catch_up(self: Subscription, name: str, feed: Feed, now: float) -> None:
         if self.begun:
@@ -129,12 +129,12 @@ def gap_ignored() -> AbstractContextManager[Any]:
         else:
             real(self, name, feed, now)
 
-    return mock.patch.object(Subscription, "_catch_up", catch_up)
+    return mock.patch.object(Subscription, "_recover_gap", catch_up)
 
 
 def spared_unasked() -> AbstractContextManager[Any]:
     """The other nodes need not have answered since a node came back without its feed."""
-    real = Subscription._catch_up
+    real = Subscription._recover_gap
 
     def catch_up(self: Subscription, name: str, feed: Feed, now: float) -> None:
         others = {other: other.proven for other in self.feeds.values() if other is not feed}
@@ -144,7 +144,7 @@ def spared_unasked() -> AbstractContextManager[Any]:
         for other, proven in others.items():
             other.proven = proven
 
-    return mock.patch.object(Subscription, "_catch_up", catch_up)
+    return mock.patch.object(Subscription, "_recover_gap", catch_up)
 
 
 def joiner_counts_as_replica() -> AbstractContextManager[Any]:
@@ -159,13 +159,13 @@ def any_epoch_counts() -> AbstractContextManager[Any]:
 
 def sole_replica_spared() -> AbstractContextManager[Any]:
     """W9: a node skips its listing although no other node has its keys."""
-    real = Subscription._catch_up
+    real = Subscription._recover_gap
 
     def catch_up(self: Subscription, name: str, feed: Feed, now: float) -> None:
         with mock.patch.object(WatchManager, "spare", return_value=1):
             real(self, name, feed, now)
 
-    return mock.patch.object(Subscription, "_catch_up", catch_up)
+    return mock.patch.object(Subscription, "_recover_gap", catch_up)
 
 
 def listed_once() -> AbstractContextManager[Any]:

@@ -71,7 +71,7 @@ def leave(disk: Path, pages: int) -> None:
 async def flush(store: RocksStore) -> str:
     """Flushes the memtables. Returns the error text, or "" on success."""
     try:
-        async with store._checkpoint_lock:
+        async with store._keep_open_lock:
             await asyncio.to_thread(store._open_engine().flush)
     except Exception as error:  # noqa: BLE001 - rocksdict raises no other type
         return str(error)

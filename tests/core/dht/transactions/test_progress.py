@@ -412,7 +412,7 @@ async def test_a_one_phase_commit_must_match_its_declared_keys(keys: list[bytes]
 )
 def test_a_one_phase_commit_needs_permission_for_each_key(second: bytes, written: int, allowed: bool) -> None:
     op = Op(b"n" * 16, b"own:a", COMMIT_ALL, delta=written, tx=TransactionStep(b"n" * 16, keys=[b"own:a", second]))
-    assert Permissions(read=(b"own:", b"shared:"), write=(b"own:",)).does(op) is allowed
+    assert Permissions(read=(b"own:", b"shared:"), write=(b"own:",)).may_run(op) is allowed
 
 
 @pytest.mark.parametrize(("nodes", "reads"), [(3, 1), (5, 2)])

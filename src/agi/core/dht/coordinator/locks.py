@@ -25,7 +25,7 @@ from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import KEY_BYTES_MAX, LOCK_PREFIX
 
-PLACES_MAX = 16_384
+WAITERS_MAX = 16_384
 """Maximum number of waiters across all lock queues of one node."""
 WAIT_MS_MAX = 60_000
 """The longest that one wait request stays open."""
@@ -100,13 +100,13 @@ class LockWaitQueues:
         self._ages = ages
         self._run = run
         self._queues: dict[bytes, _LockQueue] = {}
-        self._places = 0
+        self._waiter_count = 0
         self._serial = 0
         self._wheel: TimerWheel[tuple[bytes, str, int]] = TimerWheel(clock.monotonic())
 
     @property
     def places(self) -> int:
-        return self._places
+        return self._waiter_count
 
     def waiting(self) -> dict[bytes, list[str]]:
         """Returns the waiters for each key, in queue order."""
@@ -114,7 +114,10 @@ class LockWaitQueues:
 
     def start(self, request: LockWait, reply: ReplyTo) -> None:
         """Enqueues a waiter. `reply` gets one LockWaitReply: when the waiter is woken, when it times out, or
-        immediately if the key has changed and the lock is not being handed to an earlier waiter."""
+        immediately if the key has changed and the lock is not being handed to an earlier waiter.
+
+        A `timeout_ms` of 0 only asks for the lock's age. LEAVE_QUEUE removes the waiter, and gets no reply.
+        """
         error: DHTError | None = None
         is_valid = 1 <= len(request.key) <= KEY_BYTES_MAX and 1 <= len(request.waiter.encode()) <= HOLDER_BYTES_MAX
         if not is_valid:
@@ -122,8 +125,8 @@ class LockWaitQueues:
         only_asks = request.timeout_ms <= 0
         queue = self._queues.get(request.key)
         waiter = None if queue is None else queue.waiters.get(request.waiter)
-        if not only_asks and waiter is None and self._places >= PLACES_MAX:
-            error = Overloaded(f"{PLACES_MAX} clients are already waiting for locks at this node")
+        if not only_asks and waiter is None and self._waiter_count >= WAITERS_MAX:
+            error = Overloaded(f"{WAITERS_MAX} clients are already waiting for locks at this node")
         if error is not None:
             reply(LockWaitReply(request.id, error=error.to_wire()))
             return
@@ -225,7 +228,7 @@ class LockWaitQueues:
         if waiter is None:
             waiter = _LockWaiter()
             queue.waiters[name] = waiter
-            self._places += 1
+            self._waiter_count += 1
         waiter.end_request(dismissed=True)
         waiter.id = request.id
         waiter.reply = reply
@@ -293,7 +296,7 @@ class LockWaitQueues:
         waiter = queue.waiters.pop(name, None)
         if waiter is None:
             return
-        self._places -= 1
+        self._waiter_count -= 1
         waiter.end_request(dismissed=dismissed)
         if not queue.waiters:
             del self._queues[key]

@@ -60,7 +60,7 @@ from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.transport.peers import Peer
 from agi.core.dht.types import LOCK_PREFIX
 
-COMMIT_RECORDS_MAX = 16
+LINKABLE_COMMIT_RECORDS_MAX = 16
 """A key with this many commit records takes part in no linked commit until they are cleaned up."""
 
 
@@ -435,7 +435,7 @@ class OneRoundCommits:
         states = {}
         for index, key in enumerate(keys):
             before = commit.bases[key].state
-            if before.intent is not None or len(before.commit_records) >= COMMIT_RECORDS_MAX:
+            if before.intent is not None or len(before.commit_records) >= LINKABLE_COMMIT_RECORDS_MAX:
                 return {}
             other_keys = keys[:index] + keys[index + 1 :]
             states[key] = with_link(before, written.get(key, before), commit.name, other_keys)

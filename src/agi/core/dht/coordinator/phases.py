@@ -340,7 +340,7 @@ class RoundPhases:
                 return
             self._space.note(peer.node_id, is_full=reply.is_full)
         frame = self.requests.pending.get(reply.id)
-        if not isinstance(frame, _Frame):  # It has expired, or an epoch change has ended it.
+        if not isinstance(frame, _Frame):  # It has expired, ended with its epoch, or is a one-round commit's.
             if reply.error is None:
                 self.missed.note_late_reply(peer.node_id, reply.id)
             return

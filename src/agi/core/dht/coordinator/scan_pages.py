@@ -127,8 +127,9 @@ def merge_pages(
                 shown = as_plain(key, newest)
         if is_contested or is_live(shown, now_ms):
             # Contested keys may turn out to be absent, so they do not count towards the limit.
-            certain = len(keys) - len(contested) - is_contested
-            has_enough_keys = certain >= request.limit or len(keys) >= query.limit - 1
+            certain = len(keys) - len(contested)
+            # A contested key just past the limit is taken too, to learn whether there is a next page.
+            has_enough_keys = certain >= request.limit + is_contested or len(keys) >= query.limit - 1
             if has_enough_keys or (keys and size + len(newest) > BATCH_BYTES_MAX):
                 page.cursor = cursor_at(key, request)
                 break

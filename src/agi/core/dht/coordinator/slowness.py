@@ -1,8 +1,8 @@
 """Estimates how much longer than usual another process's steps take, while disks or links are slow.
 
 A node that takes a slow process for a dead one preempts its rounds or aborts its transactions, and then neither makes
-progress. So after a sync or round that took over SLOW_S, waits are extended by the time for SLOW_STEPS of them. The
-extension ends when that much time has passed.
+progress. So after a sync that took over SLOW_S, or a round that took over half of ROUND_S, waits are extended by the
+time for SLOW_STEPS of them. The extension ends when that much time has passed.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from agi.core.dht.coordinator.phases import ROUND_S
 from agi.core.dht.replica.node_state import NodeBase
 
 SLOW_S = 0.2
-"""A sync or round that takes longer than this is slow."""
+"""A sync that takes longer than this is slow."""
 SLOW_STEPS = 12
 """How many slow steps a transaction or round gets the time for."""
 

@@ -73,8 +73,8 @@ class Admission:
         self.pending += count
 
     def leave(self, count: int, now: float, *, done: bool = True) -> None:
-        """Records that work has ended. `done` means that it was executed, successfully or not. Work that was rejected
-        or timed out does not count towards throughput."""
+        """Records that work has ended. It counts towards throughput only if `done`, which a client sets to False for
+        work that was rejected or timed out."""
         before = self.pending
         self.pending = before - count
         if before > self._limit / 2 >= self.pending:

@@ -129,6 +129,9 @@ class CacheEntries:
         return reading
 
     def failed(self, reading: InFlightRead) -> None:
+        self._unregister(reading)
+
+    def _unregister(self, reading: InFlightRead) -> None:
         in_flight = self._reading[reading.key]
         in_flight.remove(reading)
         if not in_flight:
@@ -153,7 +156,7 @@ class CacheEntries:
             differed_at = ended_at
         if not outdated:
             self._ended[key] = self._now(), stamp, differed_at
-        self.failed(reading)
+        self._unregister(reading)
         if outdated:
             return
         self._drop(key)

@@ -69,12 +69,12 @@ class Feed:
         received: the batches of changes that have arrived.
         refused: the error with which the node refused the watch.
         asked_at: when the last `Follow` was sent.
-        unconfirmed, due_at: the number of keys that have not been acknowledged, and when they must be.
+        unacked_keys, due_at: the number of keys that have not been acknowledged, and when they must be.
     """
 
     __slots__ = (
         "answer", "asked_at", "barrier", "due_at", "epoch", "fresh_since", "link", "listing", "name", "probe",
-        "probe_at", "proven", "proven_epoch", "received", "refused", "renewed_at", "synced", "unconfirmed",
+        "probe_at", "proven", "proven_epoch", "received", "refused", "renewed_at", "synced", "unacked_keys",
         "whole_since",
     )  # fmt: skip
 
@@ -96,7 +96,7 @@ class Feed:
         self.fresh_since = -inf
         self.barrier: tuple[int, float] | None = None
         self.received = ReorderBuffer()
-        self.unconfirmed = 0
+        self.unacked_keys = 0
         self.due_at = inf
 
     def renew(self, name: int, now: float) -> None:

@@ -99,7 +99,7 @@ class WatchedReplica(Protocol):
     def unsettled(self) -> Collection[bytes]:
         """Returns the keys with writes that are accepted but not yet synced, so a scan may miss them."""
 
-    def shrunk_ms(self) -> int:
+    def expiry_cutoff_ms(self) -> int:
         """Returns a cutoff time. Records that expired before it may have lost their values, so they count as expired
         whatever the reader's clock says (V4)."""
 
@@ -351,7 +351,7 @@ class Feeds:
         limit = self.pace.batch_keys
         done = partial(self._send_page, feed, start, end)
         if feed.living:
-            await self._live_page(start, end, limit, BATCH_BYTES, self._replica.shrunk_ms()).scan(done)
+            await self._live_page(start, end, limit, BATCH_BYTES, self._replica.expiry_cutoff_ms()).scan(done)
         else:
             await self._replica.scan(start, end, limit, BATCH_BYTES, done)
 

@@ -105,7 +105,7 @@ class ChangeSubscription(Subscription):
     def alike(self) -> object:
         return self.id  # No other watch can use its feeds.
 
-    def _catch_up(self, name: str, feed: Feed, now: float) -> None:
+    def _recover_gap(self, name: str, feed: Feed, now: float) -> None:
         """Treats a node's new change feed as up to date, and leaves the changes from before it to the listener."""
         feed.synced = True
         feed.whole_since = feed.renewed_at

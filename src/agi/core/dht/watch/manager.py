@@ -122,7 +122,7 @@ class WatchManager:
             if not subscription.listeners:
                 self._drop(subscription)
 
-    def has_room(self, listener: RangeListener) -> None:
+    def resume(self, listener: RangeListener) -> None:
         """Resumes delivery to a listener that is no longer full."""
         if (subscription := self._subscription_of.get(listener)) is not None:
             subscription.resume()

@@ -86,7 +86,7 @@ class Reassembler:
         """Continues the delivery once the inbox is no longer full."""
         if self._is_queueing:
             self._start()
-        self._manager.has_room(self)
+        self._manager.resume(self)
 
     def close(self) -> None:
         self._manager.close(self)
@@ -107,8 +107,8 @@ class Reassembler:
                 while self._catch_ups and self._catch_ups[0][0] <= self._taken:
                     _, since = self._catch_ups.popleft()
                     self._forward_caught_up(since)
-                if self._queue.has_room():
-                    self._manager.has_room(self)
+                if self._queue.clear_full_if_drained():
+                    self._manager.resume(self)
         except DHTError as error:
             self.failed(error)
         finally:

@@ -235,7 +235,7 @@ class Subscription:
                 if feed.synced:
                     self._probe(name, feed, now)
                 else:
-                    self._catch_up(name, feed, now)
+                    self._recover_gap(name, feed, now)
             self.next_at = min(self.next_at, now)
         self.next_at = min(self.next_at, feed.proven + check_s)
 
@@ -278,7 +278,7 @@ class Subscription:
             feed.probe_at = now
         self._owner.send(name, Follow(self.id, self.start, self.end, feed.listing, feed.probe, not self.begun, now))
 
-    def _catch_up(self, name: str, feed: Feed, now: float) -> None:
+    def _recover_gap(self, name: str, feed: Feed, now: float) -> None:
         """Recovers the changes that a watch may have missed before a node started, or restarted, sending them (W9).
 
         Every acknowledged write is on a majority, so if all other nodes were reporting throughout that time, nothing
@@ -311,7 +311,7 @@ class Subscription:
 
     def _acknowledge(self, name: str, feed: Feed) -> None:
         feed.due_at = inf
-        feed.unconfirmed = 0
+        feed.unacked_keys = 0
         self._owner.send(name, Took(self.id, feed.name, feed.received.taken))
 
     # --- delivery progress
@@ -413,7 +413,7 @@ class Subscription:
             feed.epoch = message.epoch
             self._check_answer(feed)
         elif not feed.synced and not feed.probe:
-            self._catch_up(node.node_id, feed, now)
+            self._recover_gap(node.node_id, feed, now)
 
     def _check_answer(self, feed: Feed) -> None:
         """Completes the probe once its answer, and every batch that precedes the answer, has been processed."""
@@ -448,8 +448,8 @@ class Subscription:
             self._take_batch(node.node_id, batch, now)
         feed.check_barrier()
         self._check_answer(feed)
-        feed.unconfirmed += max(len(message.keys), BATCH_LEAST)
-        if feed.unconfirmed >= ACKNOWLEDGE_AFTER_KEYS:
+        feed.unacked_keys += max(len(message.keys), BATCH_LEAST)
+        if feed.unacked_keys >= ACKNOWLEDGE_AFTER_KEYS:
             self._acknowledge(node.node_id, feed)
         else:
             feed.due_at = min(feed.due_at, now + self._owner.intervals.took_s)

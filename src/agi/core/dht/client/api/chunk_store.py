@@ -240,7 +240,7 @@ class ChunkStore:
         until = core.clock.monotonic() + seconds
         turn = secrets.token_bytes(8) if terms.version is None else b""
         try:
-            record = await record_reads.read_quorum(core, key, seconds)
+            record = await record_reads.read_for_update(core, key, seconds)
         except AccessDenied:
             if stored is None:
                 raise

@@ -29,7 +29,7 @@ class UploadWindow:
         self._in_flight_bytes = 0
         self._is_sending = False
 
-    def holds_back(self, batch: Batch) -> bool:
+    def queue_if_full(self, batch: Batch) -> bool:
         """Returns whether a batch of puts was queued. If not, it may be sent now."""
         if batch.has_upload_share:
             return False

@@ -69,9 +69,9 @@ def batch_kind_of(op: Op) -> BatchKind:
     if op.tx is not None:
         if op.kind == COMMIT_ALL:
             return BatchKind.COMMIT_ALL
-        return BatchKind.BOUND_STEP if may_run_concurrently else BatchKind.STEP
+        return BatchKind.IDEMPOTENT_TX_STEP if may_run_concurrently else BatchKind.TX_STEP
     if op.kind == QUEUE:
         return BatchKind.QUEUE
     if op.kind == ADD_IN_WINDOW:
         return BatchKind.WINDOW
-    return BatchKind.BOUND if may_run_concurrently else BatchKind.UPDATE
+    return BatchKind.IDEMPOTENT_UPDATE if may_run_concurrently else BatchKind.UPDATE

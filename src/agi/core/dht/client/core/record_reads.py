@@ -50,7 +50,7 @@ async def read_quorum_summaries(core: ClientCore, keys: list[bytes], timeout: fl
     return await results_of([core.add_read(batch, key) for key in keys])
 
 
-async def read_quorum(core: ClientCore, key: str, timeout: float) -> bytes | None:
+async def read_for_update(core: ClientCore, key: str, timeout: float) -> bytes | None:
     """Reads a record at QUORUM in order to change it. If that needs a coordinator, it uses the key's own, whose
     rounds any other would preempt."""
     raw = encode_key(key)

@@ -94,9 +94,8 @@ class TopologyTracker:
         return dict(await self._session.requests.query(link, "", "topology", b"", max(greet_s, QUERY_TIMEOUT_S), b""))
 
     async def _find_former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
-        """Asks the other seeds whether a single-node cluster, whose topology is `alone`, is a member that lost its data
-        and founded a cluster of its own (I1). Returns the first topology that lists the node with a different disk, or
-        None."""
+        """Asks the other seeds whether `alone`, the only member of its cluster, has lost its data and founded that
+        cluster (I1). Returns the first topology that lists the node with a different disk, or None."""
 
         async def ask(seed: str) -> dict[str, Any] | None:
             with contextlib.suppress(DHTError, TimeoutError):
@@ -143,7 +142,7 @@ class TopologyTracker:
             cluster.outdated.clear()
             try:
                 if cluster.up:
-                    self._session.connections.rest(self._session.has_pending)
+                    self._session.connections.close_idle_links(self._session.has_pending)
                     self._session.connections.link_needed()  # Other threads ask for links without waking the ticker.
                     await self._poll(cluster.topology_source())
                 else:

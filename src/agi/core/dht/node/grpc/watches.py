@@ -28,7 +28,7 @@ async def watch(gateway: Gateway, native: messages.Follow, call: ServiceCall) ->
         while True:
             await events.wait(lambda: len(events) > 0, None)
             event = events.take()
-            if events.has_room():
+            if events.clear_full_if_drained():
                 listener.resume()
             message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
             if isinstance(event.value, OmittedValue) or len(event.value or b"") > value_bytes_max:

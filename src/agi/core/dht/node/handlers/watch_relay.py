@@ -131,8 +131,8 @@ class RelayedWatches:
             del self._asked[number]
             raise
         events = [asked.take_event_fields() for _ in range(len(asked))]
-        if asked.has_room():
-            self.watch_manager.has_room(asked)
+        if asked.clear_full_if_drained():
+            self.watch_manager.resume(asked)
         return events
 
     def _close_idle(self, now: float) -> None:

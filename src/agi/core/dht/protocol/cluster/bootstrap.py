@@ -9,8 +9,9 @@ in its peers' lists. Let U be the set of all nodes reachable through those lists
  3. A node stores the topology once it has seen the same vote from every member. It also stores the topology of a peer
     that has finished bootstrapping if that lists it as a member, because that topology is already decided.
 
-*By majority:* {A,B} form a cluster while C never started. A is wiped, B is partitioned away, and A and C form a second
-cluster. Requiring all of U prevents this, because the second topology would need a node that has already cast its vote.
+A majority would not be enough. Suppose that {A,B} form a cluster while C never started. A is wiped, B is partitioned
+away, and A and C form a second cluster. Requiring all of U prevents this, because the second topology would need a node
+that has already cast its vote.
 
 If a member is wiped during bootstrap, the vote can never complete. The node then reports this and waits for an
 operator. No data is stored yet, so the operator can empty the data directories and start over, or exclude the dead node

@@ -10,7 +10,7 @@ write that may make a key live splits the gap around it (`touch`).
 >>> gaps.add(Gap(b"job:", b"job:7", 700))
 >>> gaps.touch({b"job:5": b""})
 >>> gaps.at(b"job:2").high, gaps.at(b"job:5"), gaps.before(b"job:7").low
-(b'job:5', None, b'job:5\\x00')
+(b'job:5', None, b'job:5\x00')
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ import msgspec
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, VersionConflict
 from agi.core.dht.protocol.registers.consensus import COMMIT, IF_ABSENT, IF_VERSION, State, validate
 from agi.core.dht.protocol.registers.operations import apply
-from agi.core.dht.protocol.registers.transactions import NOT_STARTED, committed_in_one_phase
+from agi.core.dht.protocol.registers.transactions import NOT_STARTED, committed_in_one_round
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 LINKED_KEYS_MAX = 32
@@ -95,7 +95,7 @@ def decide(
     if any(state.link is not None for state in states.values()):  # Only ordinary rounds wait for a key in doubt.
         return DECLINED, {}
     anchor = next(iter(transaction.writes.values()))
-    if committed_in_one_phase(anchor.name, states[anchor.key]):  # The request was delivered twice.
+    if committed_in_one_round(anchor.name, states[anchor.key]):  # The request was delivered twice.
         return COMMITTED, {}
     written: dict[bytes, State] = {}
     for key, version in transaction.versions.items():

@@ -34,7 +34,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.lineage import Lineage, displaced_by, origin_of
 from agi.core.dht.protocol.registers.sole_writer import SoleWriter
-from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, committed_in_one_phase
+from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, committed_in_one_round
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
 
@@ -63,7 +63,7 @@ class Base(NamedTuple):
 
     Attributes:
         ballot: its ballot, or empty if the key has no record.
-        is_chosen: whether a quorum is known to have accepted it.
+        is_chosen: whether a quorum is known to have accepted it, or to have no record.
         read_at: a `Clock.boottime` from after it was read. It cannot include a retry that was sent later.
         floor: returns the version up to which the key may have been reclaimed (R8). Few operations need it.
     """
@@ -109,7 +109,7 @@ class Proposal:
         floor = base.floor()
         commit = Op(step.name, key, COMMIT_ALL, since=step.since)
         history = self._lineage.extended(commit, base.ballot, base.state, floor)
-        if committed_in_one_phase(step.name, history):
+        if committed_in_one_round(step.name, history):
             return COMMITTED
         return ABORTED if forgotten_up_to(history, floor) <= step.since else PAST
 

@@ -1,4 +1,4 @@
-"""Syncs a RocksDB store's write-ahead log (WAL) and value files. A failed sync is never retried and then trusted (D2).
+"""Syncs a RocksDB store's write-ahead log (WAL) and value files. After a failed sync, no later one succeeds (D2).
 
 After a failed fsync the kernel may have dropped the dirty pages, so a second one could succeed without the data.
 Every later sync therefore fails too, and the store stops. The exception is a full disk with `WalSync.INTERVAL`: those
@@ -125,7 +125,7 @@ class WalSyncer:
             except Exception as error:
                 if "previous error" not in str(error):
                     raise
-            # RocksDB refuses to sync after a failed append (a full disk). All earlier writes are intact.
+            # RocksDB cannot sync while it is read-only, or after a failed append. All earlier writes are intact.
             wal_check.fsync_wal(self._directory)
         except Exception as error:
             is_full = is_disk_full(error)
