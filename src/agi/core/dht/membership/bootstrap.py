@@ -257,6 +257,8 @@ class Bootstrapper:
             self.reason = reason
             self._logged_at = now
             if planned:
+                if self.missing:  # Peers that are still starting refuse connections, which is no fault yet.
+                    reason = f"waiting for {', '.join(self.missing)} to start"
                 _log.info("bootstrap_waiting", reason=reason)
             elif refused:
                 _log.error("bootstrap_waiting", reason=reason)

@@ -213,7 +213,8 @@ class JoinRequests:
                 self._refuse(member, error)
             return
         for member, _ in batch:
-            _log.info("joining", joiner=member.node_id, epoch=topology.epoch)
+            if member.node_id in topology.by_id:
+                _log.info("joining", joiner=member.node_id, epoch=topology.epoch)
             self._refused.pop(member.disk_id, None)
 
     def _refuse(self, member: Member, error: DHTError) -> None:

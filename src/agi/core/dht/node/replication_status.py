@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agi.core.dht.node.components import NodeComponents
+from agi.core.dht.observability.humanize import counted
 from agi.core.dht.protocol.swim.view import GONE
+from agi.core.dht.ring.topology import describe_note
 from agi.core.dht.ring.transition import share_without_quorum
 
 
@@ -45,7 +47,7 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     if node.write_trouble:
         yield f"{node.node_id} cannot store writes: {node.write_trouble}"
     if topology.in_transition:
-        yield f"a membership change is in progress: {topology.note}"
+        yield f"a membership change is in progress: {describe_note(topology.note)}"
         if obstacle := node.changes.obstacle:
             yield f"the membership change is {obstacle}"
     for name, peer in sorted(node.peers.all.items()):
@@ -64,9 +66,9 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     hints = node.handoff.hints
     repair = node.antientropy
     for target in hints.pending():
-        yield f"{target.hints} hints wait for {target.node}"
+        yield f"{counted(target.hints, 'hint')} wait{'s' * (target.hints == 1)} for {target.node}"
     for name, count in sorted(hints.lost.items()):
-        yield f"{count} hints for {name} were dropped, and it has not been notified yet"
+        yield f"{node.node_id} dropped {counted(count, 'hint')} for {name}, which has not been notified yet"
     if damaged := len(repair.scrubber.damaged):
         yield f"{node.node_id} has damaged data in {damaged} of its token ranges"
     if node.store.tables is not None and node.store.tables.damaged:

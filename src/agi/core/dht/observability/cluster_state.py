@@ -12,11 +12,14 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from agi.core.dht.observability.humanize import left_text, repair_text, size_text, span_text
+import msgspec
+
+from agi.core.dht.observability.humanize import counted, left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
-from agi.core.dht.ring.hosts import by_host, can_spread, hosts_down, overloaded, shares_hosts, spare_hosts
-from agi.core.dht.ring.topology import Member, Topology
+from agi.core.dht.ring.hosts import by_host, can_spread, overloaded, shares_hosts, spare_hosts
+from agi.core.dht.ring.remedies import CANCEL, Remedy, only_dead_host, remedy_for
+from agi.core.dht.ring.topology import Member, Topology, describe_note
 from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority, spare_replicas
 from agi.core.dht.types import NOWHERE, MemberStatus
 
@@ -113,6 +116,11 @@ class ClusterState:
         self.lacking = too_few(topology) if topology else []
         self.reasons = missing(topology, states) if topology else []
         self.unchecked = unchecked(states)
+        self._states = states
+        self._down = {node["node_id"]: node for node in self.nodes if self._is_down(node)}
+        self._joining = {
+            name: state for name, state in sorted(states.items()) if state.get("waiting_for", "").startswith("joining:")
+        }
 
     def document(self) -> dict[str, Any]:
         """Returns what `agi-dht status --json` prints."""
@@ -231,7 +239,7 @@ class ClusterState:
     def lines(self) -> Iterator[str]:
         """Yields the lines in which `agi-dht status` describes the cluster's health to scripts. Their wording must not
         change, because scripts parse it."""
-        reasons = [*self.lacking, *self.reasons]
+        reasons = [*self.lacking, *self._down_lines_for_scripts(), *self._other_reasons()]
         if self._is_healthy_local_store:
             yield "failures tolerated now: 0 (healthy: a local-mode store has one copy of each key)"
         elif self.tolerated is not None:
@@ -252,6 +260,8 @@ class ClusterState:
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():
+                if peer in self._down:
+                    continue
                 if link["status"] != "ALIVE":
                     yield f"{node['node_id']} sees {peer} as {link['status']}"
                 if not link["connected"]:
@@ -264,29 +274,38 @@ class ClusterState:
 
     def advice(self) -> Iterator[str]:
         """Yields warnings and suggested actions for an operator."""
-        gone = []
-        silent = {node["node_id"] for node in self.nodes if not node["reachable"] and self._is_down(node)}
-        dead_hosts = _dead_hosts(self.topology, silent)
-        for host, names in dead_hosts.items():
-            lost = f"If it is permanently lost: agi-dht replace --host {host}"
-            yield f"host {host} is down, with {', '.join(names)}: restart it. {lost}"
+        if self._down:
+            states = {self._gone(node) for node in self._down.values()}
+            state = states.pop() if len(states) == 1 else MemberStatus.DEAD.word
+            advice = _DeadNodes(self.topology, self._down)
+            yield f"{advice.are(state)}: {advice.what_to_do}"
         for node in self.nodes:
-            name = node["node_id"]
-            if name in silent:
-                gone.append(_unreachable_prefix(name))
-                if not any(name in names for names in dead_hosts.values()):
-                    yield f"{name} is {self._gone(node)}: restart it. If it is permanently lost: agi-dht remove {name}"
-            elif absent := node.get("missing_peers"):
-                yield f"{name} waits for {' and '.join(absent)}: start {'it' if len(absent) == 1 else 'them'}"
+            if absent := node.get("missing_peers"):
+                yield f"{node['node_id']} waits for {' and '.join(absent)}: start {'them' if absent[1:] else 'it'}"
             else:
                 yield from self._troubles(node)
-        yield from (line for line in self.reasons if not line.startswith(tuple(gone)))
+        yield from self._other_reasons()
         for node in self.nodes:
             yield from _fast_transports(node)
         yield from backlog_warnings({node["node_id"]: node for node in self.nodes})
         yield from self._host_advice()
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
+
+    def _down_lines_for_scripts(self) -> list[str]:
+        lines = [_no_answer(name, node["error"]) for name, node in self._down.items()]
+        if lines:
+            lines[-1] += f"; {_DeadNodes(self.topology, self._down).what_to_do}"
+        return lines
+
+    def _other_reasons(self) -> Iterator[str]:
+        """Yields the reasons for under-replication that do not follow from a node being down, each once."""
+        for name, state in self._joining.items():
+            progress, _, obstacle = state["waiting_for"].partition("; ")
+            remark = f"; {obstacle}" if obstacle and not self._down else ""
+            yield f"{name} is {progress}{left_text(state.get('change', {}).get('left_s'))}{remark}"
+        if self.topology:
+            yield from missing(self.topology, self._states, described={*self._down, *self._joining})
 
     def _troubles(self, node: Mapping[str, Any]) -> Iterator[str]:
         """Yields the problems of one node that are unrelated to replication: it cannot write its audit log or, before
@@ -341,10 +360,44 @@ class ClusterState:
             yield NOT_CHECKED + ", ".join(self.unchecked)
 
 
-def _dead_hosts(topology: Mapping[str, Any], silent: Collection[str]) -> dict[str, list[str]]:
-    """Returns the hosts whose several members are all silent. These cannot be removed or replaced one at a time."""
-    members = [Member(member["node_id"], "", member["address"]) for member in topology.get("members", ())]
-    return hosts_down(members, silent) if len(by_host(members)) > 1 else {}
+class _DeadNodes:
+    """The words in which `status` and the console advise on members that are down."""
+
+    def __init__(self, reply: Mapping[str, Any], names: Collection[str]) -> None:
+        topology = Topology.from_reply(reply)
+        lost = tuple(Member(name, "", f"{name}.invalid:1") for name in reply["lost"])
+        topology = msgspec.structs.replace(topology, voters=tuple(reply.get("voters", ())), lost=lost)
+        self.remedy: Remedy = remedy_for(topology, names)
+        self._names = ", ".join(sorted(names))
+        self._host = only_dead_host(topology, names)
+        self._is_plural = len(names) > 1 and not self._host
+        self._blocks_change = topology.in_transition and bool(self.remedy.commands)
+
+    @property
+    def subject(self) -> str:
+        return f"host {self._host}" if self._host else self._names
+
+    def are(self, state: str) -> str:
+        sentence = f"{self.subject} {'are' if self._is_plural else 'is'} {state}"
+        if self._host:
+            sentence += f", with {self._names}"
+        if self._blocks_change:
+            sentence += ", which blocks the membership change"
+        return sentence
+
+    @property
+    def if_lost(self) -> str:
+        condition = f"If {'they are' if self._is_plural else 'it is'} permanently lost"
+        if self.remedy.loses_data:
+            condition += f", give up the writes that only {'they' if self._is_plural else 'it'} held"
+        return f"{condition}:"
+
+    @property
+    def what_to_do(self) -> str:
+        them = "them" if self._is_plural else "it"
+        if not self.remedy.commands:
+            return f"the membership change in progress removes {them}"
+        return f"restart {them}. {self.if_lost} {self.remedy.command_line()}"
 
 
 def _copies(topology: Mapping[str, Any]) -> int:
@@ -390,43 +443,58 @@ def too_few(topology: Mapping[str, Any]) -> list[str]:
     return [f"{count} of {factor} replicas exist: {more} more node{'s are' if more > 1 else ' is'} needed"]
 
 
-def missing(topology: Mapping[str, Any], states: Answers) -> list[str]:
-    """Returns readable reasons why the cluster is under-replicated, or an empty list."""
-    members = topology["members"]
-    lines = [f"{member['node_id']} is {member['state']}" for member in members if member["state"] != "normal"]
-    if topology["in_transition"] and not lines:
-        lines.append(f"a membership change is in progress: {topology['note']}")
-    names = [member["node_id"] for member in members]
+def missing(topology: Mapping[str, Any], states: Answers, described: Collection[str] = ()) -> list[str]:
+    """Returns readable reasons why the cluster is under-replicated, or an empty list. It leaves out the state of the
+    `described` nodes, which are down or joining, and the hints that wait for them."""
+    changing = [member for member in topology["members"] if member["state"] != "normal"]
+    lines = [f"{each['node_id']} is {each['state']}" for each in changing if each["node_id"] not in described]
+    if topology["in_transition"] and not changing:
+        lines.append(f"a membership change is in progress: {describe_note(topology['note'])}")
+    names = [member["node_id"] for member in topology["members"]]
     lines += [f"{name} was not asked: it is not known here yet" for name in names if name not in states]
+    silent = {name for name, state in states.items() if "error" in state}
     for name, state in sorted(states.items()):
-        if "error" in state:
-            lines.append(f"{_unreachable_prefix(name)}{state['error']}")
+        is_described = name in described
+        if name in silent:
+            if not is_described:
+                lines.append(_no_answer(name, state["error"]))
             continue
-        if not state["ready"]:
+        if not state["ready"] and not is_described:
             lines.append(f"{name} is not ready: {state['waiting_for']}")
         if state["epoch"] != topology["epoch"]:
             lines.append(f"{name} is at epoch {state['epoch']}, not {topology['epoch']}")
-        lines += [f"{name} keeps {count} hints for {target}" for target, count in state["hints"].items() if count]
-        for target, count in state.get("hints_lost", {}).items():
-            lines.append(f"{name} dropped {count} writes that {target} missed, and no comparison has begun yet")
-        for peer, link in sorted(state["peers"].items()):
-            if "error" in states.get(peer, ()):
-                continue  # That peer is reported separately.
-            if link["status"] in ("DEAD", "LEFT"):
-                lines.append(f"{name} sees that {peer} is {MemberStatus[link['status']].word}")
-            if not link["connected"]:
-                lines.append(f"{name} to {peer}: {link['error']}")
+        lines += _missed_writes(name, state, described)
+        lines += _broken_links(name, state, silent)
         lines += damage({name: state})
         change = state.get("change", {})
-        if topology["in_transition"] and change.get("arcs_done", 0) < change.get("arcs", 0):
+        is_filling = topology["in_transition"] and change.get("arcs_done", 0) < change.get("arcs", 0)
+        if is_filling and not is_described:
             left = left_text(change.get("left_s"))
-            lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} arcs{left}")
-        not_compared = [peer for peer in state["repair"].get("not_compared", ()) if "error" not in states.get(peer, ())]
-        if not_compared:
+            lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} token ranges{left}")
+        if not_compared := [peer for peer in state["repair"].get("not_compared", ()) if peer not in silent]:
             progress = state["repair"].get("progress")
             doing = f" (its {repair_text(progress)})" if progress else ""
             lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}{doing}")
     return lines
+
+
+def _missed_writes(name: str, state: Mapping[str, Any], described: Collection[str]) -> Iterator[str]:
+    for target, count in state["hints"].items():
+        if count and target not in described:
+            yield f"{name} keeps {counted(count, 'hint')} for {target}"
+    for target, count in state.get("hints_lost", {}).items():
+        if target not in described:
+            yield f"{name} dropped {counted(count, 'write')} that {target} missed, and no comparison has begun yet"
+
+
+def _broken_links(name: str, state: Mapping[str, Any], silent: Collection[str]) -> Iterator[str]:
+    for peer, link in sorted(state["peers"].items()):
+        if peer in silent:
+            continue  # That peer is reported separately.
+        if link["status"] in ("DEAD", "LEFT"):
+            yield f"{name} sees that {peer} is {MemberStatus[link['status']].word}"
+        if not link["connected"]:
+            yield f"{name} to {peer}: {link['error']}"
 
 
 def damage(states: Answers) -> list[str]:
@@ -585,7 +653,6 @@ def _rate(recent: Sequence[Mapping[str, Any]], name: str) -> float | None:
     return round(sum(rates), 1) if rates else None
 
 
-REMEDIES_MAX = 8
 _SERVED = "agi-dht serve --path FOLDER"
 
 
@@ -599,38 +666,26 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
         return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
     found: list[tuple[str, str]] = []
     alive = {each["node_id"] for each in topology["members"] if each.get("reachable") and each["status"] == "ALIVE"}
-    silent = answers.keys() - heard.keys() - alive
-    for host, names in _dead_hosts(topology, silent).items():
-        found.append(
-            (f"Restart host {host}. If it is permanently lost, replace it:", f"replace --host {shlex.quote(host)}")
-        )
-        silent -= set(names)
-    for name in sorted(silent):
-        found.append(
-            (
-                f"Restart {name}. If it is permanently lost, replace it:",
-                f"replace {shlex.quote(name)}",
-            )
-        )
+    remedy = Remedy()
+    if down := (answers.keys() & members.keys()) - heard.keys() - alive:
+        dead = _DeadNodes(topology, down)
+        remedy = dead.remedy
+        if remedy.commands:
+            found.append((f"Restart {dead.subject}. {dead.if_lost}", remedy.command_line(where)))
     if topology["in_transition"]:
-        found.append(("A membership change is in progress. To cancel it:", "cancel"))
+        if CANCEL not in remedy.commands:
+            found.append(("A membership change is in progress. To cancel it:", f"agi-dht {CANCEL}{where}"))
     elif len(members) < topology["factor"]:
-        missing = topology["factor"] - len(members)
-        text = f"For {topology['factor']} copies of each key start {missing} more node{'s' if missing > 1 else ''}:"
-        found.append((text, f"serve --peers {at}"))
-    if len(heard) == len(members) and any(
-        "compared" in why for answer in heard.values() for why in answer.get("missing", ())
-    ):
-        found.append(("Replicas have not been compared since a node was down. To repair them now:", "repair"))
+        more = counted(topology["factor"] - len(members), "more node")
+        found.append((f"For {topology['factor']} copies of each key start {more}:", f"agi-dht serve --peers {at}"))
+    is_behind = any("compared" in why for answer in heard.values() for why in answer.get("missing", ()))
+    if is_behind and len(heard) == len(members):
+        why = "Replicas have not been compared since a node was down. To repair them now:"
+        found.append((why, f"agi-dht repair{where}"))
     if any(answer.get("hosts", {}).get("can_spread") for answer in heard.values()):
-        found.append((SPREAD, "spread"))
-    return [
-        {"why": why, "command": f"agi-dht {command}" if command.startswith("serve") else f"agi-dht {command}{where}"}
-        for why, command in found[:REMEDIES_MAX]
-    ]
+        found.append((SPREAD, f"agi-dht spread{where}"))
+    return [{"why": why, "command": command} for why, command in found]
 
 
-def _unreachable_prefix(name: str) -> str:
-    """Returns the start of the status line for an unreachable node. It is used both to build that line and to recognize
-    it."""
-    return f"{name} does not answer: "
+def _no_answer(name: str, error: str) -> str:
+    return f"{name} does not answer: {error}"

@@ -22,6 +22,15 @@ def size_text(count: int) -> str:
     return f"{size:.1f} {unit}"
 
 
+def counted(count: int, noun: str) -> str:
+    """Formats a count with its noun.
+
+    >>> counted(1, "hint"), counted(2, "hint")
+    ('1 hint', '2 hints')
+    """
+    return f"{count} {noun}{'s' * (count != 1)}"
+
+
 def span_text(seconds: float) -> str:
     """Formats a duration in seconds or minutes."""
     return f"{max(0.0, seconds):.0f} s" if seconds < 600 else f"{seconds / 60:.0f} min"
@@ -39,7 +48,7 @@ def left_text(seconds: float | None) -> str:
 def has_estimate(line: str) -> bool:
     """Whether a line contains a `left_text`.
 
-    >>> has_estimate(f"n1 has filled 3 of 9 arcs{left_text(70)}"), has_estimate("n0 sees that n1 is left")
+    >>> has_estimate(f"n1 has filled 3 of 9 token ranges{left_text(70)}"), has_estimate("n1 has left")
     (True, False)
     """
     return " left" in line.partition(", about ")[2]

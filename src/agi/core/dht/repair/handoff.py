@@ -283,7 +283,8 @@ class Handoff:
                         await self._report_loss(node)
                 except (DHTError, TimeoutError) as error:
                     self._losses.set()
-                    _log.info("loss_not_told", peer=node, hints=count, error=str(error) or "no answer in time")
+                    say = _log.debug if self._peers.is_routine_failure(node, error) else _log.info
+                    say("loss_not_told", peer=node, hints=count, error=str(error) or "no answer in time")
                 else:
                     self.hints.lost_reported(node, count)
             await asyncio.sleep(NOTIFY_INTERVAL_S)
@@ -317,7 +318,8 @@ class Handoff:
                     await self._send(node, batch)
             except (DHTError, TimeoutError) as error:
                 self._schedule.failed(node, self._clock.monotonic())
-                _log.info("hints_not_taken", peer=node, hints=len(batch), error=str(error) or "no answer in time")
+                say = _log.debug if self._peers.is_routine_failure(node, error) else _log.info
+                say("hints_not_taken", peer=node, hints=len(batch), error=str(error) or "no answer in time")
                 return
             self._schedule.recovered(node)
             self.hints.delivered(batch)

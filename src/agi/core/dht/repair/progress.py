@@ -7,6 +7,7 @@ from collections.abc import Callable
 from agi.core.dht.protocol.replication.antientropy import ExchangeReport
 from agi.core.dht.results import ComparisonProgress
 from agi.core.dht.runtime.clock import Clock
+from agi.core.dht.runtime.estimates import estimate_left_s
 
 SHOWN_S = 1.0
 """An exchange that ends sooner than this is never shown."""
@@ -50,5 +51,5 @@ class RepairProgress:
             "peer": self._peer,
             "done": round(done / (done + left), 3),
             "keys": self._copied_before + self._report.sent + self._report.received,
-            "left_s": round(elapsed_s * left / done, 1) if done else None,
+            "left_s": estimate_left_s(elapsed_s, done, left),
         }

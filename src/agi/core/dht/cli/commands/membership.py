@@ -412,6 +412,8 @@ class ChangeProgress:
         self._damage: list[str] = []
 
     def show(self, state: dict[str, Any]) -> None:
+        from agi.core.dht.ring.topology import describe_note
+
         now = time.monotonic()
         if now < self._next:
             return
@@ -421,22 +423,25 @@ class ChangeProgress:
         for line in self._damage:
             if line not in known:
                 output.note(line)
+        note = describe_note(state["note"])
         if not state["arcs"]:
-            output.note(state["note"])
+            output.note(note)
             return
         rate = output.size_text(round(state["bytes"] / max(now - self._began, 0.001)))
         brought = f"{output.keys_text(state['keys'])}, {output.size_text(state['bytes'])}, {rate}/s"
         brought += left_text(state["left_s"])
-        output.note(f"{state['note']}: {state['arcs_done']} of {state['arcs']} token ranges, {brought}")
+        output.note(f"{note}: {state['arcs_done']} of {state['arcs']} token ranges, {brought}")
 
 
 def show_plan(plan: ChangePlan) -> None:
+    from agi.core.dht.ring.topology import describe_note
+
     if options.given_options("--dry-run"):
         options.warn_unused("--wait", when="with --dry-run")
     if output.as_json():
         output.document(plan)
         return
-    output.line(f"{plan['note']}: {plan['arcs']} token ranges would move")
+    output.line(f"{describe_note(plan['note'])}: {plan['arcs']} token ranges would move")
     show_moves(plan)
     rows = [
         (name, *(f"{share[when]:.1%}" for when in ("before", "after", "ideal")))
@@ -454,10 +459,12 @@ def show_moves(plan: ChangePlan) -> None:
 
 
 def show_topology(topology: ClusterTopology) -> None:
+    from agi.core.dht.ring.topology import describe_note
+
     if output.as_json():
         output.document(topology)
         return
-    output.line(f"epoch {topology['epoch']}: {topology['note']}")
+    output.line(f"epoch {topology['epoch']}: {describe_note(topology['note'])}")
     rows = [
         (member["node_id"], member["address"], member["state"], f"{member['weight']:g}")
         for member in topology["members"]

@@ -38,6 +38,7 @@ def topology(context: click.Context) -> None:
     if context.invoked_subcommand is not None:
         return
     from agi.core.dht.cli.node_queries import histories
+    from agi.core.dht.ring.topology import describe_note
 
     with connected() as client:
         found = client.topology()
@@ -66,7 +67,7 @@ def topology(context: click.Context) -> None:
     output.table(columns, rows)
     output.table(
         ("epoch", "decided", "what changed"),
-        [(str(past["epoch"]), _decided(past), past["note"]) for past in reversed(history)],
+        [(str(past["epoch"]), _decided(past), describe_note(past["note"])) for past in reversed(history)],
     )
     if history and history[0]["epoch"] > 1:
         output.line(f"no node that answered remembers the epochs before {history[0]['epoch']}")

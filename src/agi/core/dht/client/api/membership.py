@@ -29,6 +29,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.observability.cluster_state import damage, missing, unchecked
 from agi.core.dht.ring.hosts import host_of
+from agi.core.dht.ring.topology import describe_note
 
 if TYPE_CHECKING:
     from agi.core.dht.results import ChangePlan, ClusterTopology
@@ -197,7 +198,9 @@ def _check_gone(name: str, disk_id: str | None, topology: ClusterTopology) -> No
     """
     for member in topology["members"]:
         if member["node_id"] == name and disk_id in (member["disk_id"], None):
-            raise ChangeRefused(f"{name} is still a member at epoch {topology['epoch']} ({topology['note']})")
+            raise ChangeRefused(
+                f"{name} is still a member at epoch {topology['epoch']} ({describe_note(topology['note'])})"
+            )
 
 
 def _check_weight(name: str, weight: float, topology: ClusterTopology) -> None:
@@ -205,7 +208,7 @@ def _check_weight(name: str, weight: float, topology: ClusterTopology) -> None:
     for member in topology["members"]:
         if member["node_id"] == name and member["weight"] != weight:
             has = f"{name} has weight {member['weight']:g} at epoch {topology['epoch']}"
-            raise ChangeRefused(f"{has} ({topology['note']})")
+            raise ChangeRefused(f"{has} ({describe_note(topology['note'])})")
 
 
 async def wait_healthy(
@@ -360,7 +363,9 @@ class MembershipCalls(CallGroup):
             # A replacement under the same id is in progress, so the topology already lists the new disk.
             after = await watch.until_done(topology["epoch"], timeout)
             if all(member["disk_id"] != disks[node_id] for member in after["members"]):
-                raise ChangeRefused(f"{node_id} was not replaced at epoch {after['epoch']} ({after['note']})")
+                raise ChangeRefused(
+                    f"{node_id} was not replaced at epoch {after['epoch']} ({describe_note(after['note'])})"
+                )
         return after
 
     async def cancel_change(self, *, timeout: float = 60.0) -> ClusterTopology:

@@ -302,7 +302,7 @@ class Bootstrap:
                 "1 if it is alone"
             )
         if ambiguous and not self._is_listed():
-            return _refused(f"the lists of the other nodes have no name that reaches this one from here: {advice}")
+            return _refused(f"no address in the other nodes' peer lists reaches this node: {advice}")
         return None
 
     def _wait_for_silent_addresses(self) -> NotYet | None:
@@ -468,7 +468,7 @@ class Bootstrap:
         it."""
         places = self.places(entry)
         if places == (entry,) or not places:
-            return self._errors.get(entry, "not asked yet")
+            return self._errors.get(entry, "not contacted yet")
         return ", ".join(f"{place}: {self._errors[place]}" for place in places if place in self._errors)
 
     def voted(self, topology: Topology) -> None:
@@ -505,7 +505,7 @@ class Bootstrap:
             hello.name for hello in self._hellos.values() if not hello.settled or sorted(hello.members_seen) != seen
         ]
         if unsure:
-            return NotYet(f"waiting until {', '.join(sorted(unsure))} see the same {len(seen)} nodes")
+            return NotYet(f"waiting for {', '.join(sorted(unsure))} to see the same {len(seen)} nodes")
         topology = self._first(self._founders())
         topology.check_unique()
         return StoreVote(topology)

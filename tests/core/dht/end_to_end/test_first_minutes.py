@@ -1,0 +1,56 @@
+"""What a new operator sees in the logs and from `status`, with real processes."""
+
+import json
+import re
+import shlex
+
+from end_to_end.test_changes_processes import VALUES, Load, cli
+from process_harness import WAIT_S, node
+from waiting import result_of
+
+from agi.core.dht import DHTClient
+from agi.core.dht.local import LocalCluster
+
+ALARMING = re.compile(r"error|fail|refused|cannot|unreachable|not_|lost", re.IGNORECASE)
+
+
+async def test_forming_joining_restarting_and_leaving_log_nothing_alarming(tmp_path):
+    async with LocalCluster(3, tmp_path, storage="rocksdb") as cluster, DHTClient(timeout=WAIT_S) as client:
+        await client.connect(cluster.addresses)
+        await client.put_many(VALUES)
+        load = Load(client, 2)
+        await cluster.add_node()
+        await result_of(client.topology, lambda topology: len(topology["members"]) == 4)
+        await client.wait_healthy(WAIT_S)
+        await cluster.stop_node(1)
+        await cluster.start_node(1)
+        await client.wait_healthy(WAIT_S)
+        await client.leave("n3")
+        await client.wait_healthy(WAIT_S)
+        await load.end()
+    lines = [json.loads(line) for log in tmp_path.glob("n?.log") for line in log.read_text().splitlines()]
+    assert {"out_of_the_cluster", "peer_disconnected", "filled"} <= {line["event"] for line in lines}
+    for line in lines:
+        line.pop("data_folder", None)
+        line.pop("where", None)
+    assert [line for line in lines if line["level"] != "info" or ALARMING.search(json.dumps(line))] == []
+
+
+async def test_the_printed_commands_end_a_join_that_waits_for_a_dead_node(tmp_path):
+    async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient(timeout=WAIT_S) as client:
+        await client.connect(cluster.addresses)
+        await client.put_many(VALUES)
+        await cluster.kill(1)
+        await cluster.add_node()
+        connect = "--connect", cluster.addresses[0]
+        _, status = await result_of(lambda: cli("status", *connect), lambda result: "&&" in result[1])
+        [commands] = re.findall(r"permanently lost: (.*)", status)
+        for command in commands.split(" && "):
+            code, printed = await cli(*shlex.split(command)[1:], *connect)
+            assert code == 0, printed
+        _, _, *arguments = shlex.split(printed.splitlines()[-1])
+        port = arguments.index("--port")
+        del arguments[port : port + 2]  # The test still holds the dead node's port.
+        async with node(tmp_path, *arguments, "--node-id", "new", name="new"):
+            await client.wait_healthy(WAIT_S)
+            assert await client.get_many(VALUES, consistency="ALL") == VALUES
