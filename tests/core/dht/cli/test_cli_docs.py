@@ -11,9 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from agi.core.dht import DHTClient, SyncDHTClient
+from agi.core import dht
+from agi.core.dht import DHTClient, SyncDHTClient, cognitive
 from agi.core.dht.cli import main
-from agi.core.dht.cli.commands.docs import pages, replace_links_with_commands
+from agi.core.dht.cli.api_reference import INTERNAL
+from agi.core.dht.cli.commands.docs import described, pages, replace_links_with_commands
 
 ROOT = Path(__file__).parents[4]
 command = importlib.import_module("agi.core.dht.cli.commands.docs")
@@ -96,6 +98,40 @@ def test_the_api_page_shows_docstrings(name, expected, capfdbinary):
     assert main(["docs", name]) == 0
     shown = capfdbinary.readouterr().out.decode()
     assert expected in re.sub(r"(?<=,)\n +", " ", re.sub(r"\(\n +", "(", shown))  # Python 3.13 wraps long signatures.
+
+
+def test_the_api_page_shows_no_special_or_private_members():
+    for name in [*dht.__all__, "errors", "results", "cognitive", "local", "config"]:
+        shown = described(name)
+        assert shown, name
+        assert not re.findall(r"^ *(?:async )?_\w+(?:\(| = |$)", shown, re.M), name
+        assert not re.findall(r"__weakref__|__dict__|builtins\.|to_wire\(|add_note|For internal use", shown), name
+
+
+def test_the_api_page_hides_internal_methods():
+    for name, members in INTERNAL.items():
+        path = name if hasattr(dht, name) else f"cognitive.{name}"
+        kind = getattr(dht, name, None) or getattr(cognitive, name)
+        for member in members:
+            assert any(hasattr(each, member) for each in (kind, dht.OlderNode)), f"{name}.{member} no longer exists"
+            assert not re.search(rf"^    (async )?{member}(\(|$)", described(path), re.M)
+            assert described(f"{path}.{member}") is None
+
+
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("Lock", ["async with self\n", "async release(self", "Raises LockLost", "\n    token\n"]),
+        ("DHTClient", ["DHTClient(config", "async get_many(self", "async snapshot(self"]),
+        ("MappingView", ["self[key] = value", "Counts the keys with a full scan", "setdefault(self"]),
+        ("Consistency", ["QUORUM = "]),
+        ("Entry", ["\n    expires_at\n"]),
+        ("InvalidKey", ["class InvalidKey(InvalidRequest", "exit_code = 10"]),
+    ],
+)
+def test_the_api_page_shows_public_members(name, expected):
+    shown = described(name)
+    assert [text for text in expected if text not in shown] == []
 
 
 def test_the_api_page_lists_each_client_call_under_one_task():

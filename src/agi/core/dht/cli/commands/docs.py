@@ -66,11 +66,13 @@ def replace_links_with_commands(text: str, origin: str) -> str:
 
 
 def described(name: str) -> str | None:
-    """Returns the signature and docstring of a name of the Python API, or None if there is no such name.
+    """Returns the signature and docstring of a name of the Python API, or None if there is no such public name.
 
     The name is relative to the package, as `Queue.work` is. The name of a method alone, such as `put`, is enough.
     """
     import pydoc
+
+    from agi.core.dht.cli import api_reference
 
     package = sys.modules["agi.core.dht"]
     if not re.fullmatch(r"[a-zA-Z]\w*(\.[a-zA-Z]\w*)*", name):
@@ -83,7 +85,10 @@ def described(name: str) -> str | None:
         except pydoc.ErrorDuringImport as error:  # An integration whose framework is not installed.
             raise click.ClickException(str(error.value)) from None
         if found is not None:
-            return pydoc.plain(pydoc.render_doc(found, "%s"))
+            path, _, member = f"{package.__name__}.{candidate}".rpartition(".")
+            owner = pydoc.locate(path)
+            if not api_reference.is_internal(owner, member):
+                return api_reference.render(found, owner)
     return None
 
 
@@ -200,7 +205,7 @@ def _read(page: str, known: dict[str, Path]) -> tuple[str, str]:
             return part, ""
     headings = ", ".join(heading[2] for heading in _HEADING.finditer(text) if heading[2])
     what = "name or section" if name == "api" else "section"
-    raise click.BadParameter(f"{given} has no {what} {anchor!r}, only: {headings}", param_hint="PAGE")
+    raise click.BadParameter(f"{given} has no {what} {anchor!r}; its sections are: {headings}", param_hint="PAGE")
 
 
 def _render(text: str) -> None:
