@@ -337,7 +337,7 @@ dht:
     age_max_s: 10800
 
     # A node's total rate limit for replaying hints. A returning node may receive this rate from every other node
-    # concurrently, on top of its requests. (integer, 1024 to 17179869184) [bytes a second]
+    # concurrently, on top of its requests. (integer, 1024 to 17179869184) [bytes per second]
     replay_bytes_per_s: 16777216
 
   # Anti-entropy repair: replicas compare Merkle trees and fix differences, even in keys that are never read.
@@ -348,22 +348,22 @@ dht:
     interval_ms: 20000
 
     # The rate limit for the repairs that a node starts. It applies only while clients are being served. (integer,
-    # 1024 to 17179869184) [bytes a second]
+    # 1024 to 17179869184) [bytes per second]
     bytes_per_s: 8388608
 
     # How fast a node scans its keys while it serves clients, to build its Merkle trees after a crash or to drop old
     # data. Repair cannot begin until the trees are built, after at most keys / build_keys_per_s seconds. (integer,
-    # 100 to 10000000) [keys a second]
+    # 100 to 10000000) [keys per second]
     build_keys_per_s: 50000
 
     # How fast a node verifies its records in the background. It pauses for a day after each pass. 0: never. (integer,
-    # 0 to 17179869184) [bytes a second]
+    # 0 to 17179869184) [bytes per second]
     scrub_bytes_per_s: 1048576
 
   # Membership changes. Data is streamed to its new replicas while requests continue.
   migration:
     # The rate limit at which a node receives data during a membership change, while clients are being served.
-    # (integer, 1024 to 17179869184) [bytes a second]
+    # (integer, 1024 to 17179869184) [bytes per second]
     bytes_per_s: 67108864
 
     # A membership change is aborted once a node that it needs has been down for this long, or a live node has made no

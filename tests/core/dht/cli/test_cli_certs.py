@@ -140,7 +140,8 @@ def test_commands_authenticate_with_an_identity_and_admins_define_roles(
         assert refused.code == 17 and "speaks TLS only: provide an identity with --identity" in refused.err
         admin = ("--identity", str(certs / "admin.pem"))
         helpers.until(lambda: run_cli(*admin, "put", "skill:a", "1", *connect).code == 0)
-        assert run_cli("access", "show", *connect, *admin).text == "only the roles admin, writer and reader\n"
+        roles = run_cli("access", "show", *connect, *admin).text
+        assert roles == "no custom roles; the built-in roles are admin, writer and reader\n"
         run_cli("access", "set", "agent", "--read", "skill:", "--write", "agent:{user}:", *connect, *admin)
         run_cli("certs", "user", "ann", "--role", "agent", "--certs", str(certs))
         ann = ("--identity", str(certs / "ann.pem"))

@@ -178,7 +178,7 @@ def test_one_bad_row_does_not_stop_the_others() -> None:
     assert [key for key, value, _ in found if value] == ["\xe9", "e", "g"] and len(found) == 7
     errors = [key for key, value, _ in found if not value]
     assert errors[0] == "key must not be empty" and errors[1] == "ttl_seconds must be a number; got 'soon'"
-    assert errors[2] == "4 cells under a header of 3" and "--encoding" in errors[3]
+    assert errors[2] == "the row has 4 cells, but the header has 3" and "--encoding" in errors[3]
     over = f'{{"key": "old", "value": "v", "expires_at": {int(NOW - 1) * 1000}}}'
     assert read(over.encode()) == [("'old' has expired", b"v", None)]
 

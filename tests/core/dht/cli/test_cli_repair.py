@@ -31,7 +31,8 @@ def test_repair_progress_goes_to_stderr(dht: Any, monkeypatch: pytest.MonkeyPatc
     told = dht("repair")
     assert told.code == 0
     lines = told.err.splitlines()
-    assert lines and all(re.fullmatch(r"n[012]: [012] of 2 peers, \d+ differences so far", line) for line in lines)
+    progress = r"n[012]: [012] of 2 peers, (1 difference|(?!1 )\d+ differences) so far"
+    assert lines and all(re.fullmatch(progress, line) for line in lines)
 
 
 def test_repair_can_be_limited_to_a_token_range(dht: Any) -> None:

@@ -196,7 +196,7 @@ def test_ring_shows_the_ownership_share_of_each_node(
             forgetful.setattr("agi.core.dht.cli.node_queries.histories", lambda *_: later)
             lines = run_cli("topology").text.splitlines()
         assert lines[-2].split() == ["7", "1970-01-01", "00:00:00", "UTC", "done:", "n3", "leaves"]
-        assert lines[-1] == "no node that answered remembers the epochs before 7"
+        assert lines[-1] == "no reachable node has a record of the epochs before 7"
         # The shares are those of real keys. `locate` names three replicas, the primary first.
         first = [run_cli("locate", f"r:{i}", "--json").json["replicas"] for i in range(3)]
         assert all(len({replica["node_id"] for replica in replicas}) == 3 for replicas in first)

@@ -229,7 +229,7 @@ def test_key_that_fails_in_a_batch_is_reported_and_the_rest_is_loaded(
     went = dht("load", "-", stdin=lines)
     assert went.code == 26 and went.text == "loaded 1000 keys, 1000 B\n"
     assert went.err.splitlines() == [
-        f"failed: all 1000 from -:1001 (t:p/1000) to -:2000 (t:p/1999): {why}",
+        f"failed: all 1000 keys from -:1001 (t:p/1000) to -:2000 (t:p/1999): {why}",
         "error: 1000 of the files, rows or keys could not be imported; see above",
         f"error: the import stopped after 2000 items: {why}",
     ]
@@ -249,7 +249,7 @@ def test_loading_expiring_keys_fails_fast_if_the_cluster_is_down(dht: Any, monke
     lines = b"".join(b'{"key": "t:x/%d", "value": "v", "ttl_seconds": %d}\n' % (i, 60 + i) for i in range(1500))
     went = dht("load", "-", stdin=lines)
     assert went.code == 26 and went.err.endswith("error: the import stopped after 1000 items: nobody answers\n")
-    assert went.err.startswith("failed: all 1000 from -:1 ") and sum(calls) < 2 * load.CALLS
+    assert went.err.startswith("failed: all 1000 keys from -:1 ") and sum(calls) < 2 * load.CALLS
 
 
 def test_wholly_unreadable_file_gives_one_error_message(dht: Any, tmp_path: Path) -> None:
@@ -551,7 +551,7 @@ def test_an_incomplete_value_does_not_replace_an_intact_one(dht: Any, cluster: A
         client.delete_prefix("session:whole")
         sessions.create("whole")
         went = dht("load", "-", *options, stdin=b"".join(lines[1:]))
-        assert went.code != 0 and "1 of its parts are neither in the file nor in the cluster" in went.err
+        assert went.code != 0 and "1 of its parts is neither in the file nor in the cluster" in went.err
         assert SyncSessions(client).turns("whole") == []
         assert dht("load", "-", *options, stdin=b"".join(lines[::-1])).code == 0
         assert len(SyncSessions(client).turns("whole")) == 100

@@ -78,7 +78,7 @@ async def test_terminated_benchmark_cleans_up(tmp_path: Path) -> None:
     options = ["--storage", "memory", "--nodes", "1", "--workload", "a", "--seconds", "0.1", "--rounds", "1000"]
     process = await _start(tmp_path, "-m", "agi.core.dht.cli", "bench", *options)
     assert process.stderr is not None
-    assert b"operations a second" in await asyncio.wait_for(process.stderr.readline(), WAIT_S)
+    assert b"operations per second" in await asyncio.wait_for(process.stderr.readline(), WAIT_S)
     process.send_signal(signal.SIGTERM)
     await asyncio.wait_for(process.communicate(), WAIT_S)
     assert (process.returncode, _processes(tmp_path), [*tmp_path.iterdir()]) == (143, [], [])

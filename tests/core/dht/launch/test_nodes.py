@@ -40,7 +40,7 @@ def start(*scripts: str) -> LaunchedNodes:
         (
             ["exit 3", "read end"],
             DHTError,
-            "starting the nodes failed with exit code 3 from: sh -c 'read order; exit 3'",
+            "the command that starts the nodes exited with code 3: sh -c 'read order; exit 3'",
         ),
         (["exit 3"], DHTError, "no node is running on two hosts; the errors above say why"),
         ([FAILED % 11, "read end"], ConfigError, "the node on n1 exited with code 11: see its error above"),
@@ -74,7 +74,7 @@ def test_launch_detects_that_all_nodes_exited_while_their_members_still_run() ->
 def test_silent_hosts_are_named() -> None:
     with start("read end", "read end") as members, pytest.raises(NotReady) as raised:
         asyncio.run(members.form(0.1))
-    assert str(raised.value) == "after 0.1 s 0 of 2 nodes were started on two hosts, not on n0, n1"
+    assert str(raised.value) == "after 0.1 s, 0 of 2 nodes were started on two hosts; no response from n0, n1"
 
 
 def test_login_output_of_a_host_is_forwarded(capfd: pytest.CaptureFixture[str]) -> None:

@@ -55,7 +55,7 @@ def use_every_interface(address: str) -> None:
             client.queue(name).add(b"job")
         client.queue("held").pause()
         *collections, queue = shell("check-downgrade", "0.10.3")[0]["obstacles"]
-        assert ["has a language" in each for each in collections] == [True, True] and "'held' is paused" in queue
+        assert ["uses keyword search" in each for each in collections] == [True, True] and "'held' is paused" in queue
         assert shell("check-downgrade", "0.11.0")[0]["safe"]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/console/find?collection=notes:&text=sencha", timeout=60) as page:

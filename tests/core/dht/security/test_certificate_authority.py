@@ -98,7 +98,7 @@ def test_a_clock_that_is_an_hour_off_does_no_harm(tmp_path: Path) -> None:
         )
         ran = subprocess.run([sys.executable, "-c", moved, str(path)], capture_output=True, text=True, check=False)
         assert bool(ran.returncode) == fails, ran.stderr
-        assert not fails or "one of two clocks is wrong" in ran.stderr
+        assert not fails or "this clock or the issuer's is wrong" in ran.stderr
 
 
 def test_a_node_issues_its_certificate_and_renews_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -144,7 +144,7 @@ def test_a_not_yet_valid_certificate_is_checked_again(tmp_path: Path, monkeypatc
         early = own.make("n0", kind=NODE, days=9).read_bytes()
     (folder / "n0.pem").write_bytes(early)
     for _ in range(2):
-        with pytest.raises(DHTError, match="one of two clocks is wrong"):
+        with pytest.raises(DHTError, match="clock or the issuer's is wrong"):
             identity.refresh()
     monkeypatch.setattr(certificates, "datetime", Ahead)  # Three days later.
     assert identity.refresh() and identity.principal.until > time.time() + 8 * 86400

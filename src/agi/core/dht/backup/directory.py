@@ -222,7 +222,7 @@ class BackupDirectory:
         if manifest.info.name != name:
             raise StorageCorrupt(f"the manifest {path} belongs to snapshot {manifest.info.name}")
         if not ReplicaSets(unpack(manifest.info.topology)).have_quorum(manifest.files):
-            raise StorageCorrupt(f"the manifest {path} lacks a majority of some replica set")
+            raise StorageCorrupt(f"the manifest {path} lacks a majority of the replicas of some keys")
         return manifest
 
     def survey(self) -> tuple[list[BackupManifest], dict[str, str]]:

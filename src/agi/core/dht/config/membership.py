@@ -57,7 +57,7 @@ class NodeConfig:
         "path to keep all data directories on the volume. `cluster.expected_nodes` counts nodes, not hosts.",
         unit="nodes",
         more="the host uses more cores, and each node gets a smaller share of its memory",
-        less="the nodes with the highest ports no longer start, so let them leave first",
+        less="the nodes with the highest ports no longer start, so decommission them first",
     )
 
 

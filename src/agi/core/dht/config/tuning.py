@@ -70,7 +70,7 @@ CASES = {
     "health.failure_threshold": "Members are suspected after single lost messages, or too late.",
     "health.indirect_probes": "Network paths between live nodes sometimes fail.",
     "health.suspicion_mult": "Slow nodes are declared dead for a moment.",
-    "health.suspicion_max_mult": "A death that only one node sees is declared too late.",
+    "health.suspicion_max_mult": "A failure that only one node sees is declared too late.",
     "health.recovery_timeout_ms": "A healed partition is noticed too late.",
     "health.gossip_interval_ms": "Membership updates spread too slowly.",
     "health.gossip_nodes": "In a large cluster, membership updates spread too slowly.",

@@ -153,7 +153,7 @@ class LaunchedNodes:
             there = f"{len(found)} of {self._places.count} nodes were started {self._places.where}"
             seats = [command.seat for command in self._places.orders if command.seat is not None]
             silent = ", ".join(dict.fromkeys(seat.host for seat in seats if seat.rank not in found))
-            raise NotReady(f"after {timeout_s:g} s {there}{silent and f', not on {silent}'}") from None
+            raise NotReady(f"after {timeout_s:g} s, {there}{silent and f'; no response from {silent}'}") from None
         return [found[rank] for rank in sorted(found)]
 
     async def ended(self) -> None:
@@ -241,7 +241,8 @@ class LaunchedNodes:
                 for command, starter in zip(self._places.commands, self._starters, strict=True):
                     if starter.poll() is not None:
                         raise DHTError(
-                            f"starting the nodes failed with exit code {starter.returncode} from: {shlex.join(command)}"
+                            f"the command that starts the nodes exited with code {starter.returncode}: "
+                            f"{shlex.join(command)}"
                         ) from None
                 continue
             if not line:

@@ -144,7 +144,7 @@ def not_yet_valid_message(name: str, certificate: x509.Certificate) -> str:
     """Returns the error message for a certificate that is not yet valid."""
     return (
         f"{name} is not valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC, but this machine's "
-        f"clock shows {datetime.now(UTC):%Y-%m-%d %H:%M}: one of two clocks is wrong"
+        f"clock shows {datetime.now(UTC):%Y-%m-%d %H:%M}: this clock or the issuer's is wrong"
     )
 
 

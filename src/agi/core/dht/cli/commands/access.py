@@ -165,5 +165,5 @@ def _send_command(order: RoleCommand) -> Table:
     for user, at in sorted(table.revoked.items()):
         output.line(f"{user} is revoked: identities issued before {iso_time(at)} are invalid")
     if not rows and not table.revoked:
-        output.line("only the roles admin, writer and reader")
+        output.line("no custom roles; the built-in roles are admin, writer and reader")
     return table

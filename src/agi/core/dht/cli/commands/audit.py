@@ -70,7 +70,7 @@ def verify(context: click.Context, files: tuple[Path, ...], certs: Path | None) 
             if not log.name:
                 output.line(f"not verified: {log.problems[0]}")
                 continue
-            verdict = "intact" if not log.problems else f"{len(log.problems)} problems"
+            verdict = "intact" if not log.problems else output.count_text(len(log.problems), "problem")
             if certs is not None:
                 verdict += f", signed up to line {log.signed}" if log.signed else ", not signed"
             output.line(f"{log.node}: lines {log.first} to {log.last}, {log.since} to {log.until}: {verdict}")

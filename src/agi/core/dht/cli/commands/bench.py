@@ -190,7 +190,8 @@ async def _run(
                 for workload, callers in plan:
                     sample = await measure(client, load, workload, callers, seconds)
                     samples.append(sample)
-                    output.note(f"{workload}, {callers} callers: {sample.ops_per_s:,.0f} operations a second")
+                    rate = f"{sample.ops_per_s:,.0f} operations per second"
+                    output.note(f"{workload}, {output.count_text(callers, 'caller')}: {rate}")
         finally:
             if connect is not None:
                 await clear(client, load, max((callers for workload, callers in plan if workload == CAS), default=0))

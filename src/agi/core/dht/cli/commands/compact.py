@@ -47,7 +47,7 @@ class _Row:
 def compact() -> None:
     """Do all background work now, and free the space of deleted keys.
 
-    Nodes do this work by themselves, so the command is needed only to get space back at once. Each node recovers the
+    Nodes do this work automatically, so the command is needed only to free space immediately. Each node recovers the
     jobs of dead workers, removes the keys that were deleted or had expired when the command began, and rewrites its
     files. An orphaned part is still kept for `expiry.parts_interval_ms`, and a fenced key's tombstone for a day.
     Requests are served meanwhile, but more slowly. Exit code 26: some work was not done, for example because a node is
@@ -116,7 +116,9 @@ class _CompactionRun:
                 self._note(row, state)
         except DHTError as error:
             is_older = isinstance(error, InvalidRequest) and reason_of(error) is Reason.UNKNOWN_QUERY
-            row.error = row.error or ("its version cannot compact: upgrade the node" if is_older else str(error))
+            row.error = row.error or (
+                "its version does not support `compact`: upgrade the node" if is_older else str(error)
+            )
             return False
         return True
 

@@ -45,7 +45,7 @@ def check(config: Path | None) -> None:
         check_per_host(loaded)
     output.result(
         {"ok": True, "settings": len(loaded.sources)},
-        f"ok: {len(loaded.sources)} settings given, the others have their defaults",
+        f"ok: {output.count_text(len(loaded.sources), 'setting')} given, the others have their defaults",
     )
 
 

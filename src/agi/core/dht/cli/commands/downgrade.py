@@ -40,7 +40,7 @@ QUERY_S = 10.0
 @wait_option(60.0)
 @cluster_options(timeout=False)
 def check_downgrade(version: str, wait: float) -> None:
-    """Confirm that the nodes can go back to a version.
+    """Check that the nodes can be downgraded to a version.
 
     Stop the programs that run transactions or jobs first. The command then waits until every node has responded and
     has finished the commits that VERSION cannot read, including those that a crash has left behind. The result holds
@@ -69,7 +69,7 @@ def check_downgrade(version: str, wait: float) -> None:
             if clear_polls == 2 or (found and time.monotonic() + POLL_S > end):
                 break
             threading.Event().wait(POLL_S if found else 0)
-    verdict = f"it is {'not ' if found else ''}safe to go back to {version}"
+    verdict = f"it is {'not ' if found else ''}safe to downgrade to {version}"
     output.result({"safe": not found, "obstacles": found}, verdict)
     for obstacle in () if output.as_json() else found:
         output.line(obstacle)
@@ -87,9 +87,10 @@ def obstacles(target: Version, states: dict[str, Any]) -> Iterator[str]:
             yield f"{name} cannot be checked, so start it or remove it: {state}"
         else:
             if state["links"] and target < READS_LINKS:
-                yield f"{name} has {output.keys_text(state['links'])} of unfinished commits: stop all transactions"
+                keys = output.keys_text(state["links"])
+                yield f"{name} has {keys} with records of unfinished commits: stop all transactions"
             if state["was_full"] and target < OPENS_FULL_STORE:
-                yield f"{name} has been full: make sure that it has room, and run `agi-dht compact`"
+                yield f"{name} has run out of space before: make sure that it has room, and run `agi-dht compact`"
 
 
 def _paused_queues(client: SyncDHTClient) -> Iterator[str]:
@@ -103,7 +104,7 @@ def _paused_queues(client: SyncDHTClient) -> Iterator[str]:
 def _keyword_collections(client: SyncDHTClient) -> list[str]:
     prefix = DEFINITIONS.decode()
     return [
-        f"the collection {key.removeprefix(prefix)!r:.80} has a language, so that version cannot read its items"
+        f"the collection {key.removeprefix(prefix)!r:.80} uses keyword search, so that version cannot read its items"
         for key, value in client.iterate(prefix)
         if is_definition(value) and definition_of(value).language
     ]
@@ -117,7 +118,9 @@ def _parse(version: str) -> Version:
     if not re.fullmatch(r"\d{1,4}\.\d{1,4}(\.\d{1,4})?", version):
         raise InvalidRequest(f"VERSION must look like 0.9.1; got {version!r:.40}")
     if (numbers := (*map(int, version.split(".")), 0)[:3]) < OLDEST:
-        raise InvalidRequest(f"going back needs version 0.7.0 or later, or a copy of the old data; got {version}")
+        raise InvalidRequest(
+            f"VERSION must be 0.7.0 or later; got {version}. Older versions need a copy of the old data"
+        )
     return numbers
 
 

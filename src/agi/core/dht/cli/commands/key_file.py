@@ -66,7 +66,8 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
         dropped = ", ".join(key.id for key in before[1:])
         output.note(f"snapshots from before the rotation need {dropped}: keep a copy of the old file for them")
     ids = [key.id for key in keys]
+    decrypt = "decrypts" if len(ids) == 2 else "decrypt"
     output.result(
         {"file": str(file), "keys": ids},
-        f"{file}: {ids[0]} encrypts" + (f", {', '.join(ids[1:])} still decrypt" if ids[1:] else ""),
+        f"{file}: {ids[0]} encrypts" + (f", {', '.join(ids[1:])} still {decrypt}" if ids[1:] else ""),
     )

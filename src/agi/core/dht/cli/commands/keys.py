@@ -58,8 +58,8 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
     Only the value's bytes go to stdout. On a terminal, control characters are escaped, as in \\x1b. Exit code 3: key
     not found.
 
-    A value of any size is streamed to a file or pipe. Exit code 27: it was replaced after a pipe had received a part.
-    With --json, the whole value is held in memory.
+    A value of any size is streamed to a file or pipe. Exit code 27: the value was replaced after part of it had been
+    written to a pipe. With --json, the whole value is held in memory.
 
     With --fence, the read goes through consensus regardless of --consistency, and earlier holders of the lock can no
     longer modify the key. Exit code 28: a later holder has used the key.

@@ -88,7 +88,7 @@ class LoadReport:
 @click.option(
     "--glob",
     metavar="PATTERN",
-    help="Only files whose name matches. A pattern with a slash is matched with the relative path.",
+    help="Only files whose name matches. A pattern with a slash is matched against the relative path.",
 )
 @click.option("--key-field", default="key", metavar="NAME", help="The field or column that holds the key.")
 @click.option("--value-field", default="value", metavar="NAME", help="The field or column that holds the value.")
@@ -118,12 +118,12 @@ def load(
     and TTLs. Other clients see strings as plain values. Any key that is left out, even if skipped, gives exit code 26.
 
     Keys that start with lock: are skipped and listed, because another process may hold those locks. The jobs of a
-    job queue are added to it, except for those that already wait or run there, or have an outcome. It keeps its own
-    schedules, and its limits unless the input has some. Under a --prefix, the keys of queues and conversations are
+    job queue are added to it, except for those that are already waiting, running or finished there. The queue keeps its
+    own schedules, and its limits unless the input has some. Under a --prefix, the keys of queues and conversations are
     plain values.
 
-    A backup, a snapshot or a data directory is refused, with the command that reads it. A directory that contains one
-    among other files is loaded with a warning.
+    A backup, a snapshot or a data directory is refused, and the error names the command that reads it. A directory that
+    contains one among other files is loaded with a warning.
 
     A conversation, session, queue or large Redis collection that still exists gets a new copy of its parts, so clients
     may keep using it during the load.
@@ -271,7 +271,7 @@ def _store_atomically(client: SyncDHTClient, items: Iterator[LoadItem]) -> LoadR
     for item in _readable(items, LoadReport()):
         refuse_invalid(item)
         if _needs_streaming(item):
-            limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that are not split into pieces"
+            limit = f"--atomic requires values of at most {VALUE_BYTES_MAX} bytes that are not split into chunks"
             raise InvalidValue(f"{item.source}: {limit}: nothing was loaded")
         found[item.key] = item
         missing.hold_back_if_incomplete(item)
@@ -340,7 +340,8 @@ def _print_report(report: LoadReport) -> None:
     if report.failed:
         output.note(f"error: {len(report.failed)} of the files, rows or keys could not be imported; see above")
     if report.stopped:
-        output.note(f"error: the import stopped after {report.loaded + len(report.failed)} items: {report.stopped}")
+        items = output.count_text(report.loaded + len(report.failed), "item")
+        output.note(f"error: the import stopped after {items}: {report.stopped}")
 
 
 def _from_directory(walked: Iterator[files.FoundFile], prefix: str) -> Iterator[LoadItem]:
@@ -594,7 +595,7 @@ def _send(client: SyncDHTClient, batch: dict[str, LoadItem], report: LoadReport,
         # A batch is a contiguous part of the input, so one line with its first and last item is enough.
         first, *_, last = (names[key] for key in batch)
         why = str(failed[next(iter(batch))])
-        progress.note(f"failed: all {len(batch)} from {first} to {last}: {why}")
+        progress.note(f"failed: all {len(batch)} keys from {first} to {last}: {why}")
         report.failed += [(names[key], why) for key in batch]
     else:
         for key, reason in failed.items():

@@ -49,7 +49,11 @@ class _UnderLock(click.Command):
 )
 @argument("command", nargs=-1, required=True, metavar="-- COMMAND...", help="The command to run under the lock.")
 @click.option(
-    "--ttl", type=float, default=10, metavar="SECONDS", help="Length of the lease. It is renewed as the command runs."
+    "--ttl",
+    type=float,
+    default=10,
+    metavar="SECONDS",
+    help="Length of the lease, which is renewed while the command runs.",
 )
 @click.option(
     "--timeout",
@@ -78,9 +82,9 @@ def lock(name: str, command: tuple[str, ...], ttl: float, timeout: float | None,
     without --foreground, keeps the lock and waits for `fg`. It is killed if it still prompts after a signal to exit.
 
     The lock is held until the command's whole process group has exited. Once the group has had a signal from agi-dht or
-    the keyboard (other than Ctrl-Z), it may take any time. If the command fails without one, the remaining processes
-    are terminated after 10 s, or --grace if that is longer. Ctrl-C during either wait terminates them at once. Only a
-    command that exits with 0 without such a signal may leave processes running, such as a daemon.
+    the keyboard (other than Ctrl-Z), there is no time limit. If the command fails without one, the remaining processes
+    are terminated after 10 s, or --grace if that is longer. Ctrl-C during either wait terminates them immediately. Only
+    a command that exits with 0 without such a signal may leave processes running, such as a daemon.
 
     The exit code is the command's, or 128 + N if signal N killed it. It is 30 if the wait for the lock timed out, and
     29 if the lock was lost.
@@ -178,8 +182,8 @@ def lock_list(prefix: str) -> None:
     """List the held locks.
 
     With PREFIX, this lists only the locks whose names begin with it. Each line has a lock's name, its holder, its
-    token, and its lease. A crashed holder is shown until another process acquires the lock, or for a day, so look at
-    when the lease was last renewed.
+    token, and its lease. A crashed holder is shown until another process acquires the lock, or for a day, so check when
+    the lease was last renewed.
 
     --json prints {"name", "holder", "token", "lease_seconds", "renewed_at": Unix time in ms} per lock.
 

@@ -86,7 +86,7 @@ def leave(node: str, force: bool, dry_run: bool, wait: float, host: bool = False
 
 @click.command()
 @node_argument
-@argument("more", nargs=-1, help="Further dead nodes.")
+@argument("more", nargs=-1, help="Additional dead nodes.")
 @host_option
 @force_option
 @click.option("--lose-data", is_flag=True, help="Accept losing data that only dead nodes held. Cannot be cancelled.")
@@ -98,7 +98,7 @@ def remove(
 ) -> None:
     """Remove dead nodes from the cluster.
 
-    The remaining replicas stream their data to other nodes. The command is refused while one is alive. If a node
+    The remaining replicas stream their data to other nodes. The command is refused if a listed node is alive. If a node
     is restarted later, it retires its old data and joins as a new member. If it was only partitioned, and the removal
     has completed, it exits when it reconnects. Exit codes are the same as for `leave`.
 
@@ -106,7 +106,7 @@ def remove(
     dead nodes. If that is impossible, --lose-data proceeds with the remaining replicas, and acknowledged writes that
     only dead nodes held are lost.
 
-    A change needs every member that stays, so name all dead nodes in one command.
+    A membership change needs every remaining member, so list all dead nodes in one command.
 
     --json prints the new topology, as `leave` does.
 
@@ -165,7 +165,7 @@ def spread(dry_run: bool, wait: float) -> None:
     """Move replicas that share a host to different hosts.
 
     `status` suggests this command for a cluster that places replicas without regard to hosts. All but one node of each
-    host leave, and then rejoin by themselves, while requests continue. In between, one node per host holds all of that
+    host leave, and then rejoin automatically, while requests continue. In between, one node per host holds all of that
     host's data. Each node that rejoins retires its old data directory, which you can delete afterwards.
 
     Exit code 17: there are fewer hosts than replicas, nodes have a node.rack, a node is down or older than version 0.8,
@@ -436,7 +436,7 @@ def show_plan(plan: ChangePlan) -> None:
     if output.as_json():
         output.document(plan)
         return
-    output.line(f"{plan['note']}: {plan['arcs']} token ranges would move")
+    output.line(f"{plan['note']}: {output.count_text(plan['arcs'], 'token range')} would move")
     show_moves(plan)
     rows = [
         (name, *(f"{share[when]:.1%}" for when in ("before", "after", "ideal")))

@@ -45,9 +45,9 @@ SHOWN_BYTES = 60
 )
 @click.option("--state", type=click.Choice(STATES), help="List only the submitted jobs in this state.")
 @click.option("--job", metavar="ID", help="Show a submitted job, and its result if it is done.")
-@click.option("--cancel", metavar="ID", multiple=True, help="Cancel a submitted job. Repeat it for several.")
-@click.option("--retry", metavar="ID", multiple=True, help="Retry a failed or cancelled job. Repeat it for several.")
-@click.option("--pause", "what", flag_value="pause", help="Make all workers stop taking jobs. Running jobs go on.")
+@click.option("--cancel", metavar="ID", multiple=True, help="Cancel a submitted job. Repeatable.")
+@click.option("--retry", metavar="ID", multiple=True, help="Retry a failed or cancelled job. Repeatable.")
+@click.option("--pause", "what", flag_value="pause", help="Make all workers stop taking jobs. Running jobs continue.")
 @click.option("--resume", "what", flag_value="resume", help="Let the workers of a paused queue take jobs again.")
 @click.option("--dead", "what", flag_value="dead", help="List the dead-lettered jobs with their errors.")
 @click.option("--retry-dead", "what", flag_value="retry-dead", help="Requeue all dead-lettered jobs.")
@@ -81,11 +81,11 @@ def queue(
     the drained queue has dead-lettered jobs, or --cancel or --retry could not change every job.
 
     --json prints {"waiting", "delayed", "dead", "done", "oldest_seconds", "idle_workers", "running": [{"worker",
-    "seconds", "tries"}], "limits", "schedules"}, and "paused" if it is. Without NAME it prints {"name"} per queue, and
-    with --dead {"id", "value", "key", "tries", "error", "died_at"} per job. --jobs prints {"id", "state", "priority",
-    "key", "attempts", "progress", "error"} per job, and --job adds "result", or "value" if that is bytes. --cancel
-    prints {"id", "cancelled"} per job, and --retry {"id", "retried"}. Other options print {"jobs"}, {"workers",
-    "pieces"}, {"paused"} or {"deleted"}. "delayed" and "dead" are counted up to 10000.
+    "seconds", "tries"}], "limits", "schedules"}, and "paused" if the queue is paused. Without NAME it prints {"name"}
+    per queue, and with --dead {"id", "value", "key", "tries", "error", "died_at"} per job. --jobs prints {"id",
+    "state", "priority", "key", "attempts", "progress", "error"} per job, and --job adds "result", or "value" if that is
+    bytes. --cancel prints {"id", "cancelled"} per job, and --retry {"id", "retried"}. Other options print {"jobs"},
+    {"workers", "pieces"}, {"paused"} or {"deleted"}. "delayed" and "dead" are counted up to 10000.
 
     Examples:
 
@@ -160,7 +160,8 @@ def _run_action(jobs: SyncQueue, what: str, state: str | None) -> None:
         workers, chunks = jobs.repair()
         output.result(
             {"workers": workers, "pieces": chunks},
-            f"requeued the jobs of {workers} dead workers, and deleted {chunks} orphaned chunks",
+            f"requeued the jobs of {output.count_text(workers, 'dead worker')}, "
+            f"and deleted {output.count_text(chunks, 'orphaned chunk')}",
         )
 
 
@@ -214,7 +215,7 @@ def _change_each(
         missed += bool(refusal)
         output.result({"id": handle.id, done: not refusal}, refusal or f"job {handle.id} is {done}")
     if missed:
-        output.note(f"error: {missed} of {len(ids)} jobs could not be {done}")
+        output.note(f"error: {missed} of {output.count_text(len(ids), 'job')} could not be {done}")
         raise click.exceptions.Exit(BatchError.exit_code)
 
 
@@ -319,7 +320,7 @@ def _show(jobs: SyncQueue, status: QueueStatus) -> None:
     since = f", the next one for {output.span_text(status.oldest_s)}" if status.waiting else ""
     output.line(f"{waits}{since}; {_counted(status.delayed)} delayed, {_counted(status.dead)} dead, {status.done} done")
     for job in status.running:
-        suffix = f", after {_format_attempts(job.tries)} failed" if job.tries else ""
+        suffix = f", after {output.count_text(job.tries, 'failed attempt')}" if job.tries else ""
         output.line(f"{job.worker} has been running a job for {output.span_text(job.seconds)}{suffix}")
     if status.idle:
         output.line("1 worker is idle" if status.idle == 1 else f"{status.idle} workers are idle")

@@ -30,7 +30,7 @@ _SUMS = (
     metavar="FIRST-LAST",
     help="Only keys with these tokens (`locate` shows a key's), decimal or 0x.",
 )
-@click.option("--lose-data", is_flag=True, help="Give up the damaged records that cannot be restored.")
+@click.option("--lose-data", is_flag=True, help="Discard the damaged records that cannot be restored.")
 @cluster_options()
 def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> None:
     """Run anti-entropy repair on all replicas now.
@@ -40,7 +40,7 @@ def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> Non
     "young" and left for the next round. Exit code 0: every range was compared and repaired. Exit code 26: some were
     not, because a node is down or did not respond, or because a membership change is moving them.
 
-    With --lose-data, each node instead verifies its data, and gives up the damaged records that it cannot restore. Such
+    With --lose-data, each node instead verifies its data, and discards the damaged records that it cannot restore. Such
     a key gets the newest reachable copy, which may be out of date, or is dropped if there is none. The command lists
     those keys. Exit code 26: damage remains, or a node did not respond.
 
@@ -79,7 +79,7 @@ def repair(node: str | None, tokens: str | None, lose_data: bool = False) -> Non
             for peer, why in {row["node_id"]: row["error"]}.items() if row["error"] else row["failed"].items():
                 output.line(f"{row['node_id']}{'' if peer == row['node_id'] else ' with ' + peer}: {why}")
         young = f", {output.keys_text(sums['young'])} skipped because of writes in flight" if sums["young"] else ""
-        output.line(f"{sums['differences']} differences found in {seconds:.1f} s{young}")
+        output.line(f"{output.count_text(sums['differences'], 'difference')} found in {seconds:.1f} s{young}")
     if not complete:
         raise click.exceptions.Exit(BatchError.exit_code)
 
@@ -93,7 +93,8 @@ class _Progress:
     def show(self, node: str, state: dict[str, Any]) -> None:
         if time.monotonic() >= self._next:
             self._next = time.monotonic() + PROGRESS_S
-            what = f"{state['done']} of {state['peers']} peers, {state['differences']} differences so far"
+            differences = output.count_text(state["differences"], "difference")
+            what = f"{state['done']} of {output.count_text(state['peers'], 'peer')}, {differences} so far"
             progress = state.get("progress")
             doing = f"; {repair_text(progress)}" if progress else ""
             output.note(f"{node}: {what}{doing}")
@@ -109,7 +110,7 @@ def _show_losses(rows: list[dict[str, Any]]) -> None:
                 listed += 1
         if "given_up" in row:
             unlisted = f"; the first {listed} are listed" if listed < row["given_up"] else ""
-            output.line(f"{name}: {output.keys_text(row['given_up'])} given up{unlisted}")
+            output.line(f"{name}: {output.count_text(row['given_up'], 'damaged record')} discarded{unlisted}")
         for why in [row["error"]] if row["error"] else row["failed"].values():
             output.line(f"{name}: {why}")
 

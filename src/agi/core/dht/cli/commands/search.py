@@ -38,10 +38,10 @@ NEEDS = {
 @click.command()
 @click.argument("collection", default="")
 @click.option("--text", metavar="WORDS", help="Find these keywords. With --like or --vector, the search is hybrid.")
-@click.option("--keyword-weight", type=float, metavar="0..1", help="The share of --text in a hybrid score.")
+@click.option("--keyword-weight", type=float, metavar="0..1", help="The weight of --text in a hybrid score.")
 @click.option("--like", metavar="KEY", help="Find the nearest neighbours of this item.")
 @click.option("--vector", type=click.File("rb"), metavar="FILE", help="Find the nearest neighbours of this JSON array.")
-@click.option("--limit", default=10, show_default=True, metavar="N", help="How many items to find.")
+@click.option("--limit", default=10, show_default=True, metavar="N", help="The maximum number of results.")
 @click.option("--list", "listing", is_flag=True, help="List the matching items in key order.")
 @click.option("--after", metavar="KEY", help="With --list: begin after this item.")
 @click.option("--count", is_flag=True, help="Count the matching items.")
@@ -51,7 +51,9 @@ NEEDS = {
 @click.option("--remove", multiple=True, metavar="FIELD", help="With --update: a field to remove. Can be repeated.")
 @click.option("--index", is_flag=True, help="Index the values of the items that have no text yet.")
 @click.option("--text-field", metavar="FIELD", help="With --index: index this field instead of the value.")
-@click.option("--replace", is_flag=True, help="With --index: also index the items that have a text, and discard it.")
+@click.option(
+    "--replace", is_flag=True, help="With --index: also reindex the items that already have a text, replacing it."
+)
 @click.option("--drop", is_flag=True, help="Delete the collection with all of its items.")
 @click.option("--where", metavar="JSON", help="""A metadata filter, such as '{"year": {"$gte": 2025}}'.""")
 @click.option("--under", default="", metavar="PREFIX", help="Only items whose keys have this prefix.")
@@ -246,7 +248,8 @@ def _index(items: SyncCollection, field: str | None, *, replace: bool) -> int:
     if not changed and not items.list_items(1):
         output.note(f"{items.prefix!r:.80} has no items, and plain values from `put` or `load` are not indexed")
     if lacking:
-        output.note(f"{output.keys_text(len(lacking))} lack the field {field!r:.40}, such as {lacking[0]!r:.80}")
+        lack = "1 key lacks" if len(lacking) == 1 else f"{len(lacking)} keys lack"
+        output.note(f"{lack} the field {field!r:.40}, such as {lacking[0]!r:.80}")
     return changed
 
 

@@ -46,7 +46,7 @@ _key_file_option = click.option(
 @click.command()
 @click.option("--to", help="Copy the snapshot into this backup directory, and leave none on the nodes.", **_DIRECTORY)
 @click.option("--keep", type=click.IntRange(min=1), metavar="N", help="Afterwards, keep only the latest N snapshots.")
-@click.option("--max-pause", type=float, metavar="SECONDS", help="The longest pause of writes. Default: 1.")
+@click.option("--max-pause", type=float, metavar="SECONDS", help="How long writes may be paused. Default: 1.")
 @click.option("--list", "listing", is_flag=True, help="List the snapshots instead of taking one.")
 @click.option("--delete", metavar="NAME", help="Delete this snapshot instead of taking one.")
 @click.option("--copy", metavar="NAME", help="With --to: copy this snapshot from the nodes instead of taking one.")
@@ -67,7 +67,7 @@ def snapshot(
     it is a copy, which must finish within a minute.
 
     --keep, --list and --delete apply to the same place as the snapshot. --keep neither counts nor deletes the snapshots
-    of another cluster, or one whose manifest is damaged. A --max-pause may be at most 5 s, and a pause over 0.1 s may
+    of another cluster, or one whose manifest is damaged. --max-pause may be at most 5 s, and a pause over 0.1 s may
     make open transactions retry.
 
     --json prints {"name", "taken_ms", "nodes", "absent": {node: reason}, "pause_ms", "deleted", and "folders" or, with
@@ -240,7 +240,8 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
             except StorageCorrupt as error:
                 damaged.append(error.message)
         if damaged:
-            raise StorageCorrupt(f"{len(damaged)} of {len(names)} snapshots cannot be restored: {'; '.join(damaged)}")
+            checked = output.count_text(len(names), "snapshot")
+            raise StorageCorrupt(f"{len(damaged)} of {checked} cannot be restored: {'; '.join(damaged)}")
         with open_snapshot(directory, max(manifests, key=lambda manifest: manifest.info.rank)) as latest:
             latest.leave_out_damaged()
             count = None
@@ -256,8 +257,9 @@ def verify_backup(backup: Path, name: str | None, key_files: tuple[Path, ...]) -
         raise StorageCorrupt(f"{latest.damage}: pass --key-file to check whether the snapshot can still be restored")
     if latest.damaged:
         raise StorageCorrupt(f"snapshot {latest.manifest.info.name} can still be restored, but {latest.damage}")
-    read = "its records need --key-file" if count is None else f"read its {count} records"
-    text = f"the files of {len(names)} snapshots are intact; the latest is {latest.manifest.info.name}; {read}"
+    read = "pass --key-file to read its records" if count is None else f"read its {output.count_text(count, 'record')}"
+    checked = output.count_text(len(names), "snapshot")
+    text = f"the files of {checked} are intact; the latest is {latest.manifest.info.name}; {read}"
     output.result({"snapshots": names, "records": count}, text)
 
 
@@ -277,8 +279,8 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
     Keys keep their versions and expiry times. Locks, fences, queues, collections and roles are restored. Settings,
     certificates and audit logs are not.
 
-    An encrypted snapshot needs the key files of its time. The first one also encrypts the directory of --into, so serve
-    it with that storage.key_file. A cluster must have keys of its own.
+    An encrypted snapshot needs the key files that were in use when it was taken. The first one also encrypts the
+    directory of --into, so serve it with that storage.key_file. A target cluster must have its own encryption keys.
 
     --json prints {"name", "taken_ms", "records": the number in the snapshot, including tombstones}.
 
@@ -317,7 +319,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
     info = manifest.info
     count = opened.merge.count
-    text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {count} records"
+    text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {output.count_text(count, 'record')}"
     output.result({"name": info.name, "taken_ms": info.taken_ms, "records": count}, text)
 
 

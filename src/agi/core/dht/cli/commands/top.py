@@ -171,7 +171,7 @@ def _page(found: Mapping[str, Any], column: int, reverse: bool, width: int, heig
     verdict = verdict_of(found)
     reasons = [f"  {reason}" for reason in found["missing"]]
     if len(reasons) > REASONS_MAX:
-        reasons[REASONS_MAX:] = [f"  and {len(reasons) - REASONS_MAX} more reasons"]
+        reasons[REASONS_MAX:] = [f"  and {output.count_text(len(reasons) - REASONS_MAX, 'more reason')}"]
     lines = [
         output.coloured(cut(verdict.text), verdict.tone),
         *map(cut, reasons),

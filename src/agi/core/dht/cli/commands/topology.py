@@ -58,7 +58,7 @@ def topology(context: click.Context) -> None:
         output.document({**shown, "members": members, "history": history})
         return
     epoch = f"epoch {found['epoch']} of generation {found['generation']}"
-    output.line(f"cluster {found['cluster']}, {epoch}, {found['factor']} replicas")
+    output.line(f"cluster {found['cluster']}, {epoch}, {output.count_text(found['factor'], 'replica')}")
     columns = ("node", "address", "state", "status", "voter")
     if sys.stdout.isatty():
         members = [{**member, "status": MemberStatus[member["status"]].word} for member in members]
@@ -69,7 +69,7 @@ def topology(context: click.Context) -> None:
         [(str(past["epoch"]), _decided(past), past["note"]) for past in reversed(history)],
     )
     if history and history[0]["epoch"] > 1:
-        output.line(f"no node that answered remembers the epochs before {history[0]['epoch']}")
+        output.line(f"no reachable node has a record of the epochs before {history[0]['epoch']}")
 
 
 def _decided(past: PastEpoch) -> str:

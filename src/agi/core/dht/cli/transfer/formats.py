@@ -230,7 +230,7 @@ def _table(number: int, first: str, text: TextIO, columns: FieldNames) -> Iterat
         for cells in reader:
             if any(cells) and not "".join(cells).isspace():
                 if any(cells[len(header) :]):
-                    yield FieldRow(line, {}, f"{len(cells)} cells under a header of {len(header)}")
+                    yield FieldRow(line, {}, f"the row has {len(cells)} cells, but the header has {len(header)}")
                 else:
                     if not padded and key < len(cells) and cells[key] != cells[key].strip():
                         columns.notify(f"line {line}: the key {cells[key]!r} is stored with its surrounding whitespace")

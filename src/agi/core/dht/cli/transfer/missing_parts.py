@@ -58,7 +58,7 @@ class MissingParts:
 
 
 def describe_missing(count: int) -> str:
-    return f"{count} of its parts are neither in the file nor in the cluster"
+    return f"{count} of its parts {'is' if count == 1 else 'are'} neither in the file nor in the cluster"
 
 
 def referenced_parts(item: LoadItem) -> list[str]:

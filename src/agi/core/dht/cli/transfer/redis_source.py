@@ -109,7 +109,8 @@ class RedisSource:
         except ConnectFailed as error:
             raise ConnectFailed(f"{error.message}. Importing a Redis Cluster requires CLUSTER SLOTS") from None
         if unassigned:
-            self._problems.append(LoadItem(first.name, error=f"{unassigned} hash slots have no primary"))
+            slots = "1 hash slot has" if unassigned == 1 else f"{unassigned} hash slots have"
+            self._problems.append(LoadItem(first.name, error=f"{slots} no primary"))
         for server in self._slots:
             try:
                 self._sizes[server] = self._databases(server, database)

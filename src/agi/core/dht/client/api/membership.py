@@ -438,7 +438,7 @@ class MembershipCalls(CallGroup):
         if len({*names}) == 1:
             return {unit: names[0]}
         if what != "remove" or not all(names):
-            raise InvalidRequest(f"only remove takes several nodes, and each needs a name; got {what} of {given!r:.80}")
+            raise InvalidRequest(f"only remove accepts several nodes, and none may be empty; got {what} {given!r:.80}")
         return {f"{unit}s": names}
 
     async def _request(self, order: dict[str, Any]) -> dict[str, Any]:

@@ -255,7 +255,7 @@ class SnapshotRound:
             "taken_ms": self.info.taken_ms,
             "nodes": sorted(nodes),
             "absent": {
-                node: str(self.absent.get(node, "it took no part")) for node in self._members if node not in nodes
+                node: str(self.absent.get(node, "it did not take part")) for node in self._members if node not in nodes
             },
             "pause_ms": round(self._paused_s * 1000, 1),
             "deleted": deleted,

@@ -95,7 +95,7 @@ class NodeSource:
             return msgspec.msgpack.decode(await self._node.queries.answer(what, key))
         reply = await self._node.calls.call(name, Query(0, what, 1000, key))
         if not isinstance(reply, QueryReply):
-            raise DHTError(f"node {name} answered the console's {what!r} query with a {type(reply).__name__} message")
+            raise DHTError(f"node {name} sent an unexpected reply to the console's {what!r} query")
         return msgspec.msgpack.decode(reply.body)
 
     def reads(self, who: Principal, key: bytes) -> bool:

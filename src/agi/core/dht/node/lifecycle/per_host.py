@@ -50,7 +50,7 @@ def check_per_host(config: Config) -> None:
     advertised = parse_address(config.node.advertise)[1] if config.node.advertise else 1
     ports = config.network.port, config.network.data_port, config.network.http_port, config.redis.number, advertised
     if not config.network.port:
-        raise ConfigError(f"{option} needs a fixed port, from which the nodes' ports count up; got 0")
+        raise ConfigError(f"{option} needs a fixed port, because the nodes use consecutive ports; got 0")
     highest = max(port or 0 for port in ports)
     if highest + count - 1 > PORT_MAX:
         raise ConfigError(f"{option} needs {count} consecutive ports up to {PORT_MAX}; got {highest} as the first")

@@ -1,7 +1,7 @@
 // The cluster console. It polls the node that serves it every 2 s, but only while the page is visible.
 import { html, render, useEffect, useRef, useState } from "./preact-htm.js";
 import { Chart } from "./chart.js";
-import { UNKNOWN, indented, ms, nodes, number, percent, size, span, time } from "./words.js";
+import { UNKNOWN, counted, indented, ms, nodes, number, percent, size, span, time } from "./words.js";
 
 const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200, PREVIEW_BYTES = 65536;
 
@@ -9,7 +9,7 @@ const ASK_MS = 2000, HOUR_MS = 10000, PATIENCE_MS = 8000, PAUSE_MS = 200, PREVIE
 async function ask(path, options = {}) {
   const answer = await fetch(path, { ...options, cache: "no-store", signal: AbortSignal.timeout(PATIENCE_MS) });
   const found = await answer.json();
-  if (!answer.ok) throw new Error(found.error ?? `the node answered ${answer.status}`);
+  if (!answer.ok) throw new Error(found.error ?? `the node returned HTTP status ${answer.status}`);
   return found;
 }
 
@@ -146,7 +146,7 @@ function Overview({ state, now }) {
 function hints(row) {
   const targets = Object.entries(row.hints_for), rest = targets.reduce((left, [, count]) => left - count, row.hints);
   if (rest > 0) targets.push(["other nodes", rest]);
-  return targets.map(([name, count]) => `${number(count)} writes for ${name}`).join(", ") || "none";
+  return targets.map(([name, count]) => `${counted(count, "write")} for ${name}`).join(", ") || "none";
 }
 
 const REPLICAS = [
@@ -165,7 +165,7 @@ function Collection({ row }) {
   const { stopped_by, slowing_writers, failure } = row.reclaim ?? {};
   if (stopped_by?.length) return html`<span class="warn">waiting for ${stopped_by.join(", ")}</span>`;
   if (failure) return html`<span class="warn">failing: ${failure}</span>`;
-  if (slowing_writers) return html`<span class="warn">behind, and slowing writers</span>`;
+  if (slowing_writers) return html`<span class="warn">behind, and throttling writes</span>`;
   return stopped_by ? "normal" : UNKNOWN;
 }
 
@@ -268,7 +268,7 @@ function Kinds() {
   const known = useAnswers("console/prefixes", 3 * HOUR_MS);
   const about = known.found?.estimated ? "about " : "";
   return html`<section><h2>Keys by prefix</h2><${Answer} known=${known} rows=${(found) => found.prefixes} none="There are no keys."
-    gap=${(found) => (found.more ? `At least ${number(found.more)} more prefixes with fewer keys are not shown.`
+    gap=${(found) => (found.more ? `At least ${number(found.more)} more ${found.more === 1 ? "prefix with fewer keys is" : "prefixes with fewer keys are"} not shown.`
       : found.restricted ? html`Prefixes that you may read only in part are not shown. <a href="#list/">List your keys.</a>`
       : found.estimated && !found.prefixes.length && "Only a sample of the keys was read.")}
     show=${(found) => html`<${Table} sorts caption=${`${found.estimated ? "Estimated from a sample of the keys, which may miss rare prefixes." : "Each key counts once, not once per replica."} Updated every 30 s.`}
@@ -322,7 +322,7 @@ function Find({ collections }) {
     setSearches(searches + 1);
     setPath(`console/find?collection=${encodeURIComponent(collection)}&text=${encodeURIComponent(text)}`);
   };
-  if (!collections.length) return html`<p>No collection has a language, so none can be searched by keywords.</p>`;
+  if (!collections.length) return html`<p>No collection has a language, so none can be searched by keywords. agi-dht search COLLECTION --language english --index enables keyword search.</p>`;
   return html`<form role="search" onSubmit=${find}>
       <label>Collection<select value=${collection} onChange=${(event) => setChosen(event.target.value)}>
         ${collections.map((name) => html`<option value=${name}>${name}</option>`)}</select></label>
@@ -360,7 +360,7 @@ function Queues() {
   const polled = (queue) => queue.waiting === undefined ? html`<span class="warn">not yet</span>` : queue.age_s === undefined ? UNKNOWN
     : queue.age_s > known.found.stale_s ? html`<span class="warn">stale: ${span(Math.round(queue.age_s))} ago</span>` : `${span(Math.round(queue.age_s))} ago`;
   return html`<section><h2>Job queues</h2><${Answer} known=${known} rows=${(found) => found.queues} none="There are none."
-    gap=${(found) => (found.more ? `${number(found.more)} more queues are not shown. These have waited longest. agi-dht queue lists them all.`
+    gap=${(found) => (found.more ? `${counted(found.more, "more queue")} ${found.more === 1 ? "is" : "are"} not shown. The queues below have waited longest. agi-dht queue lists them all.`
       : !found.complete && "The nodes have not found all of their queues yet.")}
     show=${(found) => html`<${Table} sorts caption="Select a queue to see its submitted jobs or to pause it. agi-dht queue NAME lists running jobs and why jobs were dead-lettered."
       rows=${found.queues} name=${(queue) => queue.name} columns=${[
@@ -456,7 +456,7 @@ function App() {
   const [, View] = VIEWS[here];
   return html`
     <header>
-      <span class="soft">${state.cluster}, ${state.nodes.length} nodes, epoch ${state.epoch}</span>
+      <span class="soft">${state.cluster}, ${counted(state.nodes.length, "node")}, epoch ${state.epoch}</span>
       <div role="status">
         <h1 class=${error ? "warn" : state.tone}><span aria-hidden="true">${state.tone === "good" && !error ? "✓ " : "! "}</span>${error
           ? `${error[0].toUpperCase()}${error.slice(1)}. Showing data from ${time(at / 1000)}.` : state.headline}</h1>

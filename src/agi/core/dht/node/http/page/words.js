@@ -9,6 +9,11 @@ export function number(value) {
   return value.toLocaleString("en", { minimumFractionDigits: digits, maximumFractionDigits: digits });
 }
 
+/** A count with a noun that has a regular plural. */
+export function counted(count, noun) {
+  return `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+}
+
 export function size(bytes) {
   if (!bytes) return bytes === 0 ? "0 B" : UNKNOWN;
   const power = Math.min(4, Math.floor(Math.log2(bytes) / 10));
