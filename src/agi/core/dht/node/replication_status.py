@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from agi.core.dht.node.components import NodeComponents
-from agi.core.dht.observability.humanize import counted
+from agi.core.dht.observability.humanize import count_text
 from agi.core.dht.protocol.swim.view import GONE
 from agi.core.dht.ring.topology import describe_note
 from agi.core.dht.ring.transition import share_without_quorum
@@ -66,9 +66,9 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     hints = node.handoff.hints
     repair = node.antientropy
     for target in hints.pending():
-        yield f"{counted(target.hints, 'hint')} wait{'s' * (target.hints == 1)} for {target.node}"
+        yield f"{count_text(target.hints, 'hint')} wait{'s' * (target.hints == 1)} for {target.node}"
     for name, count in sorted(hints.lost.items()):
-        yield f"{node.node_id} dropped {counted(count, 'hint')} for {name}, which has not been notified yet"
+        yield f"{node.node_id} dropped {count_text(count, 'hint')} for {name}, which has not been notified yet"
     if damaged := len(repair.scrubber.damaged):
         yield f"{node.node_id} has damaged data in {damaged} of its token ranges"
     if node.store.tables is not None and node.store.tables.damaged:

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agi.core.dht.observability.humanize import counted, left_text, repair_text, size_text, span_text
+from agi.core.dht.observability.humanize import count_text, left_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.hosts import by_host, can_spread, overloaded, shares_hosts, spare_hosts
@@ -481,10 +481,10 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
 def _missed_writes(name: str, state: Mapping[str, Any], described: Collection[str]) -> Iterator[str]:
     for target, count in state["hints"].items():
         if count and target not in described:
-            yield f"{name} keeps {counted(count, 'hint')} for {target}"
+            yield f"{name} keeps {count_text(count, 'hint')} for {target}"
     for target, count in state.get("hints_lost", {}).items():
         if target not in described:
-            yield f"{name} dropped {counted(count, 'write')} that {target} missed, and no comparison has begun yet"
+            yield f"{name} dropped {count_text(count, 'write')} that {target} missed, and no comparison has begun yet"
 
 
 def _broken_links(name: str, state: Mapping[str, Any], silent: Collection[str]) -> Iterator[str]:
@@ -676,7 +676,7 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
         if CANCEL not in remedy.commands:
             found.append(("A membership change is in progress. To cancel it:", f"agi-dht {CANCEL}{where}"))
     elif len(members) < topology["factor"]:
-        more = counted(topology["factor"] - len(members), "more node")
+        more = count_text(topology["factor"] - len(members), "more node")
         found.append((f"For {topology['factor']} copies of each key start {more}:", f"agi-dht serve --peers {at}"))
     is_behind = any("compared" in why for answer in heard.values() for why in answer.get("missing", ()))
     if is_behind and len(heard) == len(members):

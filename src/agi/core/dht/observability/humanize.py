@@ -22,10 +22,10 @@ def size_text(count: int) -> str:
     return f"{size:.1f} {unit}"
 
 
-def counted(count: int, noun: str) -> str:
+def count_text(count: int, noun: str) -> str:
     """Formats a count with its noun.
 
-    >>> counted(1, "hint"), counted(2, "hint")
+    >>> count_text(1, "hint"), count_text(2, "hint")
     ('1 hint', '2 hints')
     """
     return f"{count} {noun}{'s' * (count != 1)}"
