@@ -59,7 +59,7 @@ $(UV): | $(STAMP)
 	@$(BIN)/python -m pip install -q --disable-pip-version-check --target dist/uv "uv>=0.8"
 
 missing-packages:
-	@scripts/system_packages --list
+	@scripts/system_packages tests
 
 ##@ Run
 
@@ -71,8 +71,8 @@ clean:  ## remove the environment and every cache
 
 ##@ Test
 
-system-packages:  ## install Redis, Slurm and the other Debian packages without which some tests are skipped; needs root
-	@scripts/system_packages --require
+system-packages:  ## install the Debian packages that CI needs, such as Redis and Slurm; needs root. For other targets: FOR="windows deployments containers rdma peers"
+	@scripts/system_packages --install $(or $(FOR),python tests frameworks macos nodejs)
 
 test: $(STAMP) missing-packages  ## the fast tests; SLOW=1 runs the others, and ALL=1 every test (PART=1/3: a third of them; MUTANTS=few: fewer mutation tests); COVERAGE=1 needs Python 3.14 to be fast; RECORD=1 chooses the fast tests anew
 	@$(PYTEST) $(if $(RECORD),$(BY_FILE) -p tests.fast_selection,$(SELECTION)) \
@@ -124,7 +124,7 @@ test-docs: $(STAMP) docs missing-packages  ## build the site, and check its API 
 	@$(BIN)/python -m pytest -n 0 tests/site
 
 test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is killed
-	@scripts/system_packages nodejs
+	@scripts/system_packages --require nodejs
 	@mkdir -p dist/nodejs && cp examples/nodejs/package*.json dist/nodejs
 	@npm ci --loglevel error --ignore-scripts --no-audit --no-fund --prefix dist/nodejs
 	@NODE_PATH=$(abspath dist/nodejs/node_modules) $(BIN)/python -m pytest -n 0 tests/nodejs
@@ -145,7 +145,7 @@ dist/kubernetes/bin/kube-scheduler:
 	@micromamba create -qy -p $(abspath dist/kubernetes) -c conda-forge kubernetes-helm kubernetes-server etcd
 
 test-deployments: $(STAMP) dist/kubernetes/bin/kube-scheduler  ## real Slurm, sshd, Kubernetes scheduler and host-local locks, in private namespaces; needs root on Debian, and micromamba: ONLY=batch
-	@scripts/system_packages deployments
+	@scripts/system_packages --require deployments
 	@PATH="$(abspath $(BIN)):$$PATH:$(abspath dist/kubernetes/bin)" $(PYTEST) -n 0 -rs --timeout 300 tests/deployments $(if $(ONLY),-k "$(ONLY)")
 
 format: $(STAMP)  ## format the code and sort its imports
@@ -210,7 +210,7 @@ test-pythons:  ## `make test`, with its options, on other Python versions, each 
 
 ##@ Benchmark
 
-figures-setup: $(STAMP)  ## install the stores and libraries that `make figures` compares with; needs root on Debian, and micromamba
+figures-setup: $(STAMP)  ## install the libraries and remaining servers that `make figures` compares with; needs micromamba
 	@scripts/figures_setup "$(VENV)" dist/peers dist/servers
 
 figures:  ## regenerate every measured figure in the documentation, on an idle machine: ONLY=peers,redis, SMOKE=1

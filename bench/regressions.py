@@ -1,9 +1,11 @@
 """Compares the CPU time of ordinary workloads with that of the last release, and fails if any has grown by over 30 %.
 
-    python -m bench.regressions [--release 0.8.0] [--rounds 5] [--only get,put]
+    python -m bench.regressions [--release 0.8.0] [--rounds 5] [--copies 2] [--only get,put]
 
 Each version runs its own client and nodes (`regression_workloads.py`). They take turns, because the speed of a machine
-drifts, and a workload's ratio is the median over the rounds. Linux only.
+drifts, and a workload's ratio is the median over the rounds. A process can also stay faster or slower than its twin for
+as long as it lives, so each version is started several times. The spread is how far such copies differ, and a ratio
+within it means nothing. The bytecodes of a put and a get follow, which do repeat. Linux only.
 """
 
 from __future__ import annotations
@@ -13,12 +15,14 @@ import os
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
+from typing import NamedTuple
 
 from bench import pages, regression_workloads
+from bench.bytecodes import bytecodes_per_call
 from bench.machine import provenance
 from bench.regression_workloads import WORKLOADS
 
@@ -49,33 +53,76 @@ def started(checkout: Path) -> Iterator[Measure]:
         yield measure
 
 
-def compare(name: str, before: Measure, after: Measure, rounds: int) -> tuple[float, float, float]:
-    """Returns the median costs of a workload in two versions, and the median of their ratios."""
-    pairs = [(before(name), after(name)) for _ in range(rounds + 1)][1:]  # The first round warms both up.
-    return median(old for old, _ in pairs), median(new for _, new in pairs), median(new / old for old, new in pairs)
+class Comparison(NamedTuple):
+    """A workload's median costs in two versions, the median of their ratios, and the largest relative difference
+    between copies of one version."""
+
+    before_us: float
+    after_us: float
+    ratio: float
+    spread: float
+
+
+def compare(name: str, before: Sequence[Measure], after: Sequence[Measure], rounds: int) -> Comparison:
+    """Measures a workload in every copy of two versions."""
+    old_rounds = []
+    new_rounds = []
+    for _ in range(rounds + 1):
+        costs = [(old(name), new(name)) for old, new in zip(before, after, strict=True)]
+        old_rounds.append([old_us for old_us, _ in costs])
+        new_rounds.append([new_us for _, new_us in costs])
+    del old_rounds[0], new_rounds[0]  # The first round warms them up.
+    return Comparison(
+        median(map(mean, old_rounds)),
+        median(map(mean, new_rounds)),
+        median(mean(new) / mean(old) for old, new in zip(old_rounds, new_rounds, strict=True)),
+        max(_spread(old_rounds), _spread(new_rounds)),
+    )
+
+
+def _spread(rounds: list[list[float]]) -> float:
+    """Returns how much more the slowest copy of a version costs than the fastest."""
+    relative = [[cost / mean(costs) for cost in costs] for costs in rounds]
+    by_copy = [median(costs) for costs in zip(*relative, strict=True)]
+    return max(by_copy) / min(by_copy) - 1
+
+
+def _bytecode_rows(release: Path) -> list[list[str]]:
+    before = bytecodes_per_call(release)
+    after = bytecodes_per_call(ROOT)
+    return [[name, f"{old:,.0f}", f"{after[name]:,.0f}", f"{after[name] / old:.3f}"] for name, old in before.items()]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--release", choices=RELEASES, default=list(RELEASES)[-1])
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--copies", type=int, default=2, help="how often each version is started")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(WORKLOADS), help="the workloads")
     given = parser.parse_args()
     if given.rounds < 1:
         parser.error(f"--rounds must be positive; got {given.rounds}")
+    if given.copies < 2:
+        parser.error(f"--copies must be at least 2; got {given.copies}")
     if unknown := set(given.only) - set(WORKLOADS):
         parser.error(f"--only must name some of {list(WORKLOADS)}; got {sorted(unknown)}")
     with tempfile.TemporaryDirectory() as folder:
         export(given.release, Path(folder))
         for checkout in (Path(folder), ROOT):  # Neither version should pay for compiling its modules.
             subprocess.run([sys.executable, "-m", "compileall", "-q", checkout / "src"], check=True)
-        with started(Path(folder)) as before, started(ROOT) as after:
+        with ExitStack() as stack:
+            before = [stack.enter_context(started(Path(folder))) for _ in range(given.copies)]
+            after = [stack.enter_context(started(ROOT)) for _ in range(given.copies)]
             results = {name: compare(name, before, after, given.rounds) for name in given.only}
+        bytecode_rows = _bytecode_rows(Path(folder))
     rows = [
-        [name, pages.rounded(old), pages.rounded(new), f"{ratio:.2f}"] for name, (old, new, ratio) in results.items()
+        [name, pages.rounded(each.before_us), pages.rounded(each.after_us), f"{each.ratio:.2f}", f"{each.spread:.0%}"]
+        for name, each in results.items()
     ]
-    print(pages.table(["CPU us per operation", given.release, "this checkout", "ratio"], rows), provenance(), sep="\n")
-    if slower := [name for name, (_, _, ratio) in results.items() if ratio > RATIO_MAX]:
+    versions = [given.release, "this checkout", "ratio"]
+    print(pages.table(["CPU us per operation", *versions, "spread between equal copies"], rows), end="\n\n")
+    print(pages.table(["bytecodes per call", *versions], bytecode_rows), provenance(), sep="\n")
+    if slower := [name for name, each in results.items() if each.ratio > RATIO_MAX]:
         raise SystemExit(f"over {RATIO_MAX} times the CPU time of {given.release}: {', '.join(slower)}")
 
 

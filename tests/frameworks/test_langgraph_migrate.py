@@ -229,7 +229,7 @@ def postgres():
     """The URL of a Postgres server that listens on a Unix socket."""
     found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if found is None:
-        pytest.skip("Postgres is not installed (`scripts/system_packages frameworks` installs it)")
+        pytest.skip("Postgres is not installed (make system-packages installs it)")
     programs, user = Path(found).resolve().parent, "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
     with tempfile.TemporaryDirectory() as folder:
         if user:

@@ -152,7 +152,7 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
     """How many of three messages (10, 100 and 300 kB) go over UCX, and the threshold that the node announces."""
     data = create_transport("ucx")
     if not isinstance(data, UcxTransport):
-        pytest.skip("libucp.so.0 is not installed (scripts/system_packages installs it)")
+        pytest.skip("libucp.so.0 is not installed (make system-packages installs it)")
     async with node(folder, *settings) as running:
         link, hello = await greet(data, running.data_address, Hello(PROTOCOL_VERSION, "client", "c"), asker := Asker())
         asker.link = link

@@ -122,7 +122,7 @@ class RedisServer:
 @contextmanager
 def redis_server(folder: Path, *options: str) -> Iterator[RedisServer]:
     if shutil.which("redis-server") is None:
-        pytest.skip("redis-server is not installed (scripts/system_packages installs it)")
+        pytest.skip("redis-server is not installed (make system-packages installs it)")
     server = RedisServer(folder, *options)
     server.start()
     try:

@@ -295,7 +295,7 @@ class Ucx(NativeTcp):
         try:
             return UcxTransport(bytes_min=1, **timeouts)
         except UcxUnusable as error:
-            pytest.skip(f"{error} (scripts/system_packages installs it)")
+            pytest.skip(f"{error} (make system-packages installs it)")
 
     async def another(self, pair: Pair) -> Pair:
         linked = await super().another(pair)

@@ -148,7 +148,7 @@ def cold(cluster: ClusterOfThreads) -> Iterator[int]:
 @pytest.fixture(scope="module")
 def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     if which("redis-server") is None:
-        pytest.skip("redis-server is not installed (scripts/system_packages installs it)")
+        pytest.skip("redis-server is not installed (make system-packages installs it)")
     folder: Path = tmp_path_factory.mktemp("redis")
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))

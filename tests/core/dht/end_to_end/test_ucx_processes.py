@@ -19,7 +19,7 @@ async def test_no_large_value_is_lost_with_a_killed_node(tmp_path: Path) -> None
     try:
         Ucx()
     except UcxUnusable as error:
-        pytest.skip(f"{error} (scripts/system_packages installs it)")
+        pytest.skip(f"{error} (make system-packages installs it)")
     settings = [
         "--set",
         "network.transport=ucx",

@@ -21,7 +21,7 @@ SETTINGS, PING, ACK = 4, 6, 1
 
 
 @pytest.mark.linux
-@pytest.mark.skipif(not all(map(shutil.which, GENERATORS)), reason="needs protoc's plugins: scripts/system_packages")
+@pytest.mark.skipif(not all(map(shutil.which, GENERATORS)), reason="needs protoc's plugins: make system-packages")
 def test_stubs_for_go_and_java_need_no_options() -> None:
     done = subprocess.run([ROOT / "scripts/check_stubs"], capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

@@ -34,7 +34,7 @@ def ucx_transport() -> Callable[..., UcxTransport]:
         try:
             return UcxTransport(**options)
         except UcxUnusable as error:
-            pytest.skip(f"{error} (scripts/system_packages installs it)")
+            pytest.skip(f"{error} (make system-packages installs it)")
 
     return make
 
