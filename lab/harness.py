@@ -34,6 +34,10 @@ STEPS_MAX = 2_000_000
 FORM_S = 20.0
 
 
+class InjectedMemoryError(MemoryError):
+    """Raised by a workload on purpose, so a node may log it."""
+
+
 def guarded(
     report: Report,
     main: Callable[[Simulation], Coroutine[Any, Any, None]],
@@ -48,7 +52,8 @@ def guarded(
 
     def find_logged(logger: object, level: str, event: Mapping[str, Any]) -> NoReturn:
         loop = asyncio._get_running_loop()  # It has stopped when the remaining tasks are discarded.
-        if event.get("exc_info") is True and loop and loop.is_running() and not isinstance(sys.exception(), DHTError):
+        is_unexpected = not isinstance(sys.exception(), DHTError | InjectedMemoryError)
+        if event.get("exc_info") is True and loop and loop.is_running() and is_unexpected:
             report.findings.append(Finding("program", f"{event['event']}: {traceback.format_exc()}"))
         raise structlog.DropEvent
 

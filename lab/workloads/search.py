@@ -26,7 +26,7 @@ from agi.core.dht.testing.checks import Finding
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario
 from agi.core.dht.testing.simulation import Simulation
-from lab.harness import ProgramsRun
+from lab.harness import InjectedMemoryError, ProgramsRun
 from lab.report import Report
 
 DIMS, WORDS = 3, 3
@@ -85,7 +85,7 @@ class SearchRun(ProgramsRun):
         def take_or_fail(index: Index, records: Mapping[bytes, bytes]) -> None:
             if not self.stop and rng.random() < self.short_of_memory:
                 self.counts["indexes without memory"] += 1
-                raise MemoryError
+                raise InjectedMemoryError
             take(index, records)
 
         # Use tiny pages, so that even a few items exercise pagination.
