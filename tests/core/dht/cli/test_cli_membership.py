@@ -142,7 +142,7 @@ def test_a_leave_that_is_cancelled_fails(
                 leaving.kill()
         assert (leaving.returncode, out) == (17, b"")
         *progress, error = err.decode().splitlines()
-        assert error == "error: n3 is still a member at epoch 3 (given up by order: n3 leaves)"
+        assert error == "error: n3 is still a member at epoch 3 (cancelled: n3 leaves)"
         assert all(line.startswith("n3 leaves: ") for line in progress)
         # The commands have waited for one node each, so another may still be at epoch 2.
         after = helpers.until(lambda: (shown := run_cli("topology", "--json").json)["epoch"] >= 3 and shown)
@@ -155,7 +155,7 @@ def test_status_reports_missing_data_after_a_forced_leave(
     with helpers.local_cluster(3, tmp_path) as started:
         monkeypatch.setenv("AGI_DHT_CONNECT", ",".join(started.cluster.addresses[:2]))
         told = run_cli("leave", "n2")
-        assert told.code == 17 and "2 nodes for 3 replicas: add one first, or force it" in told.err
+        assert told.code == 17 and "2 nodes for 3 replicas: add one first, or use --force" in told.err
         told = run_cli("leave", "n2", "--force")
         assert told.code == 0 and told.text.splitlines()[0] == "epoch 3: done: n2 leaves"
         too_few = "2 of 3 replicas exist: 1 more node is needed"

@@ -74,9 +74,7 @@ def test_status_describes_problems_in_words(
     lines = text(topology("n1", "n2", "n3"), {**states, "n3": {"error": "refused"}})
     assert lines[0] == "All keys are available, but another node failure cannot be tolerated."
     assert lines[5].split() == ["n3", "n3:7000", "stopped"]
-    assert lines[7:] == [
-        "n3 is stopped: restart it. If it is permanently lost: agi-dht remove n3", "n1 keeps 2 hints for n3",
-    ]  # fmt: skip
+    assert lines[7:] == ["n3 is stopped: restart it. If it is permanently lost: agi-dht replace n3"]
     # A node that its peers see alive, or that is no member, is not to be removed.
     alive = {name: {**there, "peers": {**both, "n3": both["n1"]}} for name in ("n1", "n2")}
     lines = text(topology("n1", "n2", "n3"), {**alive, "n3": {"error": "no store"}, "x": {"error": "another cluster"}})

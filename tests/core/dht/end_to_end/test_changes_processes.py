@@ -127,7 +127,7 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
             await client.wait_healthy(30)
             assert await cli("leave", "n1", "--connect", connect) == (
                 17,
-                "error: without n1 there are 2 nodes for 3 replicas: add one first, or force it\n",
+                "error: without n1 there are 2 nodes for 3 replicas: add one first, or use --force\n",
             )
 
 

@@ -163,7 +163,7 @@ async def test_a_cancelled_eviction_is_not_retried_immediately() -> None:
             await until(lambda: cluster.node(0).known_topology.in_transition)
             await client.cancel_change()
             await until(lambda: events(logs, "eviction_suspended"))
-        assert events(logs, "eviction_suspended")[0]["reason"] == "given up by order: n4 is removed"
+        assert events(logs, "eviction_suspended")[0]["reason"] == "cancelled: n4 is removed"
         end()
         await until(lambda: "n4" not in cluster.node(0).known_topology.by_id)
 
@@ -179,7 +179,7 @@ async def test_a_leave_is_rolled_back_when_the_only_replica_dies() -> None:
         end()
         with pytest.raises(ChangeRefused, match=r"another change is in progress: n3 leaves; cancel it first"):
             await client.remove("n3", lose_data=True)
-        with pytest.raises(ChangeRefused, match=r"n3 is still a member at epoch 3 \(given up: n3 leaves\)"):
+        with pytest.raises(ChangeRefused, match=r"n3 is still a member at epoch 3 \(rolled back: n3 leaves\)"):
             await leaving
         after = await client.remove("n3", lose_data=True)
         assert after["note"] == "done: n3 given up for lost"

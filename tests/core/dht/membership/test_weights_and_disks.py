@@ -57,7 +57,7 @@ async def test_weight_change_can_be_cancelled() -> None:
         await until(lambda: not client._core.live().cluster.steady)  # Only coordinators know both replica sets.
         topology = await client.cancel_change()
         assert {member["weight"] for member in topology["members"]} == {1.0}
-        with pytest.raises(ChangeRefused, match=r"n1 has weight 1 at epoch 3 \(given up by order: n1 gets weight 4"):
+        with pytest.raises(ChangeRefused, match=r"n1 has weight 1 at epoch 3 \(cancelled: n1 gets weight 4"):
             await change
         end()
         await client.wait_healthy(5)

@@ -25,7 +25,8 @@ from agi.core.dht.types import NOWHERE
 
 
 def _member(name: str, state: str = "normal") -> dict[str, Any]:
-    return {"node_id": name, "address": f"{name}:7000", "state": state}
+    placement = {"disk_id": name, "weight": 1.0, "next_weight": 0.0, "rack": "", "zone": ""}
+    return {"node_id": name, "address": f"{name}:7000", "state": state, **placement}
 
 
 def _answer(**changes: Any) -> dict[str, Any]:
@@ -96,7 +97,8 @@ def test_a_node_that_is_cut_off_does_not_speak_for_the_cluster() -> None:
 def test_only_a_node_that_its_peers_have_lost_is_to_be_replaced() -> None:
     members = [_member(name) | {"reachable": name != "c", "status": "ALIVE"} for name in "abc"]
     answers = {"a": _answer(), "b": {"error": "its store failed"}, "c": {"error": "c is not connected"}}
-    found = remedies({"members": members, "factor": 3, "in_transition": False}, answers)
+    ring = {"cluster": "c", "generation": 1, "epoch": 1, "factor": 3, "virtual_nodes": 8, "hash_algorithm": "md5"}
+    found = remedies({**ring, "members": members, "lost": [], "in_transition": False}, answers)
     assert [each["command"] for each in found] == ["agi-dht replace c --connect a:7000"]
 
 

@@ -29,7 +29,8 @@ def test_replies_that_cannot_be_sent_are_logged_with_their_peer_and_cause_no_flo
     monkeypatch.setattr(sessions, "_lines", Throttle(per_second=2))
     monkeypatch.setattr(sessions, "monotonic", lambda: 7.0)
     session = PeerSession("client", "c1", "run", member=False)
-    line = {"event": "reply_undeliverable", "log_level": "info", "peer": "c1", "error": str(error)}
+    level = "debug" if isinstance(error, LinkClosed) else "info"
+    line = {"event": "reply_undeliverable", "log_level": level, "peer": "c1", "error": str(error)}
     with capture_logs() as lines:
         for _ in range(5):
             session.answer(BrokenLink(error), Ping())

@@ -136,12 +136,11 @@ def deliver(send: Callable[[Message], object], reply: Message, **about: str) -> 
 
 
 def _undeliverable(error: DHTError, **about: str) -> None:
-    if isinstance(error, LinkClosed):  # Callers come and go.
-        _log.debug("reply_undeliverable", **about, error=str(error))
-    elif _lines.allows(monotonic()):
+    if _lines.allows(monotonic()):
         held_back = _lines.suppressed
         _lines.suppressed = 0
-        _log.info("reply_undeliverable", **about, error=str(error), held_back=held_back)
+        say = _log.debug if isinstance(error, LinkClosed) else _log.info  # Callers come and go.
+        say("reply_undeliverable", **about, error=str(error), held_back=held_back)
 
 
 class PeerSessions:
