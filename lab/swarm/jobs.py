@@ -52,7 +52,13 @@ async def steer_jobs(caller: Caller) -> None:
 
     await queue.pause()
     handle = await queue.submit(b"retried", timeout=caller.timeout)
-    steps = [await queue.is_paused(), await queue.cancel_many([handle]), await handle.retry()]
+    steps = [await queue.is_paused(), await queue.cancel_many([handle])]
+    try:
+        steps.append(await handle.retry())
+    except errors.NotFound as error:
+        if caller.world.fills_up and "to free space" in error.message:  # A full store keeps no cancelled job's body.
+            return
+        raise
     await queue.resume()
     worker = asyncio.create_task(queue.work(echo, grace=0.01))
     try:

@@ -77,6 +77,7 @@ class World:
     Attributes:
         strict: whether every error other than a conflict is a finding, as in a run without faults.
         damaged: whether a disk gets damaged.
+        fills_up: whether a disk runs low on space.
         reshapes, grows: whether calls may change the cluster's membership, and whether nodes join it.
         timeout, watchdog_s: the timeout that calls pass to the client, and the time after which one counts as hung.
         written: the shared keys of the write that began or ended last. Reads favour them, to meet it unfinished.
@@ -92,7 +93,7 @@ class World:
         self.prefixes = ["k:", "k:0", "k:1", *(f"k:{a}:{b}:" for a in range(2) for b in range(3))]
         self.sizes: tuple[int, ...] = (0, 0, 0, 40, 300, 5000)
         self.large_sizes: tuple[int, ...] = (10, 3000, 9000)
-        self.strict = self.damaged = self.reshapes = self.grows = False
+        self.strict = self.damaged = self.fills_up = self.reshapes = self.grows = False
         self.timeout, self.watchdog_s = 2.0, 120.0
         self.counts: Counter[str] = Counter()
         self.written: list[str] = []

@@ -3,7 +3,7 @@ r"""Redis compatibility: a port that speaks the Redis protocol, so Redis clients
 The port runs as a sidecar process of its node. A Redis string is a plain key with the same name and bytes, so native
 clients and Redis clients share it. Native clients can decode a Redis collection with `read`:
 
->>> read(b"\\0agi.dht.redis\\1h\\x81\\xc4\\x04name\\xc4\\x03ann")
+>>> read(b"\0agi.dht.redis\1h\x81\xc4\x04name\xc4\x03ann")
 {b'name': b'ann'}
 """
 
