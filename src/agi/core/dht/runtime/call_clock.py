@@ -15,7 +15,7 @@ _RESOLUTION_S = 0.001
 
 
 class CallClock:
-    """A monotonic clock that stands still during pauses.
+    """A monotonic clock that can be paused.
 
     Attributes:
         keys: the keys that the call has used so far.
