@@ -1,4 +1,4 @@
-# The project's commands. `make test` needs no setup on a fresh machine with Python 3.11, make and git.
+# The project's commands. `make test` needs no setup on a fresh machine with Python 3.11, pip, make and git.
 
 # Debian's interpreter is built with PGO and LTO; a plain build of the same version is 20 to 33 % slower on this work.
 # RocksDB has no build for the newest Python yet, so a plain python3 comes last.

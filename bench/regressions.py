@@ -87,6 +87,10 @@ def _spread(rounds: list[list[float]]) -> float:
     return max(by_copy) / min(by_copy) - 1
 
 
+def _cells(found: Comparison) -> list[str]:
+    return [pages.rounded(found.before_us), pages.rounded(found.after_us), f"{found.ratio:.2f}", f"{found.spread:.0%}"]
+
+
 def _bytecode_rows(release: Path) -> list[list[str]]:
     before = bytecodes_per_call(release)
     after = bytecodes_per_call(ROOT)
@@ -114,14 +118,10 @@ def main() -> None:
             before = [stack.enter_context(started(Path(folder))) for _ in range(given.copies)]
             after = [stack.enter_context(started(ROOT)) for _ in range(given.copies)]
             results = {name: compare(name, before, after, given.rounds) for name in given.only}
-        bytecode_rows = _bytecode_rows(Path(folder))
-    rows = [
-        [name, pages.rounded(each.before_us), pages.rounded(each.after_us), f"{each.ratio:.2f}", f"{each.spread:.0%}"]
-        for name, each in results.items()
-    ]
-    versions = [given.release, "this checkout", "ratio"]
-    print(pages.table(["CPU us per operation", *versions, "spread between equal copies"], rows), end="\n\n")
-    print(pages.table(["bytecodes per call", *versions], bytecode_rows), provenance(), sep="\n")
+        versions = [given.release, "this checkout", "ratio"]
+        titles = ["CPU us per operation", *versions, "spread between equal copies"]
+        print(pages.table(titles, [[name, *_cells(each)] for name, each in results.items()]), end="\n\n", flush=True)
+        print(pages.table(["bytecodes per call", *versions], _bytecode_rows(Path(folder))), provenance(), sep="\n")
     if slower := [name for name, each in results.items() if each.ratio > RATIO_MAX]:
         raise SystemExit(f"over {RATIO_MAX} times the CPU time of {given.release}: {', '.join(slower)}")
 

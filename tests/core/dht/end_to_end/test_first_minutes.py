@@ -46,7 +46,7 @@ async def test_the_printed_commands_end_a_join_that_waits_for_a_dead_node(tmp_pa
         _, status = await result_of(lambda: cli("status", *connect), lambda result: "&&" in result[1])
         [commands] = re.findall(r"permanently lost: (.*)", status)
         for command in commands.split(" && "):
-            code, printed = await cli(*shlex.split(command)[1:], *connect)
+            code, printed = await cli(*shlex.split(command)[1:])
             assert code == 0, printed
         _, _, *arguments = shlex.split(printed.splitlines()[-1])
         port = arguments.index("--port")

@@ -12,7 +12,7 @@ from membership.test_hosts_and_batches import kill, readable, state_of, two_per_
 from waiting import until
 
 from agi.core.dht.client.api.membership import host_named
-from agi.core.dht.observability.cluster_state import remedies
+from agi.core.dht.observability.cluster_state import ClusterState, remedies
 
 pytestmark = pytest.mark.usefixtures("hurried")
 SETTINGS = {**HASTY, "dht.migration.join_timeout_ms": 600_000, "dht.repair.interval_ms": 1000}
@@ -126,6 +126,32 @@ async def test_the_advice_for_a_host_works(dead):
         operator = Operator(cluster, client, per_node)
         await operator.follow_advice()
         assert not operator.accepted_loss
+
+
+@pytest.mark.usefixtures("two_per_host")
+async def test_the_advice_loses_no_data_while_a_node_replaces_itself():
+    per_node = {-1: {}}
+    async with Cluster(6, formed=False, settings=SETTINGS, per_node=per_node) as cluster:
+        await cluster.connected()
+        client = await filled(cluster)
+        await kill(cluster, 4)
+        cluster.rule(blocked)
+        per_node[4] = {"dht.cluster.replaces": "n4"}
+        await cluster.renewed(4)
+        await until(lambda: all(node.epoch == 2 for node in cluster.living()))
+        await kill(cluster, 5)
+        advice = await Operator(cluster, client, per_node).advice()
+        assert advice == [["cancel"], ["replace", "--host", "h2"]]
+
+
+async def test_a_member_without_its_data_counts_as_dead():
+    async with Cluster(3, settings=SETTINGS) as cluster:
+        client = await filled(cluster)
+        await kill(cluster, 1, 2)
+        topology, states = await client.topology(), await client.status()
+        empty = {**states["n0"], "epoch": 0, "ready": False, "serves": False, "peers": {}}
+        state = ClusterState(topology, {**states, "n1": empty}, {}, "n0:7000")
+        assert next(state.advice()).endswith("agi-dht topology recover --lost n1,n2 --connect n0:7000")
 
 
 async def test_a_dead_node_gets_one_line_and_a_joining_node_another():

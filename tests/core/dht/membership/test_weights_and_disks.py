@@ -130,7 +130,7 @@ async def test_wiped_disk_under_a_known_id_gets_advice_and_counts_towards_no_quo
         await wiped(cluster, 1)
         node = cluster.node(1)
         await until(lambda: "came with a disk that the cluster does not know" in node.waiting_for)
-        assert "start the node with `--replace n1`, or run `agi-dht remove n1` first" in node.waiting_for
+        assert node.waiting_for.endswith("start the node with `--replace n1`")
         await asyncio.sleep(0.3)
         assert node.topology is None and cluster.node(0).epoch == 1
         assert "n1" not in cluster.node(0).peers.connected

@@ -19,7 +19,7 @@ from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.hosts import by_host, can_spread, overloaded, shares_hosts, spare_hosts
 from agi.core.dht.ring.remedies import CANCEL, Remedy, only_dead_host, remedy_for
-from agi.core.dht.ring.topology import Member, Topology, describe_note
+from agi.core.dht.ring.topology import NORMAL, Member, Topology, describe_note
 from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority, spare_replicas
 from agi.core.dht.types import NOWHERE, MemberStatus
 
@@ -88,6 +88,7 @@ class ClusterState:
         topology: as reported by one node; empty before the cluster has formed.
         states: each node's response by node id.
         silent: the error for each unreachable address that belongs to no known node.
+        connect: the --connect option for the commands that it suggests.
 
     Attributes:
         nodes: one row per node, as printed by `agi-dht status --json`.
@@ -97,8 +98,11 @@ class ClusterState:
         reasons: why the cluster is under-replicated.
     """
 
-    def __init__(self, topology: Mapping[str, Any], states: Answers, silent: Mapping[str, str]) -> None:
+    def __init__(
+        self, topology: Mapping[str, Any], states: Answers, silent: Mapping[str, str], connect: str | None = None
+    ) -> None:
         self.topology = topology
+        self._options = f" --connect {shlex.quote(connect)}" if connect else ""
         where = {member["node_id"]: member["address"] for member in topology.get("members", ())}
         self.nodes: list[dict[str, Any]] = [
             {"node_id": name, "address": where.get(name, ""), "reachable": "error" not in state, "error": None, **state}
@@ -237,8 +241,8 @@ class ClusterState:
         return MemberStatus.LEFT.word if "LEFT" in seen else MemberStatus.DEAD.word
 
     def lines(self) -> Iterator[str]:
-        """Yields the lines in which `agi-dht status` describes the cluster's health to scripts. Their wording must not
-        change, because scripts parse it."""
+        """Yields the lines in which `agi-dht status` describes the cluster's health to scripts. Scripts match how each
+        line begins, so that must not change."""
         reasons = [*self.lacking, *self._down_lines_for_scripts(), *self._other_reasons()]
         if self._is_healthy_local_store:
             yield "failures tolerated now: 0 (healthy: a local-mode store has one copy of each key)"
@@ -277,8 +281,8 @@ class ClusterState:
         if self._down:
             states = {self._gone(node) for node in self._down.values()}
             state = states.pop() if len(states) == 1 else MemberStatus.DEAD.word
-            advice = _DeadNodes(self.topology, self._down)
-            yield f"{advice.are(state)}: {advice.what_to_do}"
+            dead = self._dead_nodes()
+            yield f"{dead.are(state)}: {dead.what_to_do(self._options)}"
         for node in self.nodes:
             if absent := node.get("missing_peers"):
                 yield f"{node['node_id']} waits for {' and '.join(absent)}: start {'them' if absent[1:] else 'it'}"
@@ -292,10 +296,15 @@ class ClusterState:
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
 
+    def _dead_nodes(self) -> _DeadNodes:
+        members = {member["node_id"] for member in self.topology["members"] if member["state"] != "joining"}
+        wiped = [name for name, state in self._states.items() if name in members and state.get("epoch") == 0]
+        return _DeadNodes(self.topology, self._down, wiped)
+
     def _down_lines_for_scripts(self) -> list[str]:
         lines = [_no_answer(name, node["error"]) for name, node in self._down.items()]
         if lines:
-            lines[-1] += f"; {_DeadNodes(self.topology, self._down).what_to_do}"
+            lines[-1] += f"; {self._dead_nodes().what_to_do(self._options)}"
         return lines
 
     def _other_reasons(self) -> Iterator[str]:
@@ -332,7 +341,7 @@ class ClusterState:
         if not self._shares_hosts or placed.in_transition:
             return
         if can_spread(placed):
-            yield f"{SPREAD} agi-dht spread"
+            yield f"{SPREAD} agi-dht spread{self._options}"
         elif (more := placed.factor - len(by_host(placed.members))) > 0:
             yield f"{placed.factor} replicas on separate hosts need {_counted(more, 'more host')}"
         elif placed.factor > 2 and not spare_hosts(placed, frozenset(placed.by_id)):
@@ -360,14 +369,24 @@ class ClusterState:
             yield NOT_CHECKED + ", ".join(self.unchecked)
 
 
-class _DeadNodes:
-    """The words in which `status` and the console advise on members that are down."""
+def _old_disk(topology: Topology, name: str) -> Member:
+    """Returns a lost member, of which a topology reply has only the name. One that replaces itself keeps its place."""
+    member = topology.by_id.get(name) or Member(name, "", f"{name}.invalid:1")
+    return msgspec.structs.replace(member, disk_id=f"old disk of {name}", state=NORMAL)
 
-    def __init__(self, reply: Mapping[str, Any], names: Collection[str]) -> None:
+
+class _DeadNodes:
+    """The words in which `status` and the console advise on members that are down.
+
+    Args:
+        wiped: members that are running without their data, and so count as dead too.
+    """
+
+    def __init__(self, reply: Mapping[str, Any], names: Collection[str], wiped: Collection[str] = ()) -> None:
         topology = Topology.from_reply(reply)
-        lost = tuple(Member(name, "", f"{name}.invalid:1") for name in reply["lost"])
+        lost = tuple(_old_disk(topology, name) for name in reply["lost"])
         topology = msgspec.structs.replace(topology, voters=tuple(reply.get("voters", ())), lost=lost)
-        self.remedy: Remedy = remedy_for(topology, names)
+        self.remedy: Remedy = remedy_for(topology, {*names, *wiped})
         self._names = ", ".join(sorted(names))
         self._host = only_dead_host(topology, names)
         self._is_plural = len(names) > 1 and not self._host
@@ -389,15 +408,16 @@ class _DeadNodes:
     def if_lost(self) -> str:
         condition = f"If {'they are' if self._is_plural else 'it is'} permanently lost"
         if self.remedy.loses_data:
-            condition += f", give up the writes that only {'they' if self._is_plural else 'it'} held"
+            condition += (
+                f" and not just cut off, give up the writes that only {'they' if self._is_plural else 'it'} held"
+            )
         return f"{condition}:"
 
-    @property
-    def what_to_do(self) -> str:
+    def what_to_do(self, options: str) -> str:
         them = "them" if self._is_plural else "it"
         if not self.remedy.commands:
             return f"the membership change in progress removes {them}"
-        return f"restart {them}. {self.if_lost} {self.remedy.command_line()}"
+        return f"restart {them}. {self.if_lost} {self.remedy.command_line(options)}"
 
 
 def _copies(topology: Mapping[str, Any]) -> int:
@@ -660,7 +680,9 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     """Returns the actions that an operator can take, each with an explanation and a command, most urgent first."""
     members = {member["node_id"]: member["address"] for member in topology["members"]}
     heard = {name: answer for name, answer in answers.items() if "error" not in answer}
-    at = next((members[name] for name, answer in heard.items() if answer.get("ready") and name in members), "")
+    full = [each["node_id"] for each in topology["members"] if each["state"] != "joining" and each["node_id"] in heard]
+    ready = [name for name in full if heard[name].get("ready")]
+    at = next((members[name] for name in (*ready, *full)), "")
     where = f" --connect {shlex.quote(at)}" if at else ""
     if at == NOWHERE:
         return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]

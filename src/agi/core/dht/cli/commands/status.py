@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from agi.core.dht.cli import output
+from agi.core.dht.cli import options, output
 from agi.core.dht.cli.connection import (
     FIND_TIMEOUT_S,
     addresses,
@@ -89,7 +89,7 @@ def status() -> None:
         found = survey(addresses(connect), wait_s)
     states = {name: {"error": str(each)} if isinstance(each, DHTError) else each for name, each in found.states.items()}
     silent = {address: str(error) for address, error in found.silent.items()}
-    state = ClusterState(found.topology or {}, states, silent)
+    state = ClusterState(found.topology or {}, states, silent, connect if options.given_options("--connect") else None)
     if found.topology is not None:
         for address, error in found.silent.items():
             output.note(str(error) if isinstance(error, InvalidAddress) else f"no response from {address}: {error}")
