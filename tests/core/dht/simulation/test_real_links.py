@@ -374,3 +374,20 @@ def test_a_blocked_event_loop_fails_no_write():
         return await in_new_process(cluster, "caller", caller)
 
     assert simulate(program) == 2
+
+
+def test_a_rank_does_not_abandon_its_read_at_a_busy_node():
+    async def program(cluster):
+        timeouts = []
+
+        async def rank(client):
+            await client.put("plan", VALUE)
+            get = client.get
+            client._core.timeout_s = 30.0
+            client.get = lambda key, **options: timeouts.append(options["timeout"]) or get(key, **options)
+            assert await client.wait_for("plan") == VALUE
+
+        await in_new_process(cluster, "rank", rank)
+        return timeouts
+
+    assert simulate(program) == [30.0]

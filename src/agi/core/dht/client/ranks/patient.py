@@ -17,10 +17,15 @@ T = TypeVar("T")
 
 
 async def patiently(client: KeyValueClient, attempt: Callable[[float], Awaitable[T]]) -> T:
-    """Retries an idempotent call, also at busy nodes, because one rank that gives up stops them all."""
+    """Retries an idempotent call, also at busy nodes, because one rank that gives up stops them all.
+
+    No attempt gets less than the client's timeout. If all ranks gave up early and asked again, the nodes would send a
+    large value several times.
+    """
+    least_s = core_of(client).seconds(None)
     while True:
         try:
-            return await retry_until_known(attempt, 3600)
+            return await retry_until_known(lambda seconds: attempt(max(seconds, least_s)), 3600)
         except DHTError as error:
             cause = next(iter(error.failed.values())) if isinstance(error, BatchError) else error
             if isinstance(cause, StorageFull) or not is_transient(cause):
