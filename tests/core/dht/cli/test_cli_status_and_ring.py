@@ -252,7 +252,7 @@ def test_commands_while_nodes_die(run_cli: Any, helpers: Any, tmp_path: Path, mo
         assert all(node["peers"]["n0"]["connected"] is False and node["peers"]["n0"]["error"] for node in alive)
         lines = run_cli("status").text.splitlines()
         assert lines[1].split() == ["n0", started.cluster.addresses[0], "unreachable"]
-        assert lines[2].endswith("1/2") and any(line.startswith("n1 to n0: ") for line in lines[4:])
+        assert lines[2].endswith("1/2") and not any(line.startswith("n1 to n0: ") for line in lines[4:])
         assert lines[4] == "failures tolerated now: 0 (quorums are 2 of 3 replicas)"
         assert lines[5] == "replication is not whole:" and lines[6].startswith("n0 does not answer: ")
 

@@ -1,4 +1,4 @@
-"""Renders the public interface of a class or module for `agi-dht docs api#NAME`.
+"""Renders the public interface of a class or module for the `docs` command.
 
 `pydoc` alone would also list special attributes such as `__weakref__`, and everything inherited from Python's classes.
 """
