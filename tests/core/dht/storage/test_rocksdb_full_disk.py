@@ -16,8 +16,8 @@ from unittest import mock
 
 import pytest
 from contract.storage_harness import all_by_key, all_promises, inserts, many, promise, rec, token_of
-from test_replica import OK, Bench
-from test_replica import record as record_at
+from replica.test_replica import OK, Bench
+from replica.test_replica import record as record_at
 from test_rocksdb_faults import as_root, exact_count, opened, run, until
 from waiting import HANG_S
 
