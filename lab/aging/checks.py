@@ -13,6 +13,7 @@ from agi.core.dht.testing.disk import SimDisk
 Sample = Mapping[str, float]
 
 BOUNDED = {
+    "_EvictionOrder.keys": 32_768,  # the keys of ChosenValues._records
     "ChosenValues._records": 32_768, "ChosenValues._states": 128 * 1024, "KnownCommits._finished": 16_384,
     "CleanupIndex.cells": 65_536, "LockManager._seen": 3 * 1024,
     "LockManager.freed": 1024, "LockWaitQueues._since": 3 * 4096, "NodeStats._slots": 361 * 24,
