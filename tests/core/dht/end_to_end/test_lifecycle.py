@@ -61,7 +61,7 @@ async def test_nodes_wait_for_their_last_peer_and_report_it(tmp_path: Path, last
                 assert f"({missing}: " in status["waiting_for"] and "cannot connect" in status["waiting_for"]
                 assert not status["ready"] and status["epoch"] == 0
 
-                def says(running: Any = running, reason: str = status["waiting_for"]) -> bool:
+                def says(running: Any = running, reason: str = f"waiting for {missing} to start") -> bool:
                     return bool(running.events("bootstrap_waiting")[-1]["reason"] == reason)
 
                 await until(says, "it is logged")

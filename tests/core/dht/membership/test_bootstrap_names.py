@@ -143,7 +143,7 @@ def test_nodes_behind_one_name_wait_without_an_expected_count() -> None:
     assert world.formed() == {} and all(server.disk.vote is None for server in world.servers.values())
     world.servers["a"].expected = 3  # A node with the number does not form a cluster with nodes that have none.
     world.servers["a"].boot()
-    assert world.rounds(9)["a"] == "waiting for b, c to see the same 3 nodes" and world.formed() == {}
+    assert world.rounds(9)["a"] == "waiting until b, c see the same 3 nodes" and world.formed() == {}
 
 
 def test_more_nodes_than_expected_are_refused_and_fewer_waited_for() -> None:

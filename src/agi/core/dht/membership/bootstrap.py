@@ -212,7 +212,12 @@ class Bootstrapper:
             elif not isinstance(effect, StoreVote):
                 in_a_pod = effect.incomplete and "KUBERNETES_SERVICE_HOST" in os.environ
                 early = not effect.refused and self._loop.time() - self._began < STARTUP_GRACE_S
-                self._say(effect.reason + POD_ADVICE * in_a_pod, planned=early, refused=effect.refused)
+                advice = POD_ADVICE * in_a_pod
+                # Peers that are still starting refuse connections, which is no fault yet.
+                absent = sum(type(answer) is ConnectFailed for answer in answers)
+                are_starting = absent > 0 and absent == len(self.missing)
+                summary = f"waiting for {', '.join(self.missing)} to start{advice}" if are_starting else ""
+                self._say(effect.reason + advice, planned=early, refused=effect.refused, summary=summary)
         except HelloRefused as error:  # Expected while the node is asking to join a running cluster.
             # Members may refuse in turns, so that one of them always seems about to agree.
             self._say(refusal or error.message, planned=not refusal)
@@ -251,15 +256,14 @@ class Bootstrapper:
             return error
         return hello
 
-    def _say(self, reason: str, *, planned: bool = False, refused: bool = False) -> None:
+    def _say(self, reason: str, *, planned: bool = False, refused: bool = False, summary: str = "") -> None:
+        """Records why the node is waiting. While that is `planned`, a `summary` is logged instead of the reason."""
         now = self._loop.time()
         if reason != self.reason or now - self._logged_at > LOG_INTERVAL_S:
             self.reason = reason
             self._logged_at = now
             if planned:
-                if self.missing:  # Peers that are still starting refuse connections, which is no fault yet.
-                    reason = f"waiting for {', '.join(self.missing)} to start"
-                _log.info("bootstrap_waiting", reason=reason)
+                _log.info("bootstrap_waiting", reason=summary or reason)
             elif refused:
                 _log.error("bootstrap_waiting", reason=reason)
             else:

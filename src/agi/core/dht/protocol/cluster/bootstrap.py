@@ -505,7 +505,7 @@ class Bootstrap:
             hello.name for hello in self._hellos.values() if not hello.settled or sorted(hello.members_seen) != seen
         ]
         if unsure:
-            return NotYet(f"waiting for {', '.join(sorted(unsure))} to see the same {len(seen)} nodes")
+            return NotYet(f"waiting until {', '.join(sorted(unsure))} see the same {len(seen)} nodes")
         topology = self._first(self._founders())
         topology.check_unique()
         return StoreVote(topology)
