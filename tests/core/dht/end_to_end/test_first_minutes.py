@@ -5,17 +5,19 @@ import re
 import shlex
 
 from end_to_end.test_changes_processes import VALUES, Load, cli
+from membership.test_quiet_logs import ALARMING
 from process_harness import WAIT_S, node
 from waiting import result_of
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
 
-ALARMING = re.compile(r"error|fail|refused|cannot|unreachable|not_|lost", re.IGNORECASE)
+# A busy machine does slow down requests and probes. test_quiet_logs.py checks the defaults, in virtual time.
+PATIENT = {"observability.slow_request_ms": "60000", "health.preset": "wan"}
 
 
 async def test_forming_joining_restarting_and_leaving_log_nothing_alarming(tmp_path):
-    async with LocalCluster(3, tmp_path, storage="rocksdb") as cluster, DHTClient(timeout=WAIT_S) as client:
+    async with LocalCluster(3, tmp_path, settings=PATIENT) as cluster, DHTClient(timeout=WAIT_S) as client:
         await client.connect(cluster.addresses)
         await client.put_many(VALUES)
         load = Load(client, 2)

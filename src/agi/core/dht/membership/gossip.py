@@ -85,6 +85,10 @@ class FailureDetector:
         if self.core is not None:
             self._perform(self.core.leave(self._clock.monotonic()))
 
+    def departure_notice(self) -> Message | None:
+        """Returns the message that `leave` sends, or None if this node is no member."""
+        return None if self.core is None else self.core.departure_notice()
+
     def stop(self) -> None:
         self.core = None
         if self._timer is not None:

@@ -200,15 +200,24 @@ class PeerSessions:
     def notify_clients(self, notice: Message) -> None:
         for session in self:
             if session.kind == "client":
-                for link in session.links.copy():
-                    # If this fails, the client is gone, or so far behind that it will notice anyway.
-                    with contextlib.suppress(TransportError, Overloaded):
-                        link.send(notice)
+                _notify(session, notice)
+
+    def notify_nodes(self, notice: Message) -> None:
+        for session in self:
+            if session.kind == "node":
+                _notify(session, notice)
 
     def close_links(self) -> None:
         for session in self:
             for link in session.links.copy():
                 link.close()
+
+
+def _notify(session: PeerSession, notice: Message) -> None:
+    for link in session.links.copy():
+        # If this fails, the other end is gone, or so far behind that it will notice anyway.
+        with contextlib.suppress(TransportError, Overloaded):
+            link.send(notice)
 
 
 def cut(records: list[bytes | None], bytes_max: int = BATCH_BYTES_MAX) -> list[bytes | None]:

@@ -291,6 +291,10 @@ class Dissemination(abc.ABC):
             for node in self.pick(LEAVE_NODES_MAX):
                 self._agenda.send(node, Gossip([claim]))
 
+    def departure_notice(self) -> Gossip | None:
+        """Returns the message that says that this node is shutting down, or None if it is no member."""
+        return Gossip([self._own_claim(LEFT)]) if self._me in self.view.roster else None
+
     def _own_claim(self, status: MemberStatus) -> Claim:
         return Claim(self._me, self.view.roster.disks[self._me], self.boot, self.incarnation, status)
 
