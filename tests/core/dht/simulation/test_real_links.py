@@ -41,22 +41,17 @@ HEAVY_CELLS = {
     "update/8MB/remote/shared16/3": 1.05,
     "update/1MB/sync50/hot32/3": 1.6,  # Each update first sends a value that is outdated by its turn.
     "update/1MB/remote/hot32/8": 1.6,
-    "transact/1MB/regions/many32/8": 1.5,
+    "transact/1MB/regions/many32/8": 1.3,
     "scan/1MB/regions/hot32/8": 1.9,
     "queue/8MB/regions/shared16/8": 1.4,
     "wait_for/8MB/regions/one/3": 1.3,
 }
 
 
-OVER_THEIR_BOUND = {"transact/1MB/regions/many32/8": "it sends 1.61 times the least bytes, with extra Paxos rounds"}
-
-
 @pytest.mark.parametrize("name", [*QUICK_CELLS, *(pytest.param(name, marks=pytest.mark.heavy) for name in HEAVY_CELLS)])
-def test_no_call_fails_and_no_value_is_sent_twice(name, request):
+def test_no_call_fails_and_no_value_is_sent_twice(name):
     measured = measure(Cell.parse(name))
     assert not measured.errors
-    if name in OVER_THEIR_BOUND:
-        request.applymarker(pytest.mark.xfail(strict=True, reason=OVER_THEIR_BOUND[name]))
     assert measured.bytes_ratio <= (QUICK_CELLS | HEAVY_CELLS)[name]
 
 
@@ -210,6 +205,54 @@ def test_a_timeout_pauses_while_the_calls_own_value_is_in_transit(call):
 
     took_s, is_changed = simulate(program, SLOW_CLIENT)
     assert is_changed and took_s > 4, "twice the timeout"
+
+
+@pytest.mark.parametrize("rival", [None, "writes once", "keeps reading"])
+@pytest.mark.parametrize("other_key", [None, "a", "z", "only read"])  # The smallest written key is the anchor.
+def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, rival):
+    old, new = VALUE[:300_000], VALUE[1:300_001]
+    runs = []
+
+    async def program(cluster):
+        async def change(tx):
+            runs.append(await tx.get("k"))
+            if other_key == "only read":
+                await tx.get(other_key)
+            elif other_key:
+                tx.put(other_key, b"1")
+            if rival == "writes once" and len(runs) == 1:
+                await in_new_process(cluster, "rival", lambda client: client.touch("k", 3600))
+            tx.put("k", new)
+
+        async def read(client):
+            while not writer.done():
+                await client.get(other_key or "absent", timeout=10)
+                await asyncio.sleep(0.2)
+
+        await in_new_process(cluster, "first", lambda client: client.put("k", old))
+        writer = in_new_process(cluster, "writer", lambda client: client.transact(change))
+        if rival == "keeps reading":
+            await in_new_process(cluster, "rival", read)
+        await writer
+        assert await in_new_process(cluster, "last", lambda client: client.get("k")) == new
+        return cluster.network.bandwidth.sent["writer"]
+
+    uploaded = simulate(program, Site(client_rate=0.6 * MBIT, client_trip_s=0.02))
+    # A first run has no locks, so it may be taken for abandoned if it has an intent during its upload.
+    may_lose = rival == "writes once" or other_key in ("z", "only read")
+    assert set(runs) == {old} and len(runs) <= 1 + may_lose
+    assert uploaded < 1.15 * len(new) * len(runs)
+
+
+def test_a_transaction_that_validates_a_read_uploads_its_value_once():
+    async def program(cluster):
+        async def change(tx):
+            await tx.get("only read")
+            tx.put("k", VALUE)
+
+        return await copies_sent(cluster, "writer", lambda client: client.transact(change))
+
+    assert simulate(program) == 3
 
 
 async def hold_lock(key, seconds, client):

@@ -63,3 +63,37 @@ class Heartbeats:
     def stop(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+
+
+class TransferHeartbeats:
+    """Sends heartbeats while a slow transfer delays the anchor's lock or its COMMIT, which both carry a value.
+
+    The regular heartbeats run only between those two steps. Without a transfer, one that is sent during either step
+    would be refused, and would delay the transaction that has the key.
+
+    Args:
+        paused_s: returns the total time by which transfers have delayed the transaction.
+        send: sends one heartbeat. Its errors are ignored, because the step's own reply tells the outcome.
+    """
+
+    __slots__ = ("_in_flight", "_paused_s", "_send", "_steps", "_timer")
+
+    def __init__(self, steps: StepRunner, paused_s: Callable[[], float], send: Callable[[], Awaitable[None]]) -> None:
+        self._steps = steps
+        self._paused_s = paused_s
+        self._send = send
+        self._timer: asyncio.TimerHandle | None = None
+        self._in_flight: asyncio.Future[None] | None = None
+
+    def start(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(HEARTBEAT_S, self._tick, self._paused_s())
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _tick(self, paused_before_s: float) -> None:
+        is_answered = self._in_flight is None or self._in_flight.done()
+        if is_answered and self._paused_s() > paused_before_s:
+            self._in_flight = self._steps.later(self._send())
+        self.start()
