@@ -207,9 +207,11 @@ def test_a_timeout_pauses_while_the_calls_own_value_is_in_transit(call):
     assert is_changed and took_s > 4, "twice the timeout"
 
 
+@pytest.mark.heavy
+@pytest.mark.parametrize(("sync_s", "timeout_s"), [(0.001, 2), (0.12, 4)])  # The syncs of both runs count.
 @pytest.mark.parametrize("rival", [None, "writes once", "keeps reading"])
 @pytest.mark.parametrize("other_key", [None, "a", "z", "only read"])  # The smallest written key is the anchor.
-def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, rival):
+def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, rival, sync_s, timeout_s):
     old, new = VALUE[:300_000], VALUE[1:300_001]
     runs = []
 
@@ -226,18 +228,18 @@ def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, ri
 
         async def read(client):
             while not writer.done():
-                await client.get(other_key or "absent", timeout=10)
+                await client.get(other_key or "absent", timeout=10)  # It waits for the commit (X2).
                 await asyncio.sleep(0.2)
 
         await in_new_process(cluster, "first", lambda client: client.put("k", old))
-        writer = in_new_process(cluster, "writer", lambda client: client.transact(change))
+        writer = in_new_process(cluster, "writer", lambda client: client.transact(change, timeout=timeout_s))
         if rival == "keeps reading":
             await in_new_process(cluster, "rival", read)
         await writer
         assert await in_new_process(cluster, "last", lambda client: client.get("k")) == new
         return cluster.network.bandwidth.sent["writer"]
 
-    uploaded = simulate(program, Site(client_rate=0.6 * MBIT, client_trip_s=0.02))
+    uploaded = simulate(program, Site(client_rate=0.6 * MBIT, client_trip_s=0.02, sync_s=sync_s))
     # A first run has no locks, so it may be taken for abandoned if it has an intent during its upload.
     may_lose = rival == "writes once" or other_key in ("z", "only read")
     assert set(runs) == {old} and len(runs) <= 1 + may_lose
