@@ -10,6 +10,8 @@ import itertools
 import multiprocessing
 import os
 import random
+import re
+import shlex
 import shutil
 import time
 from collections.abc import Iterator
@@ -804,6 +806,22 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
     assert (run.code, bool(listed)) == ((0, False) if damaged == ("keys",) else (errors.BatchError.exit_code, True))
     assert bool(unnamed) == (len(damaged) == 2)
     assert len(lines) > len(dumped), "the queue is exported too"
+
+
+async def test_the_printed_command_deletes_a_snapshot_with_plaintext(tmp_path, command):
+    def store(cipher):
+        return RocksStore(tmp_path / "node", token_bytes("xxh3"), wal_sync=WalSync.NONE, cipher=cipher)
+
+    write_keys(tmp_path / "key", [new_key()])
+    async with Cluster(1, loopback=True, store=lambda _: store(None)) as cluster:
+        await (await cluster.client()).put("k", b"secret")
+        assert (await command("snapshot", on=cluster)).code == 0
+        await cluster.down(0)
+        cluster.stores[0] = store(RecordCipher(tmp_path / "key"))
+        await cluster.up(0)
+        [advice] = re.findall("still has plaintext: agi-dht (.*)", (await command("status", on=cluster)).text)
+        assert (await command(*shlex.split(advice))).code == 0
+        assert "still has plaintext" not in (await command("status", on=cluster)).text
 
 
 async def test_status_names_a_snapshot_with_plaintext(nodes_on_disk, command):

@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+from contextlib import AsyncExitStack
 
 from end_to_end.test_changes_processes import VALUES, Load, cli
 from membership.test_quiet_logs import ALARMING
@@ -56,3 +57,16 @@ async def test_the_printed_commands_end_a_join_that_waits_for_a_dead_node(tmp_pa
         async with node(tmp_path, *arguments, "--node-id", "new", name="new"):
             await client.wait_healthy(WAIT_S)
             assert await client.get_many(VALUES, consistency="ALL") == VALUES
+
+
+async def test_the_printed_command_grows_a_directory_into_a_cluster(tmp_path):
+    async with await DHTClient.open(tmp_path / "state", timeout=WAIT_S) as client, AsyncExitStack() as nodes:
+        await client.put_many(VALUES)
+        _, status = await cli("status", "--connect", str(tmp_path / "state"), "--timeout", str(WAIT_S))
+        [arguments] = re.findall(r"start two more nodes: agi-dht serve (.*)", status)
+        first = await nodes.enter_async_context(node(tmp_path, *shlex.split(arguments), storage="rocksdb"))
+        for name in ("second", "third"):
+            await nodes.enter_async_context(node(tmp_path, "--peers", first.address, "--node-id", name, name=name))
+        await result_of(lambda: cli("status", "--connect", first.address), lambda each: "fully replicated" in each[1])
+        assert await client.get_many(VALUES, consistency="ALL") == VALUES
+        assert len((await client.topology())["members"]) == 3

@@ -361,7 +361,7 @@ class ClusterState:
         for name in sorted(
             {name for node in self.nodes for name in node.get("sealed", {}).get("plaintext_snapshots", ())}
         ):
-            yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {name}"
+            yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {name}{self._options}"
         for node in self.nodes:
             for path in node.get("sealed", {}).get("plaintext_directories", ()):
                 yield f"the retired data of {node['node_id']} still has plaintext: delete {path}"
