@@ -401,6 +401,7 @@ class RoundPhases:
                     self.listener.on_promised(register, round_)
             elif frame.source not in frame.waiting:
                 del round_.incomplete[replica]
+                round_.has_requested_value = True
                 self._enqueue((replica,), [(register, round_)], accepting=False)
 
     def _accepted(self, frame: _Frame, replica: str, refusals: Refusals, error: WireError | None) -> None:

@@ -38,6 +38,7 @@ class Round:
         "accepting",
         "ballot",
         "found",
+        "has_requested_value",
         "incomplete",
         "origin",
         "record",
@@ -56,6 +57,8 @@ class Round:
         """The proposal's step of the lineage (R14)."""
         self.incomplete: dict[str, bytes] = {}
         """The promises that came with only the header of a large record, by replica. They do not count yet."""
+        self.has_requested_value = False
+        """Whether such a replica has been asked again, for the whole record."""
         self.reused: Sequence[ReusedPart] = ()
         """The parts of `record` that the replicas probably have, so that they need not be sent."""
         self._answered: set[str] = set()
@@ -65,7 +68,9 @@ class Round:
 
     @property
     def is_large(self) -> bool:
-        return len(self.record or self.found or b"") >= BULK_VALUE_BYTES
+        """Whether the round carries a large record, or is still waiting for one."""
+        is_awaited = self.has_requested_value and not self.accepting
+        return is_awaited or len(self.record or self.found or b"") >= BULK_VALUE_BYTES
 
     @property
     def has_promises(self) -> bool:
