@@ -557,6 +557,28 @@ async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
         assert await all_by_key(store, 100) == []
 
 
+@pytest.mark.usefixtures("hurried")
+async def test_a_compaction_that_lacked_room_runs_once_there_is_some(tmp_path: Path) -> None:
+    rng = random.Random(1)
+    keys = [b"%d" % number for number in range(500)]
+    free_bytes = [0]
+    async with opened(tmp_path / "a") as store:
+        engine = store._engine
+        compactor = compaction.Compactor(
+            lambda: engine, store._count.now, asyncio.Lock(), lambda: True, pytest.fail, lambda: free_bytes[0]
+        )
+        await store.apply(inserts({key: rec(key, rng.randbytes(4000)) for key in keys}))
+        await compactor.flush()
+        await store.apply(RecordBatch(purges=keys))
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(compactor.run())
+            await until(lambda: compactor.settled(engine))
+            assert engine.numbers()["sst_bytes"] > 1 << 20
+            free_bytes[0] = 1 << 30
+            await until(lambda: engine.numbers()["sst_bytes"] < 1 << 20)
+            running.cancel()
+
+
 @pytest.mark.root
 @as_root
 async def test_a_refusal_can_be_sent_before_the_store_blocks_to_reopen(
