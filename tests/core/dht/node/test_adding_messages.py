@@ -88,7 +88,8 @@ def test_new_message_needs_a_catalog_entry(copy: Path) -> None:
     catalog = dht / "protocol/catalog.py"
     assert "a catalog entry with a unique wire number; missing for: Echo" in _run(copy, MESSAGE).stderr
     _put_before(catalog, "    11: m.GetReply,", "    251: m.EchoReply,\n")
-    row = '    MessageRow(250, m.Echo, "client_requests.echo", waiting, _line(ALL, "echo", lambda e: (e.key,)){}),\n'
+    audit = '_untraced(ALL, "echo", lambda e: (e.key,))'
+    row = '    MessageRow(250, m.Echo, "client_requests.echo", denies_wait, ' + audit + "{}),\n"
     _put_before(catalog, "    MessageRow(10, ", row.format(""))
     assert "missing 1 required positional argument: 'refusal'" in _run(copy, MESSAGE).stderr
     whole = catalog.read_text(encoding="utf-8").replace(row.format(""), row.format(", _whole(m.EchoReply)"))
