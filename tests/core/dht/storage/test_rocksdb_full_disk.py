@@ -24,7 +24,7 @@ from waiting import HANG_S
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import TOMBSTONE
 from agi.core.dht.storage import reserve
-from agi.core.dht.storage.base import RecordBatch, WalSync
+from agi.core.dht.storage.base import Count, RecordBatch, WalSync
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import compaction, encrypt_existing, reserve_keeper, value_files, value_gc, wal_check
@@ -558,25 +558,53 @@ async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
 
 
 @pytest.mark.usefixtures("hurried")
-async def test_a_compaction_that_lacked_room_runs_once_there_is_some(tmp_path: Path) -> None:
+@pytest.mark.parametrize("obstacle", ["no room", "recount", "pause", "failures"])
+@pytest.mark.parametrize("free_bytes", [100_000, 1 << 30])
+async def test_a_deferred_compaction_runs_without_another_write(
+    obstacle: str, free_bytes: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(compaction, "CHECKS_BEFORE_IDLE_RETRY", 10)
     rng = random.Random(1)
     keys = [b"%d" % number for number in range(500)]
-    free_bytes = [0]
+    count = mock.Mock(return_value=Count(5, exact=obstacle != "recount"))
+    room = mock.Mock(return_value=0 if obstacle == "no room" else free_bytes)
+    reopen = mock.Mock()
     async with opened(tmp_path / "a") as store:
         engine = store._engine
-        compactor = compaction.Compactor(
-            lambda: engine, store._count.now, asyncio.Lock(), lambda: True, pytest.fail, lambda: free_bytes[0]
-        )
+        numbers = engine.numbers
+        compactor = compaction.Compactor(lambda: engine, count, asyncio.Lock(), lambda: True, reopen, room)
         await store.apply(inserts({key: rec(key, rng.randbytes(4000)) for key in keys}))
         await compactor.flush()
-        await store.apply(RecordBatch(purges=keys))
+        await store.apply(RecordBatch(purges=keys[5:]))
+        engine.pause_compactions(obstacle == "pause")
+        if obstacle == "failures":
+            monkeypatch.setattr(engine, "numbers", lambda: numbers() | {"background_errors": reopen.call_count < 2})
         async with asyncio.TaskGroup() as group:
             running = group.create_task(compactor.run())
-            await until(lambda: compactor.settled(engine))
-            assert engine.numbers()["sst_bytes"] > 1 << 20
-            free_bytes[0] = 1 << 30
-            await until(lambda: engine.numbers()["sst_bytes"] < 1 << 20)
+            await until(lambda: count.called, "the first check")
+            assert numbers()["sst_bytes"] > 1 << 20
+            count.return_value = Count(5, exact=True)
+            room.return_value = free_bytes
+            engine.pause_compactions(False)
+            await until(lambda: numbers()["sst_bytes"] < 1 << 20, "the compaction")
             running.cancel()
+
+
+@pytest.mark.root
+@as_root
+@pytest.mark.usefixtures("hurried")
+async def test_a_full_store_recovers_without_a_write_if_its_last_flush_has_failed(sudden_disk: Path) -> None:
+    rng = random.Random(1)
+    async with opened(sudden_disk / "a", WalSync.GROUP) as store:
+        async with store._keeper._lock:
+            await store.apply(inserts({b"%d" % n: rec(b"%d" % n, rng.randbytes(4000)) for n in range(600)}))
+            store._keeper.state = store._keeper.state.opened(StorageFull("no space"))
+            store._reserve.release()
+            leave(sudden_disk, 8)
+        await until(lambda: isinstance(store._refusal, StorageFull), "the flush fails")
+        (sudden_disk / "ballast").unlink()
+        await until(lambda: not store.stuck(), "it takes values again")
+        assert len(await all_by_key(store, 1000)) == 600
 
 
 @pytest.mark.root
@@ -672,6 +700,32 @@ async def test_a_refusal_says_how_much_space_is_missing_now(tmp_path: Path, monk
                 store.check_room(1)
             missing.append(int(re.search(r"(\d+) MiB more", str(caught.value))[1]))
     assert missing[0] - missing[1] == 6
+
+
+async def test_the_saved_key_filter_takes_no_room_from_deletions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(tmp_path) as store:
+        await store.apply(inserts(many(1000)))
+    (tmp_path / "reserve").touch()
+    monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: 4 << 20)
+    for _ in range(2):
+        assert (tmp_path / "known").exists()
+        async with opened(tmp_path) as store:
+            assert not (tmp_path / "known").exists()
+            assert store._count.now(store._engine) == Count(1000, exact=True)
+
+
+async def test_a_full_store_keeps_deleting_if_it_has_no_room_to_reopen_for_a_compaction(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(tmp_path) as store:
+        await store.apply(inserts({b"key": rec(b"key")}))
+        monkeypatch.setattr(reserve.system, "disk_space", lambda _: (1 << 20, 1 << 30, None))
+        store._keeper.state = store._keeper.state.opened(StorageFull("no space"))
+        store._compactor._reopen()
+        await store.apply(RecordBatch(purges=[b"key"]))
+        assert await all_by_key(store, 10) == []
 
 
 async def test_a_store_with_a_few_records_keeps_no_reserve(tmp_path: Path) -> None:
