@@ -39,13 +39,14 @@ ACTIONS = st.lists(
 class Disk:
     """A fake of what RecordCount uses: the metadata family, the key index and the sequence number."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_short: bool = False) -> None:
         self.names: set[bytes] = set()
         self.facts: dict[bytes, bytes] = {}
         self.writes = 0
         self.engine: Any = SimpleNamespace(
             db=SimpleNamespace(latest_sequence_number=lambda: self.writes),
             meta=SimpleNamespace(get=self.facts.get, put=self.put, delete=self.delete),
+            is_short=is_short,
         )
 
     def put(self, name: bytes, value: bytes) -> None:
@@ -80,11 +81,11 @@ def new(count: RecordCount, keys: Iterable[bytes]) -> set[bytes]:
     return found
 
 
-@given(actions=ACTIONS)
+@given(actions=ACTIONS, is_short=st.booleans())
 def test_filter_never_reports_a_stored_key_as_absent(
-    tmp_path_factory: pytest.TempPathFactory, actions: list[tuple[str, set[bytes]]]
+    tmp_path_factory: pytest.TempPathFactory, actions: list[tuple[str, set[bytes]]], is_short: bool
 ) -> None:
-    disk, folder = Disk(), tmp_path_factory.mktemp("store")
+    disk, folder = Disk(is_short=is_short), tmp_path_factory.mktemp("store")
     count = start(disk, folder)
     for action, keys in actions:
         inserts = sorted(keys - disk.names)
