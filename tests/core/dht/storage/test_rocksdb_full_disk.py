@@ -582,12 +582,14 @@ async def test_a_deferred_compaction_runs_without_another_write(
         async with asyncio.TaskGroup() as group:
             running = group.create_task(compactor.run())
             await until(lambda: count.called, "the first check")
+            assert compactor.settled(engine) == (obstacle != "failures")
             assert numbers()["sst_bytes"] > 1 << 20
             count.return_value = Count(5, exact=True)
             room.return_value = free_bytes
             engine.pause_compactions(False)
             await until(lambda: numbers()["sst_bytes"] < 1 << 20, "the compaction")
             running.cancel()
+    assert reopen.call_count == (2 if obstacle == "failures" else 0)
 
 
 @pytest.mark.root
