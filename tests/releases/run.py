@@ -3,7 +3,7 @@ and their tests that use only the public interface.
 
     PYTHONPATH=. python tests/releases/run.py [--release 0.8.0] [--frameworks PYTHON] [--redis PYTHON] [PYTEST OPTIONS]
 
-The programs come from git. A test that today's suite or an earlier release has, unchanged, runs only there.
+The programs come from git. A test or page that today's version or an earlier release has, unchanged, runs only there.
 `corrected.toml` lists the tests that must fail, and `racy.toml` those that are skipped for a race of their own.
 """
 
@@ -18,8 +18,10 @@ import subprocess
 import sys
 import tempfile
 import tomllib
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 from public_tests import Suite, public_modules
 from tests.selection import part_of
@@ -28,17 +30,21 @@ from lab.releases import RELEASES, export
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
+PYTHON_BLOCK = re.compile(r"^```python\n(.*?)^```", re.M | re.S)
 COMMAND_LINES = Path("tests/core/dht/cli/test_documented_command_lines.py")
 """Today's test of the commands in the documentation, which the releases lack."""
 
-DOCUMENTED = {"test_documented_blocks.py", "test_laptop.py"}
-"""These run the release's documentation, so they run even if their own code is unchanged."""
+SUITES_AT_ONCE = 2
+
+DOCUMENTED = "test_documented_blocks.py"
+"""This runs the release's documentation, so it runs even if its own code is unchanged."""
 PROGRAMS = {
     "test_documented_integrations.py": "docs/integrations.md",
     "test_examples.py": "examples/*.py",
     "test_framework_examples.py": "examples/*.py",
+    "test_laptop.py": "README.md",
 }
-"""These do so if the release has a program in these files that today's lack."""
+"""These do so if the release has a program in these files that they have not run for another version."""
 
 ABOUT_THE_REPOSITORY = {
     *("benchmarks", "containers", "fuzz", "lab", "monitoring", "nodejs", "simulation", "site", "upgrades"),
@@ -74,14 +80,32 @@ def programs(folder: Path, pattern: str) -> set[str]:
     found = set()
     for path in folder.glob(pattern):
         text = path.read_text("utf-8")
-        found.update(re.findall(r"^```python\n(.*?)^```", text, re.M | re.S) if path.suffix == ".md" else [text])
+        found.update(PYTHON_BLOCK.findall(text) if path.suffix == ".md" else [text])
     return found
 
 
-def runs_old_programs(folder: Path, name: str) -> bool:
-    if name in PROGRAMS:
-        return not programs(folder, PROGRAMS[name]) <= programs(ROOT, PROGRAMS[name])
-    return name in DOCUMENTED
+def programs_run_by(folder: Path, name: str) -> set[str]:
+    """Returns the fingerprints of the programs that a test file in PROGRAMS runs."""
+    return {f"{name}\n{program}" for program in programs(folder, PROGRAMS[name])}
+
+
+def page_fingerprints(folder: Path) -> dict[str, str]:
+    """Returns the programs and the commands of each page, by the parameter under which DOCUMENTED runs them."""
+    fingerprints = {}
+    for page in [folder / "README.md", *folder.glob("docs/*.md")]:
+        text = page.read_text("utf-8")
+        fingerprints[page.name] = "\n".join([page.name, *PYTHON_BLOCK.findall(text)])
+        fingerprints[page.stem] = "\n".join([page.stem, *re.findall(r"^    \S.*", text, re.M)])
+    return fingerprints
+
+
+def runs_old_programs(folder: Path, name: str, covered: set[str]) -> bool:
+    """Whether a test file runs programs that are not `covered` yet. They are from then on."""
+    if name not in PROGRAMS:
+        return name == DOCUMENTED
+    new = programs_run_by(folder, name) - covered
+    covered.update(new)
+    return bool(new)
 
 
 def select(folder: Path, public: set[str], covered: set[str]) -> dict[Path, list[str]]:
@@ -96,7 +120,7 @@ def select(folder: Path, public: set[str], covered: set[str]) -> dict[Path, list
                 for test in module.tests
                 if test not in module.internal[0] and test.name not in ABOUT_THE_REPOSITORY
             ]
-        if not runs_old_programs(folder, path.name):
+        if not runs_old_programs(folder, path.name, covered):
             wanted = [test for test in wanted if module.fingerprint(test) not in covered]
             covered.update(map(module.fingerprint, wanted))
         path.write_text(module.source_with_only(wanted), "utf-8")
@@ -120,12 +144,50 @@ def check_racy(release: str, selected: dict[Path, list[str]], today: Suite) -> N
             raise SystemExit(f"racy.toml: a successor must be one of today's tests; got {entry['successor']}")
 
 
-def run_pytest(python: str, release: str, folder: Path, arguments: list[object]) -> subprocess.CompletedProcess[str]:
-    plugins = ["-p", "corrected", "-p", "racy", "-p", "unmarked"]
+class Checkout(NamedTuple):
+    """A release's files, ready to run."""
+
+    release: str
+    folder: Path
+    files: list[Path]
+    repeated_pages: list[str]
+
+
+def prepare_releases(parent: Path) -> Iterator[Checkout]:
+    """Yields all releases, oldest first, so that each has the same tests whether or not the others run."""
+    public = public_modules(ROOT)
+    today = Suite(ROOT, public)
+    covered = {module.fingerprint(test) for module in today.modules.values() for test in module.tests}
+    covered.update(page_fingerprints(ROOT).values())
+    for name in PROGRAMS:
+        covered.update(programs_run_by(ROOT, name))
+
+    for release in RELEASES:
+        folder = parent / release
+        export(release, folder)
+        rename_directories(folder)
+        copy_harness(folder)
+        tests = select(folder, public, covered)
+        check_racy(release, tests, today)
+        shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
+
+        pages = page_fingerprints(folder)
+        repeated = [parameter for parameter, fingerprint in pages.items() if fingerprint in covered]
+        covered.update(pages.values())
+        yield Checkout(release, folder, [*tests, COMMAND_LINES], repeated)
+
+
+def run_pytest(python: str, checkout: Checkout, arguments: list[object]) -> subprocess.CompletedProcess[str]:
+    plugins = ["-p", "corrected", "-p", "racy", "-p", "repeated", "-p", "unmarked"]
     command = [Path(python).absolute(), "-m", "pytest", *plugins, "--timeout", "600", *arguments]
-    environment = {**os.environ, "PYTHONPATH": str(HERE), "RELEASE": release}
+    environment = {
+        **os.environ,
+        "PYTHONPATH": str(HERE),
+        "RELEASE": checkout.release,
+        "REPEATED_PAGES": " ".join(checkout.repeated_pages),
+    }
     return subprocess.run(
-        command, cwd=folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        command, cwd=checkout.folder, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
     )
 
 
@@ -138,32 +200,22 @@ def main() -> int:
     given, options = parser.parse_known_args()
     interpreters = {"core": sys.executable, "frameworks": given.frameworks, "redis_programs": given.redis}
     gc.disable()  # It would spend most of the time on the syntax trees.
-    public = public_modules(ROOT)
-    today = Suite(ROOT, public)
-    covered = {module.fingerprint(test) for module in today.modules.values() for test in module.tests}
     part, parts = given.part
-    chosen, failed = (given.release or list(RELEASES))[part - 1 :: parts], []
-    for release in RELEASES:
-        with tempfile.TemporaryDirectory() as name:
-            export(release, folder := Path(name))
-            rename_directories(folder)
-            copy_harness(folder)
-            tests = select(folder, public, covered)
-            check_racy(release, tests, today)
-            if release not in chosen:
-                continue  # Only now, so that a release has the same tests whether or not the others run.
-            files = [*tests, COMMAND_LINES]
-            shutil.copy(ROOT / COMMAND_LINES, folder / COMMAND_LINES)
-            with ThreadPoolExecutor() as pool:
-                runs = {
-                    suite: pool.submit(run_pytest, python, release, folder, [*options, *selected])
-                    for suite, python in interpreters.items()
-                    if python and (selected := [path for path in files if path.parts[1] == suite])
-                }
-            for suite, run in runs.items():
-                print(f"{release}, tests/{suite}:", run.result().stdout, sep="\n", flush=True)
-                if run.result().returncode:
-                    failed.append(f"{release} tests/{suite}")
+    chosen = (given.release or list(RELEASES))[part - 1 :: parts]
+
+    runs = {}
+    failed = []
+    with tempfile.TemporaryDirectory() as parent, ThreadPoolExecutor(SUITES_AT_ONCE) as pool:
+        for checkout in prepare_releases(Path(parent)):
+            for suite, python in interpreters.items():
+                files = [path for path in checkout.files if path.parts[1] == suite]
+                if checkout.release in chosen and python and files:
+                    name = f"{checkout.release} tests/{suite}"
+                    runs[name] = pool.submit(run_pytest, python, checkout, [*options, *files])
+        for name, run in runs.items():
+            print(f"{name}:", run.result().stdout, sep="\n", flush=True)
+            if run.result().returncode:
+                failed.append(name)
     print(f"failed: {', '.join(failed)}" if failed else f"the programs of these releases work: {', '.join(chosen)}")
     return bool(failed)
 

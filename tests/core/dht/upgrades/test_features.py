@@ -128,14 +128,14 @@ def test_pickled_results_still_load(directory: Path) -> None:
 def test_released_and_current_clients_share_a_local_mode_directory(tmp_path: Path) -> None:
     with SyncDHTClient.open(tmp_path / "state") as client:
         client.queue("jobs").add(b"from today")
-        environment = {**os.environ, "PYTHONPATH": str(package("0.7.1", tmp_path))}
+        environment = {**os.environ, "PYTHONPATH": str(package("0.7.1"))}
         command = [sys.executable, "-c", RELEASED_WORKER, tmp_path / "state"]
         subprocess.run(command, env=environment, check=True, timeout=60)
         assert client.get_many(["job", "package"]) == {"job": b"from today", "package": b"0.7.1"}
 
 
 def test_a_killed_node_of_0_12_leaves_a_lease_and_keywords_that_still_work(tmp_path: Path) -> None:
-    environment = {**os.environ, "PYTHONPATH": str(package("0.12.1", tmp_path))}
+    environment = {**os.environ, "PYTHONPATH": str(package("0.12.1"))}
     subprocess.run([sys.executable, "-c", KILLED_NODE, tmp_path], env=environment, check=True, timeout=120)
     assert any(tmp_path.glob("*/dht.lease.*"))
     with LocalCluster(1, tmp_path) as cluster:

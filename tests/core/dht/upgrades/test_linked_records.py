@@ -53,8 +53,8 @@ def test_a_stored_linked_record_is_still_read() -> None:
 
 @pytest.mark.heavy
 @pytest.mark.parametrize("version", ROLLING[: ROLLING.index("0.9.1") + 1])  # Later versions understand links.
-async def test_a_released_node_cannot_drop_a_link_silently(version: str, tmp_path: Path) -> None:
-    assert await run_python(package(version, tmp_path), DECODE, LINKED_RECORD) == "refused"
+async def test_a_released_node_cannot_drop_a_link_silently(version: str) -> None:
+    assert await run_python(package(version), DECODE, LINKED_RECORD) == "refused"
 
 
 @pytest.mark.heavy
@@ -68,7 +68,7 @@ async def test_released_clients_read_and_watch_keys_that_are_linked(tmp_path: Pa
         await client.connect(cluster.addresses)
         await client.transact(add)
         for version in dict.fromkeys((*VERSIONS, *ROLLING)):
-            reader = asyncio.ensure_future(run_python(package(version, tmp_path), READ, *cluster.addresses))
+            reader = asyncio.ensure_future(run_python(package(version), READ, *cluster.addresses))
             while not reader.done():
                 await client.transact(add)
                 await asyncio.wait([reader], timeout=0.05)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -20,17 +19,17 @@ print(json.dumps([[each.digest, each.forsaken, each.note.endswith(": n2 is remov
 """
 
 
-async def run_released(directory: Path, program: str, *arguments: str) -> Any:
+async def run_released(program: str, *arguments: str) -> Any:
     """Runs a program with version 0.7.1, and returns the JSON that it prints."""
-    return await run_python(package("0.7.1", directory), program, *arguments)
+    return await run_python(package("0.7.1"), program, *arguments)
 
 
-async def test_released_nodes_read_the_same_meaning_from_topology_notes(tmp_path: Path) -> None:
+async def test_released_nodes_read_the_same_meaning_from_topology_notes() -> None:
     base = Topology.first("dht", 3, 8, "md5", [Member(f"n{i}", f"d{i}", f"h:{7000 + i}") for i in range(3)])
     removal = base.next(base.members, f"n2{NOTE_REMOVED}", 0)
     cancelled, retryable = removal.undone(0, "by order"), removal.undone(0)
     assert removal.is_removal and not base.is_removal
     assert cancelled.cancels_removal_of("n2")
     assert not cancelled.cancels_removal_of("n1") and not retryable.cancels_removal_of("n2")
-    found = await run_released(tmp_path, RELEASED_NOTES, cancelled.packed.hex(), retryable.packed.hex())
+    found = await run_released(RELEASED_NOTES, cancelled.packed.hex(), retryable.packed.hex())
     assert found == [[cancelled.digest, True, True], [retryable.digest, False, True]]

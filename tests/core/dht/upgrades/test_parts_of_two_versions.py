@@ -38,7 +38,7 @@ asyncio.run(main())
 
 
 async def test_clients_of_two_versions_share_multi_key_values(tmp_path: Path) -> None:
-    old = package("0.4.0", tmp_path)
+    old = package("0.4.0")
     turns: list[dict[str, Any]] = [{"turn_id": f"t{i}"} for i in range(310)]
     ids = [turn["turn_id"] for turn in turns]
     async with LocalCluster(1, tmp_path, storage="memory") as cluster, DHTClient() as client:

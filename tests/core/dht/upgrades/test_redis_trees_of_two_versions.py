@@ -42,7 +42,7 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
     async def has_no_orphans() -> bool:
         return not await keys(chunk_prefix("gone"))
 
-    cluster = Mixed(tmp_path, old := package("0.7.1", tmp_path), None)
+    cluster = Mixed(tmp_path, old := package("0.7.1"), None)
     cluster._settings |= {"replication.factor": "2", "expiry.parts_interval_ms": "1000"}
     cluster._per_node = per_node = {node: {"redis.port": "0"} for node in range(2)}
     async with cluster, DHTClient(timeout=60) as client:

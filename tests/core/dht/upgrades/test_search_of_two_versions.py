@@ -25,7 +25,7 @@ with SyncDHTClient.open(sys.argv[1], timeout=30) as client:
 
 
 async def test_filters_and_pages_are_exact_with_two_older_nodes(tmp_path: Path) -> None:
-    old, rng = package("0.7.1", tmp_path), random.Random(5)
+    old, rng = package("0.7.1"), random.Random(5)
     model = {f"{n:02}": random_fields(rng) for n in range(60)}
     async with Mixed(tmp_path, None, old, old) as cluster, DHTClient(timeout=30) as client:
         await client.connect(cluster.addresses)
@@ -54,7 +54,7 @@ with SyncDHTClient.open(sys.argv[1]) as client:
 
 @pytest.mark.long
 async def test_a_call_that_older_replicas_cannot_serve_fails_as_each_client_expects(tmp_path: Path) -> None:
-    old = package("0.7.1", tmp_path)
+    old = package("0.7.1")
     async with Mixed(tmp_path, None, old, old) as cluster, DHTClient(timeout=60) as client:
         await client.connect(cluster.addresses)
         await client.wait_healthy(60)
@@ -62,5 +62,5 @@ async def test_a_call_that_older_replicas_cannot_serve_fails_as_each_client_expe
         with pytest.raises(OlderNode, match="to list or count items: finish the upgrade"):
             async with asyncio.timeout(30):  # Neither the client nor the coordinator retries until the timeout.
                 await items.count(where={"x": "a"})
-        kind, message = await run_python(package("0.8.0", tmp_path), RELEASED_COUNT, cluster.addresses[0])
+        kind, message = await run_python(package("0.8.0"), RELEASED_COUNT, cluster.addresses[0])
         assert kind == "ProtocolMismatch" and message.endswith("to list or count items: finish the upgrade")

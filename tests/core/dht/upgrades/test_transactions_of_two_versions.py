@@ -42,7 +42,7 @@ async def add(tx: Transaction) -> list[int]:
 
 @pytest.mark.parametrize("released", [[True], [False], [True, False, True]], ids=["old", "new", "mixed"])
 async def test_clients_of_both_versions_increment_the_same_keys(tmp_path: Path, released: list[bool]) -> None:
-    old = package("0.7.1", tmp_path)
+    old = package("0.7.1")
     async with Mixed(tmp_path, *(old if each else None for each in released)) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
         other = asyncio.ensure_future(run_released(tmp_path, RELEASED_CLIENT, cluster.addresses[0]))

@@ -84,7 +84,7 @@ class Outdated(Mixed):
 
     def __init__(self, folder: Path, *runs: Path | None) -> None:
         super().__init__(folder, *runs)
-        self.between = package("0.8.0", folder)
+        self.between = package("0.8.0")
 
     async def wait_ready(self, timeout_s: float = 0) -> None:
         await run_python(self.between, WAIT_HEALTHY, *self.addresses)
@@ -124,7 +124,7 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
 @pytest.mark.long
 @pytest.mark.parametrize("version", ROLLING)
 async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_path: Path) -> None:
-    old = package(version, tmp_path)
+    old = package(version)
     async with Mixed(tmp_path, old, old, old) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
         async with (
@@ -145,7 +145,7 @@ async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_p
 @pytest.mark.long
 async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
     """Scheduled repair is off, so that it cannot complete what rebalancing has missed."""
-    old, items = package(VERSIONS[-1], tmp_path), {f"k{number}": b"%d" % number for number in range(3000)}
+    old, items = package(VERSIONS[-1]), {f"k{number}": b"%d" % number for number in range(3000)}
     async with Mixed(tmp_path, old, old, repairs=False) as cluster, DHTClient(timeout=30) as client:
         await client.connect(cluster.addresses)
         await client.put_many(items, consistency="ALL")
@@ -166,7 +166,7 @@ async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("version", [each for each in VERSIONS if each not in ROLLING])
 async def test_clients_before_0_7_keep_working_while_current_nodes_restart(version: str, tmp_path: Path) -> None:
-    old = package(version, tmp_path)
+    old = package(version)
     async with Mixed(tmp_path, None, None, None) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
         async with _calling(old, "released", cluster.addresses) as released:
@@ -180,7 +180,7 @@ async def test_clients_before_0_7_keep_working_while_current_nodes_restart(versi
 
 @pytest.mark.long
 async def test_a_cluster_before_0_7_is_upgraded_through_0_8_without_a_failed_call(tmp_path: Path) -> None:
-    old = package("0.6.1", tmp_path)
+    old = package("0.6.1")
     async with (
         Outdated(tmp_path, old, old, old) as cluster,
         _calling(old, "released", cluster.addresses) as released,
@@ -194,7 +194,7 @@ async def test_a_cluster_before_0_7_is_upgraded_through_0_8_without_a_failed_cal
 
 @pytest.mark.long
 async def test_a_node_before_0_7_is_refused_with_the_upgrade_path(tmp_path: Path) -> None:
-    old = package("0.6.1", tmp_path)
+    old = package("0.6.1")
     async with Outdated(tmp_path, old, old) as cluster:
         native_address = await run_python(old, PUT_AND_PRINT_NATIVE_ADDRESS, *cluster.addresses)
         for address, reason in ((cluster.addresses[0], "serves only gRPC"), (native_address, "n0 must run version")):

@@ -3,7 +3,11 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
+import shutil
 import tarfile
+import tempfile
 from pathlib import Path
 
 HERE = Path(__file__).parent
@@ -15,8 +19,11 @@ IN_GIT = ("0.9.1", "0.12.1", "0.13.0")
 """The sources of these versions come from git."""
 
 
-def package(version: str, folder: Path) -> Path:
-    """Unpacks a version's sources into this directory, and returns the path to import them from."""
+@functools.cache
+def package(version: str) -> Path:
+    """Returns the path from which to import a version. Tests share it, so that its sources are compiled only once."""
+    folder = Path(tempfile.mkdtemp())
+    atexit.register(shutil.rmtree, folder)
     if version in IN_GIT:
         from lab.releases import export  # The checkout of 0.8.0, whose tests use this file, does not have it.
 
