@@ -5,7 +5,6 @@ Limits that depend on the memory of this machine are written as numbers.
 
 import sys
 
-from agi.core.dht import server as program
 from agi.core.dht import types
 from agi.core.dht.client import async_client
 from agi.core.dht.client.api import large_values, semaphores, snapshots
@@ -26,7 +25,7 @@ from agi.core.dht.node.grpc import locks as grpc_locks
 from agi.core.dht.node.grpc import queues as grpc_queues
 from agi.core.dht.node.handlers import queries, replica_requests
 from agi.core.dht.node.http import console, server
-from agi.core.dht.node.lifecycle import limits
+from agi.core.dht.node.lifecycle import leave, limits
 from agi.core.dht.observability import background_writer, log_rotation, rendering
 from agi.core.dht.protocol import admission, roles, space
 from agi.core.dht.protocol.formats import vectors
@@ -234,7 +233,7 @@ backoff until their deadline.
 | Membership changes | one at a time | `ChangeRefused` |
 | Streaming rate during rebalancing | `migration.bytes_per_s` while clients are served | throttling |
 | Concurrent key listings for nodes that are receiving data | {migration.LISTS_MAX} | `Overloaded`; the other node asks again, or asks another one |
-| Duration of `serve --leave` | `--leave-timeout`, {program.LEAVE_TIMEOUT_S:g} s | the node stops without leaving |
+| Duration of `serve --leave` | `--leave-timeout`, or else {leave.STALL_S:g} s without progress | the node stops without leaving |
 | Nodes that join in one change | {joins.WAITING_MAX} | the rest join in the next |
 | Remembered reasons for refused nodes | {joins.REFUSED_MAX} | the oldest are evicted |
 | Virtual nodes of one node | {consistent.VNODES_MAX:,} | `ConfigError` |

@@ -15,7 +15,7 @@ Sample = Mapping[str, float]
 BOUNDED = {
     "_EvictionOrder.keys": 32_768,  # the keys of ChosenValues._records
     "ChosenValues._records": 32_768, "ChosenValues._states": 128 * 1024, "KnownCommits._finished": 16_384,
-    "CleanupIndex.cells": 65_536, "LockManager._seen": 3 * 1024,
+    "CleanupIndex.cells": 65_536, "CleanupIndex._unlisted": 65_536, "LockManager._seen": 3 * 1024,
     "LockManager.freed": 1024, "LockWaitQueues._since": 3 * 4096, "NodeStats._slots": 361 * 24,
     "RecentValues._known": 3 * 1024, "RequestTable._batches": 3 * 65_536, "UpdateReply.results": 65_536,
     "OpResult.error": 4 * 65_536, "PutReply.versions": 65_536, "Column._code_of": 4096,

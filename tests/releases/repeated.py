@@ -9,4 +9,6 @@ import pytest
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     repeated = tuple(f"[{parameter}]" for parameter in os.environ["REPEATED_PAGES"].split())
-    items[:] = [item for item in items if item.path.name != "test_documented_blocks.py" or not item.name.endswith(repeated)]
+    items[:] = [
+        item for item in items if item.path.name != "test_documented_blocks.py" or not item.name.endswith(repeated)
+    ]

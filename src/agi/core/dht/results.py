@@ -26,6 +26,7 @@ __all__ = [
     "PlannedMove",
     "PlannedShare",
     "RebalancingStatus",
+    "RebuildProgress",
     "RecentLoad",
     "RepairReport",
     "RepairStatus",
@@ -224,6 +225,17 @@ class ComparisonProgress(TypedDict):
     """An estimate of the remaining seconds, or None at first."""
 
 
+class RebuildProgress(TypedDict):
+    """How far a node has got with building its Merkle trees, in `RepairStatus`."""
+
+    done: float
+    """From 0 to 1."""
+    keys: int
+    """The number of keys read."""
+    left_s: float | None
+    """An estimate of the remaining seconds, or None at first."""
+
+
 class DamagedRange(TypedDict):
     """A token range in which a node has damaged data, in `RepairStatus`."""
 
@@ -239,6 +251,8 @@ class RepairStatus(TypedDict):
     """The seconds since the last complete round, or None before the first."""
     unknown_ranges: int
     """The number of token ranges whose hashes the node has yet to compute."""
+    rebuild: RebuildProgress | None
+    """Set while the node computes them, as after a crash or a membership change. Repair waits for that."""
     pending_keys: int
     """The number of changed keys that the hashes do not include yet."""
     damaged: list[DamagedRange]
@@ -271,6 +285,8 @@ class RepairReport(TypedDict, total=False):
     bytes_received: int
     failed: dict[str, str]
     """Why the repair with a peer failed, by node id."""
+    rebuilding: dict[str, float]
+    """The nodes whose Merkle trees the repair is waiting for, and how far each has got, from 0 to 1."""
     progress: ComparisonProgress | None
     given_up: int
     """Only with `lose_data`: the number of damaged keys that were given up."""
@@ -364,6 +380,10 @@ class RebalancingStatus(TypedDict):
     arcs: int
     """The number of token ranges that it gains."""
     arcs_done: int
+    steps: int
+    """Increases whenever the node advances through those ranges."""
+    dropped: int
+    """The number of records of other nodes' ranges that it has dropped since it started."""
     keys: int
     """The number of keys received since the node started."""
     bytes: int

@@ -245,7 +245,7 @@ async def test_the_progress_of_a_change_is_reported(monkeypatch: pytest.MonkeyPa
         assert brought > 0
 
 
-def test_progress_is_summed_over_nodes_and_counted_from_the_beginning() -> None:
+async def test_progress_is_summed_over_nodes_and_counted_from_the_beginning() -> None:
     async def nothing() -> dict[str, Any]:
         return {}
 

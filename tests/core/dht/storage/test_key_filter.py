@@ -57,9 +57,16 @@ class Disk:
         self.facts.pop(name, None)
         self.writes += 1
 
-    def keys_after(self, position: bytes) -> tuple[list[bytes], bool]:
-        keys = sorted(name for name in self.names if name > position)[:7]
-        return keys, len(keys) == 7
+    def keys_after(self, position: bytes) -> SimpleNamespace:
+        def step(limit):
+            keys = sorted(name for name in self.names if name >= cursor.start)[:7]
+            cursor.is_done = len(keys) < 7
+            if keys:
+                cursor.start = keys[-1] + b"\0"
+            return keys
+
+        cursor = SimpleNamespace(start=position + b"\0", step=step)
+        return cursor
 
 
 def start(disk: Disk, folder: Path) -> RecordCount:
@@ -67,6 +74,7 @@ def start(disk: Disk, folder: Path) -> RecordCount:
     count = RecordCount(disk, token_of, folder)  # type: ignore[arg-type]  # it also fakes the scanner
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "create_task", lambda work, name: work.close())
+        patch.setattr("agi.core.dht.storage.rocksdb.count.CHUNK_ITEMS_MAX", 7)
         count.start(disk.engine, "")
     return count
 

@@ -14,7 +14,7 @@ import pytest
 from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.base import RecordBatch
-from agi.core.dht.storage.rocksdb import scan
+from agi.core.dht.storage.rocksdb import key_cursor, scan
 from agi.core.dht.storage.rocksdb.engine import KEYS
 from agi.core.dht.storage.rocksdb.library import Rdict, ReadOptions
 from agi.core.dht.storage.rocksdb.scan import walk
@@ -165,9 +165,6 @@ async def test_a_reverse_scan_does_not_skip_the_purged_keys_below_its_range(
     async with _purged(tmp_path, 2010, keys) as store:
         engine = store._open_engine()
         family = Mock()
-        family.items = lambda read_opt=None, **where: engine.db.get_column_family(KEYS).items(
-            read_opt=limited(read_opt), **where
-        )
         family.iter = lambda options=None: engine.db.get_column_family(KEYS).iter(limited(options))
         with monkeypatch.context() as patch:
             patch.setattr(engine, "keys", family)
@@ -176,7 +173,7 @@ async def test_a_reverse_scan_does_not_skip_the_purged_keys_below_its_range(
 
 
 async def test_a_reverse_scan_crosses_the_purged_keys_within_its_range(tmp_path: Path) -> None:
-    run = 2 * scan.SKIPPED_MAX
+    run = 2 * key_cursor.SKIPPED_BACK_MAX
     keys = [number.to_bytes(2) for number in (0, run, run + 1, 2 * run, 3 * run)]
     async with _purged(tmp_path, 4 * run, keys) as store:
         bounds = [b"", *keys, *(key + b"\0" for key in keys)]

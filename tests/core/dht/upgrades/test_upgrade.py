@@ -153,7 +153,7 @@ async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
         for runs in (None, old):  # First a new node streams from old ones, then an old node from both versions.
             cluster.runs.append(runs)
             name = f"n{await cluster.add_node()}"
-            await ChangeMonitor(client.topology, client.status).until_members([name], 120)
+            await ChangeMonitor(client.topology, client.status, timeout=120).until_members([name])
         await client.wait_healthy(60)  # An old node refuses the next change until it learns that the join has ended.
         await client.leave("n0")
         await client.wait_healthy(60)

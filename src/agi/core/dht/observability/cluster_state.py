@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from agi.core.dht.observability.humanize import count_text, left_text, repair_text, size_text, span_text
+from agi.core.dht.observability.humanize import count_text, left_text, rebuild_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.hosts import by_host, can_spread, overloaded, shares_hosts, spare_hosts
@@ -492,10 +492,31 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
             left = left_text(change.get("left_s"))
             lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} token ranges{left}")
         if not_compared := [peer for peer in state["repair"].get("not_compared", ()) if peer not in silent]:
+            if rebuild := state["repair"].get("rebuild"):
+                lines.append(rebuild_text(name, rebuild["done"], rebuild["left_s"]))
             progress = state["repair"].get("progress")
             doing = f" (its {repair_text(progress)})" if progress else ""
             lines.append(f"{name} has not compared all ranges yet with {', '.join(not_compared)}{doing}")
     return lines
+
+
+def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tuple[str, ...], float]:
+    """Returns how far each node has got with each kind of long work, for a `ProgressDeadline`."""
+    change = topology["note"]  # Unlike the epoch, this is the same for each attempt at a change that keeps failing.
+    positions: dict[tuple[str, ...], float] = {}
+    for name, state in states.items():
+        repair = state.get("repair", {})
+        if rebuild := repair.get("rebuild"):
+            positions[name, "rebuild", change] = rebuild["done"]
+        comparison = repair.get("progress")
+        if comparison and comparison["peer"] in repair["not_compared"]:
+            positions[name, "repair", comparison["peer"], change] = comparison["done"]
+        for target, count in state.get("hints", {}).items():
+            positions[name, "hints", target] = -count
+        if topology["in_transition"]:
+            for counter in ("steps", "arcs_done"):
+                positions[name, counter, change] = state.get("change", {}).get(counter, 0)
+    return positions
 
 
 def _missed_writes(name: str, state: Mapping[str, Any], described: Collection[str]) -> Iterator[str]:

@@ -45,13 +45,22 @@ def left_text(seconds: float | None) -> str:
     return f", about {span_text(max(1.0, seconds))} left" if seconds else ""
 
 
-def has_estimate(line: str) -> bool:
-    """Whether a line contains a `left_text`.
+def shows_progress(line: str) -> bool:
+    """Whether a line says how much is done, or contains a `left_text`.
 
-    >>> has_estimate(f"n1 has filled 3 of 9 token ranges{left_text(70)}"), has_estimate("n1 has left")
+    >>> shows_progress(f"n1 has filled 3 of 9 token ranges{left_text(70)}"), shows_progress("n1 has left")
     (True, False)
     """
-    return " left" in line.partition(", about ")[2]
+    return "% done" in line or " left" in line.partition(", about ")[2]
+
+
+def rebuild_text(node: str, done: float, left_s: float | None = None) -> str:
+    """Formats the progress of building Merkle trees.
+
+    >>> rebuild_text("n2", 0.425, 42.3)
+    'n2 is rebuilding its Merkle trees: 42% done, about 42 s left'
+    """
+    return f"{node} is rebuilding its Merkle trees: {done:.0%} done{left_text(left_s)}"
 
 
 def repair_text(progress: Mapping[str, Any]) -> str:

@@ -64,7 +64,11 @@ class MerkleResponder:
         if isinstance(message, TreeRoot):
             await merkle.fold()
             self._begun(name, message)
-            return answer_root(merkle.trees, merkle.shared(name, (message.first, message.last)), message)
+            root = answer_root(merkle.trees, merkle.shared(name, (message.first, message.last)), message)
+            rebuild = merkle.rebuild_progress
+            if root.unknown and rebuild is not None:
+                root.rebuilt = rebuild["done"]
+            return root
         if isinstance(message, ArcRead):
             occupied = message.trace.startswith(REPAIR_TRACE) and not self.stream_turn.take(name)
             page = await read_page(merkle, message)

@@ -1,11 +1,11 @@
-"""Estimates how far an anti-entropy exchange has got. Keys are spread evenly over tokens, so tokens measure work."""
+"""Estimates how far a repair or a rebuild has got. Keys are spread evenly over tokens, so tokens measure work."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
 from agi.core.dht.protocol.replication.antientropy import ExchangeReport
-from agi.core.dht.results import ComparisonProgress
+from agi.core.dht.results import ComparisonProgress, RebuildProgress
 from agi.core.dht.runtime.clock import Clock
 from agi.core.dht.runtime.estimates import estimate_left_s
 
@@ -49,7 +49,27 @@ class RepairProgress:
         left = self._left + self._later
         return {
             "peer": self._peer,
-            "done": round(done / (done + left), 3),
+            "done": round(done / (done + left), 6),
             "keys": self._copied_before + self._report.sent + self._report.received,
             "left_s": estimate_left_s(elapsed_s, done, left),
         }
+
+
+class TreeRebuild:
+    """The progress of building the Merkle trees that a node lacks.
+
+    Attributes:
+        keys: the number of keys read.
+    """
+
+    def __init__(self, tokens: int, clock: Clock) -> None:
+        self.keys = 0
+        self._total = tokens
+        self._clock = clock
+        self._began = clock.monotonic()
+
+    def state(self, tokens_left: int) -> RebuildProgress:
+        self._total = max(self._total, tokens_left)
+        done = self._total - tokens_left
+        left_s = estimate_left_s(self._clock.monotonic() - self._began, done, tokens_left)
+        return {"done": round(done / self._total, 6), "keys": self.keys, "left_s": left_s}

@@ -33,9 +33,10 @@ node_argument = argument("node", help="Node id, as `status` shows it, or address
 force_option = click.option("--force", is_flag=True, help="Proceed even if fewer nodes than replicas remain.")
 host_option = click.option("--host", is_flag=True, help="Apply to all nodes on NODE's host. NODE may name the host.")
 dry_run_option = click.option("--dry-run", is_flag=True, help="Only show how much data would move.")
+WHILE_PROGRESSING = "How long to wait for completion. Default: for as long as there is progress."
 
 
-def wait_option(default: float, text: str = "How long to wait for completion.") -> Callable[[Any], Any]:
+def wait_option(default: float | None, text: str = "How long to wait for completion.") -> Callable[[Any], Any]:
     return click.option(
         "--wait",
         "--timeout",
@@ -53,9 +54,9 @@ def wait_option(default: float, text: str = "How long to wait for completion.") 
 @host_option
 @force_option
 @dry_run_option
-@wait_option(600.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
-def leave(node: str, force: bool, dry_run: bool, wait: float, host: bool = False) -> None:
+def leave(node: str, force: bool, dry_run: bool, wait: float | None, host: bool = False) -> None:
     """Decommission a running node.
 
     Its data is streamed to the new owners while requests continue. Its process then exits, or stays up outside the
@@ -91,10 +92,16 @@ def leave(node: str, force: bool, dry_run: bool, wait: float, host: bool = False
 @force_option
 @click.option("--lose-data", is_flag=True, help="Accept losing data that only dead nodes held. Cannot be cancelled.")
 @dry_run_option
-@wait_option(600.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
 def remove(
-    node: str, force: bool, lose_data: bool, dry_run: bool, wait: float, host: bool = False, more: tuple[str, ...] = ()
+    node: str,
+    force: bool,
+    lose_data: bool,
+    dry_run: bool,
+    wait: float | None,
+    host: bool = False,
+    more: tuple[str, ...] = (),
 ) -> None:
     """Remove dead nodes from the cluster.
 
@@ -131,9 +138,9 @@ def remove(
 @node_argument
 @argument("weight", type=float, help="A node with weight 2 holds twice as much as one with 1.")
 @dry_run_option
-@wait_option(600.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
-def weight(node: str, weight: float, dry_run: bool, wait: float) -> None:
+def weight(node: str, weight: float, dry_run: bool, wait: float | None) -> None:
     """Change a node's share of the data.
 
     Only keys whose owner changes are moved, and requests continue meanwhile. The cluster stores the weight; the node's
@@ -159,9 +166,9 @@ def weight(node: str, weight: float, dry_run: bool, wait: float) -> None:
 
 @click.command()
 @dry_run_option
-@wait_option(3600.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
-def spread(dry_run: bool, wait: float) -> None:
+def spread(dry_run: bool, wait: float | None) -> None:
     """Move replicas that share a host to different hosts.
 
     `status` suggests this command for a cluster that places replicas without regard to hosts. All but one node of each
@@ -334,16 +341,17 @@ def cancel(wait: float) -> None:
 
 
 @click.command()
-@wait_option(60.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
-def wait_healthy(wait: float) -> None:
+def wait_healthy(wait: float | None) -> None:
     """Wait until the cluster is fully replicated.
 
     This means that every member is ready and connected to the others, no membership change is in progress, and no hints
     are pending. Each node must also have completed anti-entropy repair with its peers since one of them last returned
     or a hint was dropped, which takes a few seconds after a restart. The command also waits for nodes that are not up
-    yet or have not formed a cluster. During a long rebalancing or repair, it prints the progress and the estimated time
-    left on stderr. On timeout, it reports what is missing.
+    yet or have not formed a cluster. During a long rebuild, rebalancing or repair, it prints the progress and the
+    estimated time left on stderr. It gives up after the timeout, or else after 60 s without progress, and reports what
+    is missing.
 
     If the cluster has fewer nodes than replicas, the command first waits for as many as --connect lists, for up to
     half of the timeout. It succeeds once every node has every key, and reports on stderr how many nodes to add.
@@ -357,9 +365,13 @@ def wait_healthy(wait: float) -> None:
 
         agi-dht wait-healthy --timeout 120
     """
+    from agi.core.dht.client.api.membership import HEALING_STALL_S
     from agi.core.dht.observability.cluster_state import NOT_CHECKED, too_few
-    from agi.core.dht.observability.humanize import has_estimate
+    from agi.core.dht.observability.humanize import shows_progress
 
+    is_fixed = wait is not None
+    if wait is None:
+        wait = HEALING_STALL_S
     if not wait > 0:
         raise InvalidRequest(f"--timeout must be greater than 0; got {wait:g}")
     end = time.monotonic() + wait
@@ -369,7 +381,7 @@ def wait_healthy(wait: float) -> None:
         nonlocal show_at
         if time.monotonic() < show_at:
             return
-        if estimates := [line for line in lines if has_estimate(line)]:
+        if estimates := [line for line in lines if shows_progress(line)]:
             show_at = time.monotonic() + PROGRESS_S
             output.note("; ".join(estimates))
 
@@ -377,7 +389,8 @@ def wait_healthy(wait: float) -> None:
         _await_listed_nodes(client, end)
         left = round(end - time.monotonic(), 1)
         # Allow time for one check even if connecting used up the timeout.
-        unchecked = client.wait_healthy(max(left, min(wait, 1.0)), on_progress=show)
+        timeout = max(left, min(wait, 1.0)) if is_fixed else None
+        unchecked = client.wait_healthy(timeout, on_progress=show)
         lacking = too_few(client.topology())
     for line in lacking:
         output.note(line)

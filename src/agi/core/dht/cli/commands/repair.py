@@ -11,7 +11,7 @@ from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import cluster_options, connected
 from agi.core.dht.cli.node_names import node_id
 from agi.core.dht.errors import BatchError, InvalidRequest
-from agi.core.dht.observability.humanize import repair_text
+from agi.core.dht.observability.humanize import rebuild_text, repair_text
 
 TOKENS = 1 << 64
 PROGRESS_S = 2.0
@@ -97,6 +97,8 @@ class _Progress:
             what = f"{state['done']} of {output.count_text(state['peers'], 'peer')}, {differences} so far"
             progress = state.get("progress")
             doing = f"; {repair_text(progress)}" if progress else ""
+            for name, done in state.get("rebuilding", {}).items():
+                doing += f"; {rebuild_text(name, done)}"
             output.note(f"{node}: {what}{doing}")
 
 

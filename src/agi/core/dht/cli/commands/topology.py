@@ -8,7 +8,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from agi.core.dht.cli import options, output
-from agi.core.dht.cli.commands.membership import ChangeProgress, show_moves, show_topology, wait_option
+from agi.core.dht.cli.commands.membership import (
+    WHILE_PROGRESSING,
+    ChangeProgress,
+    show_moves,
+    show_topology,
+    wait_option,
+)
 from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, request_timeout_s
 from agi.core.dht.cli.node_names import node_ids
 from agi.core.dht.types import MemberStatus
@@ -82,9 +88,9 @@ def _decided(past: PastEpoch) -> str:
 @topology.command()
 @click.option("--lost", required=True, metavar="NODE,...", help="The permanently lost nodes, by id or address.")
 @click.option("--confirm", metavar="CLUSTER", help="The cluster's name, to confirm and start the recovery.")
-@wait_option(600.0)
+@wait_option(None, WHILE_PROGRESSING)
 @cluster_options(timeout=False)
-def recover(lost: str, confirm: str | None, wait: float) -> None:
+def recover(lost: str, confirm: str | None, wait: float | None) -> None:
     """Recover from the permanent loss of a majority of the voters.
 
     THIS IS A LAST RESORT: data may be lost. Acknowledged writes that only the lost nodes held are gone, as is every key

@@ -27,9 +27,10 @@ from agi.core.dht.errors import (
     Unavailable,
     reason_of,
 )
-from agi.core.dht.observability.cluster_state import damage, missing, unchecked
+from agi.core.dht.observability.cluster_state import damage, healing_positions, missing, unchecked
 from agi.core.dht.ring.hosts import host_of
 from agi.core.dht.ring.topology import describe_note
+from agi.core.dht.runtime.progress_deadline import ProgressDeadline
 
 if TYPE_CHECKING:
     from agi.core.dht.results import ChangePlan, ClusterTopology
@@ -38,6 +39,9 @@ POLL_S = 0.25
 PROGRESS_S = 1.0
 REQUEST_TIMEOUT_S = 10.0
 HEALTHY_POLLS = 2
+CHANGE_STALL_S = 600.0
+HEALING_STALL_S = 60.0
+"""Without a timeout, a wait for a membership change or for a healthy cluster ends after this long without progress."""
 
 Progress = Callable[[dict[str, Any]], object]
 """A callback that receives the progress of a membership change about once a second, as a dict:
@@ -80,8 +84,13 @@ class ChangeMonitor:
     """Polls a membership change until it ends. Call `begin` first, so that progress excludes earlier transfers."""
 
     def __init__(
-        self, topology_of: Callable[[], Any], status_of: Callable[[], Any], on_progress: Progress | None = None
+        self,
+        topology_of: Callable[[], Any],
+        status_of: Callable[[], Any],
+        on_progress: Progress | None = None,
+        timeout: float | None = None,
     ) -> None:
+        self.deadline = ProgressDeadline(CHANGE_STALL_S, timeout)
         self._topology_of = topology_of
         self._status_of = status_of
         self._on_progress = on_progress
@@ -90,10 +99,25 @@ class ChangeMonitor:
 
     async def begin(self) -> None:
         if self._on_progress is not None:
-            self._before = await self._changes()
+            self._before = self._changes(await self._status_of())
+            self.deadline.restart()  # That may have waited for a node that hangs.
 
-    async def _changes(self) -> dict[str, dict[str, Any]]:
-        states: dict[str, dict[str, Any]] = await self._status_of()
+    async def observe_dropping(self) -> None:
+        """Counts it as progress that members drop old data, which a change has to wait for."""
+        if not self.deadline.is_fixed:
+            changes = self._changes(await self._status_of())
+            self.deadline.observe({(name, "dropped"): state.get("dropped", 0) for name, state in changes.items()})
+
+    async def _observe_streaming(self, topology: ClusterTopology) -> None:
+        if self._on_progress is None and self.deadline.is_fixed:
+            return
+        states = await self._status_of()
+        self.deadline.observe(healing_positions(topology, states))
+        changes = self._changes(states)
+        if self._on_progress is not None:
+            self._on_progress(self._sum(topology["note"], changes))
+
+    def _changes(self, states: dict[str, dict[str, Any]]) -> dict[str, dict[str, Any]]:
         self._damage = damage(states)
         return {name: state["change"] for name, state in states.items() if "change" in state}
 
@@ -107,13 +131,13 @@ class ChangeMonitor:
                 raise
             raise type(error)("; ".join([error.message, *self._damage])) from None
 
-    async def until_done(self, epoch: int, timeout: float) -> ClusterTopology:
+    async def until_done(self, epoch: int) -> ClusterTopology:
         """Returns the topology once the change that started at `epoch` has completed or been rolled back. The caller
         must check which. Raises Unavailable."""
-        unfinished = f"the change that started at epoch {epoch} is still in progress after {timeout:g} s"
-        return await self._until(lambda topology: topology["epoch"] > epoch, timeout, unfinished)
+        unfinished = f"the change that started at epoch {epoch} is still in progress after {self.deadline}"
+        return await self._until(lambda topology: topology["epoch"] > epoch, unfinished)
 
-    async def until_gone(self, name: str, disk_id: str, timeout: float) -> ClusterTopology:
+    async def until_gone(self, name: str, disk_id: str) -> ClusterTopology:
         """Returns the topology once no member has this disk id. Raises Unavailable, and ChangeRefused if the change
         that would have removed it was rolled back."""
         going = False
@@ -125,34 +149,30 @@ class ChangeMonitor:
                 going = states != ["normal"]
             return going or not states
 
-        after = await self._until(over, timeout, f"no node has replaced the member {name} within {timeout:g} s")
+        after = await self._until(over, f"no node has replaced the member {name} within {self.deadline}")
         _check_gone(name, disk_id, after)
         return after
 
-    async def until_members(self, names: Collection[str], timeout: float) -> ClusterTopology:
+    async def until_members(self, names: Collection[str]) -> ClusterTopology:
         """Returns the topology once all of these nodes have joined. Raises Unavailable."""
-        unfinished = f"not all of {', '.join(names)} have rejoined within {timeout:g} s; check that they are running"
+        unfinished = f"not all of {', '.join(names)} have rejoined within {self.deadline}; check that they are running"
         return await self._until(
-            lambda topology: {member["node_id"] for member in topology["members"]}.issuperset(names),
-            timeout,
-            unfinished,
+            lambda topology: {member["node_id"] for member in topology["members"]}.issuperset(names), unfinished
         )
 
-    async def _until(
-        self, condition: Callable[[ClusterTopology], bool], timeout: float, unfinished: str
-    ) -> ClusterTopology:
+    async def _until(self, condition: Callable[[ClusterTopology], bool], unfinished: str) -> ClusterTopology:
         now = asyncio.get_running_loop().time
         reported_at = now()
         try:
-            async with asyncio.timeout(timeout):
+            async with self.deadline.enforced():
                 while True:
                     try:
                         topology: ClusterTopology = await self._topology_of()
                         if condition(topology) and not topology["in_transition"]:
                             return topology
-                        if self._on_progress and topology["in_transition"] and now() - reported_at >= PROGRESS_S:
+                        if topology["in_transition"] and now() - reported_at >= PROGRESS_S:
                             reported_at = now()
-                            self._on_progress(self._sum(topology["note"], await self._changes()))
+                            await self._observe_streaming(topology)
                     except DHTError as error:  # The node may be leaving; try another next time.
                         if isinstance(error, ClientClosed):
                             raise
@@ -214,22 +234,24 @@ def _check_weight(name: str, weight: float, topology: ClusterTopology) -> None:
 async def wait_healthy(
     topology_of: Callable[[], Any],
     status_of: Callable[[], Any],
-    timeout: float,
+    timeout: float | None,
     on_progress: Callable[[list[str]], object] | None = None,
 ) -> list[str]:
     """Polls until the cluster is fully replicated, then returns the nodes that have repair disabled. On timeout, raises
     Unavailable with what is missing."""
-    if timeout <= 0:
+    if timeout is not None and timeout <= 0:
         raise InvalidRequest(f"timeout must be greater than 0; got {timeout}")
     lines = ["no node has responded yet"]
     whole = 0
+    deadline = ProgressDeadline(HEALING_STALL_S, timeout)
     try:
-        async with asyncio.timeout(timeout):
+        async with deadline.enforced():
             while True:
                 try:
                     topology = await topology_of()
                     states = await status_of()
                     lines = missing(topology, states)
+                    deadline.observe(healing_positions(topology, states))
                 except ClientClosed:
                     raise
                 except DHTError as error:
@@ -244,7 +266,7 @@ async def wait_healthy(
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         why = "; ".join(lines) or "the last poll found no problem, but a second one must confirm that"
-        raise TimedOut(f"not healthy after {timeout:g} s: {why}") from None
+        raise TimedOut(f"not healthy after {deadline}: {why}") from None
 
 
 class MembershipCalls(CallGroup):
@@ -256,13 +278,15 @@ class MembershipCalls(CallGroup):
         *,
         force: bool = False,
         host: bool = False,
-        timeout: float = 600.0,
+        timeout: float | None = None,
         on_progress: Progress | None = None,
     ) -> ClusterTopology:
         """Decommissions a live node, and returns the resulting topology.
 
         The cluster first streams the node's data to its new owners, and then the node exits. With `host`, all nodes on
         its host leave in one change, and `node_id` may also be the host's name.
+
+        Without a `timeout`, the call waits for as long as data moves, and gives up after 600 s without progress.
 
         Raises ChangeRefused if:
 
@@ -284,7 +308,7 @@ class MembershipCalls(CallGroup):
         force: bool = False,
         lose_data: bool = False,
         host: bool = False,
-        timeout: float = 600.0,
+        timeout: float | None = None,
         on_progress: Progress | None = None,
     ) -> ClusterTopology:
         """Removes a dead node, or a list of them, from the cluster, and returns the resulting topology.
@@ -306,7 +330,7 @@ class MembershipCalls(CallGroup):
         return await self._change(order, timeout, on_progress)
 
     async def set_weight(
-        self, node_id: str, weight: float, *, timeout: float = 600.0, on_progress: Progress | None = None
+        self, node_id: str, weight: float, *, timeout: float | None = None, on_progress: Progress | None = None
     ) -> ClusterTopology:
         """Changes a node's weight, and returns the resulting topology.
 
@@ -315,7 +339,7 @@ class MembershipCalls(CallGroup):
         """
         return await self._change({"what": "weight", "node": node_id, "weight": float(weight)}, timeout, on_progress)
 
-    async def spread(self, *, timeout: float = 600.0, on_progress: Progress | None = None) -> ClusterTopology:
+    async def spread(self, *, timeout: float | None = None, on_progress: Progress | None = None) -> ClusterTopology:
         """Moves replicas that share a host to different hosts, and returns the resulting topology.
 
         All but one node of each host leave, and then rejoin with their host as their failure domain. Nothing happens if
@@ -325,7 +349,7 @@ class MembershipCalls(CallGroup):
         return await self._change({"what": "spread"}, timeout, on_progress)
 
     async def recover(
-        self, lost: Sequence[str], *, confirm: str, timeout: float = 600.0, on_progress: Progress | None = None
+        self, lost: Sequence[str], *, confirm: str, timeout: float | None = None, on_progress: Progress | None = None
     ) -> ClusterTopology:
         """Recovers the cluster without the `lost` nodes, after a majority of the voters has been permanently lost.
 
@@ -342,7 +366,7 @@ class MembershipCalls(CallGroup):
         return await self._change({"what": "recover", "lost": list(lost), "confirm": confirm}, timeout, on_progress)
 
     async def wait_replaced(
-        self, node_id: str, *, timeout: float = 600.0, on_progress: Progress | None = None
+        self, node_id: str, *, timeout: float | None = None, on_progress: Progress | None = None
     ) -> ClusterTopology:
         """Waits until a member has been replaced, and returns the resulting topology.
 
@@ -351,7 +375,9 @@ class MembershipCalls(CallGroup):
         Raises ChangeRefused if the change that would have replaced the member was rolled back, InvalidRequest if the
         node does not exist, and Unavailable.
         """
-        watch = ChangeMonitor(partial(fetch_topology, self._core), partial(fetch_status, self._core), on_progress)
+        watch = ChangeMonitor(
+            partial(fetch_topology, self._core), partial(fetch_status, self._core), on_progress, timeout
+        )
         await watch.begin()
         topology = await fetch_topology(self._core)
         disks = {member["node_id"]: member["disk_id"] for member in topology["members"]}
@@ -359,9 +385,9 @@ class MembershipCalls(CallGroup):
             raise InvalidRequest(f"there is no node {node_id!r} in the cluster")
         with watch.naming_damage():
             if node_id not in topology["lost"]:
-                return await watch.until_gone(node_id, disks[node_id], timeout)
+                return await watch.until_gone(node_id, disks[node_id])
             # A replacement under the same id is in progress, so the topology already lists the new disk.
-            after = await watch.until_done(topology["epoch"], timeout)
+            after = await watch.until_done(topology["epoch"])
             if all(member["disk_id"] != disks[node_id] for member in after["members"]):
                 raise ChangeRefused(
                     f"{node_id} was not replaced at epoch {after['epoch']} ({describe_note(after['note'])})"
@@ -377,7 +403,7 @@ class MembershipCalls(CallGroup):
         return await self._change({"what": "cancel"}, timeout, None)
 
     async def wait_healthy(
-        self, timeout: float = 60.0, *, on_progress: Callable[[list[str]], object] | None = None
+        self, timeout: float | None = None, *, on_progress: Callable[[list[str]], object] | None = None
     ) -> list[str]:
         """Waits until the cluster is fully replicated. On timeout, raises Unavailable with what is missing.
 
@@ -392,6 +418,8 @@ class MembershipCalls(CallGroup):
         (`repair.build_keys_per_s`). With fewer members than the replication factor, the call returns once each member
         has all the data; it does not wait for new nodes. `on_progress` is called periodically with what is still
         missing, including the estimated time left for rebalancing and repair.
+
+        Without a `timeout`, the call waits for as long as the cluster heals, and gives up after 60 s without progress.
 
         Returns the nodes that have repair disabled (`repair.interval_ms` is 0), whose missed writes go undetected. The
         list is normally empty.
@@ -453,43 +481,45 @@ class MembershipCalls(CallGroup):
         return await request_change(session, others or [subject], order)
 
     async def _request_when_ready(
-        self, order: dict[str, Any], end: float, on_progress: Progress | None
+        self, order: dict[str, Any], watch: ChangeMonitor, on_progress: Progress | None
     ) -> dict[str, Any]:
         """Requests a change, retrying while members free space for it, and returns the response. Raises MakingRoom if
-        they have not finished by `end`."""
-        now = asyncio.get_running_loop().time
+        they have not finished by the deadline."""
         while True:
             try:
                 return await self._request(order)
             except MakingRoom as error:
-                if now() + POLL_S >= end:
+                await watch.observe_dropping()
+                if watch.deadline.left_s <= POLL_S:
                     raise
                 if on_progress is not None:
                     on_progress({"note": str(error), "arcs": 0, "arcs_done": 0, "keys": 0, "bytes": 0, "left_s": None})
             await asyncio.sleep(POLL_S)
 
-    async def _change(self, order: dict[str, Any], timeout: float, on_progress: Progress | None) -> ClusterTopology:
+    async def _change(
+        self, order: dict[str, Any], timeout: float | None, on_progress: Progress | None
+    ) -> ClusterTopology:
         if (refusal := self._core.live().connections.local_mode.refusal) is not None:
             raise copy.copy(refusal)
-        watch = ChangeMonitor(partial(fetch_topology, self._core), partial(fetch_status, self._core), on_progress)
+        watch = ChangeMonitor(
+            partial(fetch_topology, self._core), partial(fetch_status, self._core), on_progress, timeout
+        )
         await watch.begin()
         with watch.naming_damage():
-            return await self._see_through(order, watch, timeout, on_progress)
+            return await self._see_through(order, watch, on_progress)
 
     async def _see_through(
-        self, order: dict[str, Any], watch: ChangeMonitor, timeout: float, on_progress: Progress | None
+        self, order: dict[str, Any], watch: ChangeMonitor, on_progress: Progress | None
     ) -> ClusterTopology:
-        now = asyncio.get_running_loop().time
-        end = now() + timeout
-        begun = await self._request_when_ready(order, end, on_progress)
+        begun = await self._request_when_ready(order, watch, on_progress)
         # The next node polled may not know the new epoch yet.
         over_before = begun["epoch"] - (not begun["in_transition"])
-        after = await watch.until_done(over_before, max(0.0, round(end - now(), 1)))
+        after = await watch.until_done(over_before)
         if order.keys() & {"host", "hosts", "nodes"} or order["what"] == "spread":
             for name, disk_id in begun["leaving"].items():
                 _check_gone(name, disk_id, after)
             if order["what"] == "spread":
-                after = await watch.until_members(begun["leaving"], max(0.0, round(end - now(), 1)) or POLL_S)
+                after = await watch.until_members(begun["leaving"])
         elif order["what"] in ("leave", "remove"):
             _check_gone(order["node"], begun.get("disk_id"), after)
         elif order["what"] == "weight":

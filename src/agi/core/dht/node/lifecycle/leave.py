@@ -12,10 +12,15 @@ from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.ring.hosts import by_host, host_of
 from agi.core.dht.ring.topology import LEAVING
+from agi.core.dht.runtime.progress_deadline import ProgressDeadline
+from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import parse_address
 
 _log = structlog.get_logger("agi.core.dht.node.lifecycle.leave")
 
+STALL_S = 600.0
+"""Without a timeout, a node gives up leaving after this long without progress."""
+PROGRESS_S = 10.0
 POLL_S = 0.2
 RETRY_S = 2.0
 """The delay before a node asks again to leave the cluster. A request can fail because another membership change is in
@@ -23,7 +28,11 @@ progress, or because too few members are reachable."""
 
 
 async def leave_on_request(
-    node: ClusterNode, requested: asyncio.Event, stop: asyncio.Event, timeout_s: float, together: Callable[[], range]
+    node: ClusterNode,
+    requested: asyncio.Event,
+    stop: asyncio.Event,
+    timeout_s: float | None,
+    together: Callable[[], range],
 ) -> None:
     """Waits until the process is told to leave (by a signal, under `serve --leave`), then decommissions the node.
 
@@ -32,9 +41,11 @@ async def leave_on_request(
     `together` returns the nodes of this host that were told to leave too, as offsets from this node's port.
     """
     await requested.wait()
-    why = f"the leave did not finish within {timeout_s:g} s"
+    deadline = ProgressDeadline(STALL_S, timeout_s)
+    why = f"the leave did not finish within {deadline}"
+    following = asyncio.create_task(_follow_progress(node, deadline))
     try:
-        async with asyncio.timeout(timeout_s):
+        async with deadline.enforced():
             why = await _try_leave(node, together())
     except TimeoutError:
         if node.topology is not None and node.topology.in_transition:
@@ -44,6 +55,24 @@ async def leave_on_request(
         stop.set()
         if stays:
             _log.error("not_left", reason=why, node_id=node.node_id)
+        await cancel_all([following])
+
+
+async def _follow_progress(node: ClusterNode, deadline: ProgressDeadline) -> None:
+    """Follows the node's own leave, and the changes that it has to wait for. A repeated change must get further."""
+    first_epochs: dict[str, int] = {}
+    while True:
+        await asyncio.sleep(PROGRESS_S)
+        topology = node.topology
+        if topology is None or not topology.in_transition:
+            continue
+        states = await node.changes.receivers_states(topology)
+        if first_epochs.setdefault(topology.note, topology.epoch) == topology.epoch:
+            deadline.observe({(name, "steps", topology.note): state.steps for name, state in states.items()})
+        deadline.observe({(name, "ranges", topology.note): state.arcs_done for name, state in states.items()})
+        done = sum(state.arcs_done for state in states.values())
+        ranges = sum(state.arcs for state in states.values())
+        _log.info("leave_progress", epoch=topology.epoch, ranges_done=done, ranges=ranges)
 
 
 def _order(node: ClusterNode, together: range) -> MemberCommand:

@@ -285,6 +285,16 @@ class MerkleTrees:
         """The number of token ranges whose Merkle tree has yet to be built."""
         return sum(not tree.known for tree in self.trees)
 
+    @property
+    def tokens_to_build(self) -> int:
+        """How many tokens are left to scan until every range without damage has a tree."""
+        left = 0
+        for tree in self.trees:
+            if not tree.known and not tree.damaged:
+                reached = -1 if tree.building is None else tree.building.scanned[0]
+                left += tree.last + 1 - max(tree.first, reached)
+        return left
+
     # --- changes
 
     def changed(self, keys: Sequence[bytes], headers: Sequence[bytes | None], inserts: Sequence[bytes]) -> None:
@@ -356,7 +366,7 @@ class MerkleTrees:
                 if flags:
                     if flags & EXPIRES:
                         new = contribution(key, header)
-                    self.cleanup.note(token, header)
+                    self.cleanup.note(token, key, header)
             if tree.building is not None:  # The key stays pending for the new tree.
                 old = tree.building.in_old.get(key, 0)
                 tree.building.in_old[key] = new
@@ -449,7 +459,7 @@ class MerkleTrees:
             flags, record_hash = _FLAGS_AND_CHECKSUM(header)
             if flags:
                 record_hash = contribution(key, header)
-                self.cleanup.note(token, header)
+                self.cleanup.note(token, key, header)
             leaf = (token - first) >> sums.shift
             sums.leaves[leaf] = (sums.leaves[leaf] + record_hash) & MASK
             sums.total = (sums.total + record_hash) & MASK

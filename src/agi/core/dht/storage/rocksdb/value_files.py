@@ -42,6 +42,8 @@ class ValueFiles:
 
     Attributes:
         live: the approximate number of bytes that are still referenced in each file.
+        size: the total size of the files.
+        candidates: the files that are new, or have lost records, since the collector last ruled them out.
         file_bytes: the target file size. A record that would exceed it starts a new file.
         pins: for each open checkpoint, the number below which it needs the files.
     """
@@ -53,6 +55,8 @@ class ValueFiles:
         self.live = {number: path.stat().st_size for number, path in listed(directory).items()}
         self.pins: dict[object, int] = {}
         self._sizes = dict(self.live)
+        self.size = sum(self._sizes.values())
+        self.candidates = set(self.live)
         self._number = max(self.live, default=0)
         self._writer = -1
         self._active: tuple[int, str, int] | None = None
@@ -75,10 +79,9 @@ class ValueFiles:
         """The size of the active file, in bytes."""
         return self._position[1]
 
-    @property
-    def size(self) -> int:
-        """The total size of the files."""
-        return sum(self._sizes.values())
+    def _resize(self, number: int, size: int) -> None:
+        self.size += size - self.size_of(number)
+        self._sizes[number] = size
 
     def size_of(self, number: int) -> int:
         return self._sizes.get(number, 0)
@@ -110,7 +113,7 @@ class ValueFiles:
         if number not in self._unsynced:
             self._unsynced[number] = os.dup(self._writer)  # The sync thread closes this duplicate.
         self._position = number, offset + length
-        self._sizes[number] = offset + length
+        self._resize(number, offset + length)
         self.live[number] += length
         return _REFERENCE.pack(MARK, number, offset, length, xxhash.xxh3_64_intdigest(stored))
 
@@ -128,6 +131,7 @@ class ValueFiles:
         self._number = number
         self._position = number, 0
         self.live[number] = 0
+        self.candidates.add(number)
         self._active = number, str(self.path(number)), os.fstat(handle).st_ino
 
     def is_replaced(self) -> bool:
@@ -199,6 +203,7 @@ class ValueFiles:
         _, number, _, length, _ = _REFERENCE.unpack_from(reference)
         if number in self.live:
             self.live[number] -= length
+            self.candidates.add(number)
 
     @property
     def are_synced(self) -> bool:
@@ -232,7 +237,7 @@ class ValueFiles:
     def forget_file(self, number: int) -> None:
         """Closes and stops tracking a file that is no longer referenced."""
         self.live.pop(number, None)
-        self._sizes.pop(number, None)
+        self.size -= self._sizes.pop(number, 0)
         if number in self._readers:
             os.close(self._readers.pop(number))
 
@@ -249,7 +254,7 @@ class ValueFiles:
         _, number, offset, length, _ = _REFERENCE.unpack(reference)
         if offset + length < self.size_of(number) and not self.is_shared(number):
             os.truncate(self.path(number), offset + length)
-            self._sizes[number] = offset + length
+            self._resize(number, offset + length)
 
     def delete(self, number: int) -> None:
         """Deletes a closed file. May run in any thread, and takes 30 ms for 64 MiB of cached pages. Raises OSError."""

@@ -1,10 +1,10 @@
 """Garbage collection of value files: frees the space of large records that were overwritten, deleted or expired.
 
-Garbage is not tracked exactly, because every small write would then have to look up the value that it replaces. Instead
-the collector inspects the files in rotation, and checks whether RocksDB still references each record. If at most half
-of a file is live, the collector copies the live records to the active file, re-encrypting them if necessary, and
-deletes the old file. An idle store also collects files that are mostly live, and a full one shortens a file while it
-copies from its end, so that it needs little free space.
+Writes count the garbage that they leave in each file, and the collector begins with the emptiest. A restart forgets the
+counts, so it also inspects a few files per round in rotation. It checks whether RocksDB still references each record.
+If at most half of a file is live, the collector copies the live records to the active file, re-encrypting them if
+necessary, and deletes the old file. An idle store also collects files that are mostly live, and a full one shortens a
+file while it copies from its end, so that it needs little free space.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import asyncio
 import random
 import sys
 import time
+from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -89,6 +90,8 @@ class ValueFileCollector:
         """Whether the timer has started a round."""
         self._seen: dict[int, tuple[int, ...]] = {}
         """The result of `_state` when each file was last inspected."""
+        self._rotation: deque[int] = deque()
+        """The files that the current pass over all files has yet to reach."""
 
     def wake(self) -> None:
         """Schedules one more round, because a new file was started or the disk is full.
@@ -212,7 +215,7 @@ class ValueFileCollector:
         return False
 
     def _next(self, inspected: set[int]) -> int | None:
-        """Picks the file with the least live data if it is worth collecting, or else the least recently inspected.
+        """Picks the file with the least live data if it is worth collecting, or else the next in rotation.
 
         A file is skipped if nothing has changed since it was last inspected.
         """
@@ -220,20 +223,40 @@ class ValueFileCollector:
         seen = self._seen
         sequence = self._readable().db.latest_sequence_number()
 
-        def has_changed(number: int) -> bool:
+        def is_eligible(number: int) -> bool:
+            if number not in live or number == self._files.newest or number in inspected:
+                return False
             state = seen.get(number)
             if state is None or state[0] != sequence:  # This is cheaper than comparing the whole state.
                 return True
             return state != self._state(number)
 
-        candidates = [number for number in live if number != self._files.newest and number not in inspected]
-        candidates = [number for number in candidates if has_changed(number)]
-        if not candidates:
-            return None
-        emptiest = min(candidates, key=live.__getitem__)
-        if live[emptiest] <= self._used_max(emptiest):
+        self._files.candidates = set(filter(self._may_be_worth_collecting, self._files.candidates))
+        is_full = self._is_full()
+        candidates = sorted(live if is_full else self._files.candidates, key=live.__getitem__)
+        emptiest = next(filter(is_eligible, candidates), None)
+        if emptiest is not None and live[emptiest] <= self._used_max(emptiest):
             return emptiest
-        return min(candidates, key=lambda number: seen.get(number, ()))
+        if is_full:
+            return min(filter(is_eligible, live), key=lambda number: seen.get(number, ()), default=None)
+
+        for _ in range(min(len(live), 2 * INSPECTED_MAX)):
+            while self._rotation and self._rotation[0] not in live:
+                self._rotation.popleft()
+            if not self._rotation:
+                self._rotation.extend(sorted(live))
+            number = self._rotation.popleft()
+            if is_eligible(number):
+                return number
+        return None
+
+    def _may_be_worth_collecting(self, number: int) -> bool:
+        """Whether an idle store would collect this file, going by its counted garbage."""
+        live_bytes = self._files.live.get(number)
+        if live_bytes is None:
+            return False
+        size = self._files.size_of(number)
+        return live_bytes <= max(self._files.file_bytes // 2, size - size // IDLE_SHARE)
 
     async def collect(self, number: int, used_max: int) -> bool:
         """Collects a file if it has at most `used_max` live bytes. Returns whether it did. Raises StorageError."""
@@ -250,6 +273,7 @@ class ValueFileCollector:
         if number not in self._files.live:
             return True
         self._files.live[number] = size
+        self._files.candidates.add(number)
         self._seen[number] = state
         if size > used_max:
             return False
