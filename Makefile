@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-cold bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-size bench-watch profile proto lock missing-packages system-packages help
 
 help:  ## show this list
@@ -283,9 +283,12 @@ bench-growth: $(STAMP)  ## scalability, also of a batch of jobs: DIMENSIONS=node
 	  $(if $(READ),--read $(READ))
 	@$(if $(READ)$(DIMENSIONS),true,$(BIN)/python -m bench.jobs --callers= --peers= --nodes 1 --batches $(if $(QUICK),$(call list,100 1000),$(call list,1000 10000 100000)))
 
-bench-size: $(STAMP)  ## three nodes with much data, from a load to a restore: KEYS=10000000, GIB=5 of large values, SET; to resume: FOLDER, FROM=join, TO
+bench-size: $(STAMP)  ## three nodes with much data, from a load to a restore: KEYS=10000000, GIB=5 of large values, READ_MS, SET; to resume: FOLDER, FROM=join, TO
 	@$(BIN)/python -m bench.size $(addprefix --keys ,$(KEYS)) $(addprefix --large-gib ,$(GIB)) $(addprefix --set ,$(SET)) \
-	  $(addprefix --folder ,$(FOLDER)) $(addprefix --from ,$(FROM)) $(addprefix --to ,$(TO))
+	  $(addprefix --folder ,$(FOLDER)) $(addprefix --from ,$(FROM)) $(addprefix --to ,$(TO)) $(addprefix --read-ms ,$(READ_MS))
+
+bench-cold: $(STAMP)  ## three nodes whose reads wait for the disk; needs a C compiler: DELAYS_MS=0,0.2,1,4
+	@$(BIN)/python -m bench.cold $(addprefix --delays-ms ,$(call list,$(DELAYS_MS)))
 
 bench-load: $(STAMP)  ## cost per key in bulk loads of up to 3,000,000 keys, against Redis Cluster and etcd: KEYS_MAX, PEERS, JSON
 	@scripts/bench_peers "$(VENV)" dist/peers

@@ -58,6 +58,7 @@ BENCHMARKS = {
     ),
     "failover": Benchmark("bench.failover", "", "--rounds 1 --seconds 0.2", ("failover-headline", "failover"), 400),
     "links": Benchmark("bench.links", "", "", ("links",), 200),
+    "cold": Benchmark("bench.cold", "", "--delays-ms 0,1 --scale 0.01", ("cold",), 600),
     "ranks": Benchmark("bench.ranks", "", "--rounds 1 --ranks 2", ("ranks",), 300),
     "delays": Benchmark("bench.delays", "", "--nodes 3,5 --transactions 10", ("delays",), 150),
     "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 500),

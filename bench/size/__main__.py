@@ -24,6 +24,7 @@ from bench.size.data import LARGE_BYTES, Keys
 from bench.size.node import REPORT_S, Sample
 from bench.size.phases import PHASES, SAMPLES, LifeCycle, MeasuredCluster, agi_dht
 from bench.size.traffic import Traffic
+from bench.slow_reads import slow_reads
 
 from agi.core.dht import DHTClient, system
 
@@ -128,6 +129,7 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, help="keep the data here, so that a later run can resume")
     parser.add_argument("--from", dest="first", choices=PHASES, default=PHASES[0])
     parser.add_argument("--to", dest="last", choices=PHASES, default=PHASES[-1])
+    parser.add_argument("--read-ms", type=float, default=0.0, help="delay each read of a table; needs a C compiler")
     parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="a setting of the nodes")
     given = parser.parse_args()
     if PHASES.index(given.last) < PHASES.index(given.first):
@@ -137,6 +139,9 @@ def main() -> int:
         folder = given.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dht-size-")))
         folder.mkdir(parents=True, exist_ok=True)
         check_folder(given, folder)
+        if given.read_ms:
+            set_delay_ms = stack.enter_context(slow_reads())
+            set_delay_ms(given.read_ms)
         print(provenance(), flush=True)
         results = system.run(run(given, folder.absolute()))
     print(pages.table(COLUMNS, [result.row() for result in results]))

@@ -1,4 +1,4 @@
-"""Gives some seeds real links, slow syncs and large values, so that the checks also run while transfers are slow."""
+"""Gives some seeds real links, slow disks and large values, so that the checks also run while transfers are slow."""
 
 from __future__ import annotations
 
@@ -40,3 +40,12 @@ class RealLinks:
             return scenario
         disk = replace(scenario.plan.disk, sync_s=(0.8 * self.sync_s, 1.2 * self.sync_s))
         return replace(scenario, plan=replace(scenario.plan, disk=disk))
+
+
+def with_read_latency(seed: int, scenario: Scenario) -> Scenario:
+    """Makes the stores of some seeds larger than memory, so that their nodes hold requests."""
+    rng = random.Random(f"{seed}/reads")
+    if rng.random() >= SHARE:
+        return scenario
+    disk = replace(scenario.plan.disk, read_s=rng.choice(((0.0001, 0.001), (0.001, 0.004), (0.0001, 0.02))))
+    return replace(scenario, plan=replace(scenario.plan, disk=disk))

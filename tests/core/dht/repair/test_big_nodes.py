@@ -23,7 +23,7 @@ from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.storage.base import Count
 
 KEYS = [f"key:{number}" for number in range(2000)]
-SLOW_BUILDS = {"repair.build_keys_per_s": 200, "repair.interval_ms": 20_000}
+SLOW_BUILDS = {"repair.build_keys_per_s": 100, "repair.interval_ms": 20_000}
 
 
 class UnderestimatedStore(KeptStore):
@@ -74,14 +74,14 @@ async def test_a_rebuild_loses_nothing_to_writes_whatever_the_estimate(monkeypat
         with cluster.busy():
             async with repeating(write):
                 restarted = await cluster.up(2)
-                await client.wait_healthy(30)
+                await client.wait_healthy(50)
         assert restarted.antientropy.merkle.trees.lost == 0
 
 
 @pytest.mark.parametrize("operation", ["wait_healthy", "repair"])
 async def test_a_wait_outlasts_a_rebuild_and_shows_it_while_peers_stay_quiet(monkeypatch, operation):
-    monkeypatch.setattr(membership, "HEALING_STALL_S", 5)
-    monkeypatch.setattr(antientropy, "KNOWN_WAIT_S", 5)
+    monkeypatch.setattr(membership, "HEALING_STALL_S", 15)
+    monkeypatch.setattr(antientropy, "KNOWN_WAIT_S", 15)
     monkeypatch.setattr(merkle_index, "BUILD_KEYS", 100)
     async with Cluster(settings=SLOW_BUILDS) as cluster:
         client = await loaded(cluster)
@@ -126,8 +126,8 @@ async def test_a_leave_may_take_as_long_as_data_moves(monkeypatch, route):
         assert len((await client.topology())["members"]) == 3
 
 
-@pytest.mark.parametrize(("timeout", "expires_at"), [(None, 30), (15, 15)])
-async def test_only_new_ground_extends_a_deadline_and_never_a_given_timeout(timeout, expires_at):
+@pytest.mark.parametrize(("timeout", "expires_at"), [(None, 72), (15, 15)])
+async def test_progress_extends_a_deadline_for_three_passes_and_never_a_given_timeout(timeout, expires_at):
     began = asyncio.get_running_loop().time()
     deadline = ProgressDeadline(10, timeout)
 

@@ -16,7 +16,7 @@ from waiting import until
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.protocol.formats.record import HEADER, REGISTER, TOMBSTONE, pack
 from agi.core.dht.storage.base import Count, RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb import compaction, key_cursor, reserve_keeper, value_files, value_gc, wal_check
+from agi.core.dht.storage.rocksdb import compaction, key_cursor, reserve_keeper, scan, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb.key_cursor import KeyCursor
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
@@ -90,6 +90,29 @@ async def test_scans_cross_purged_keys_in_bounded_reads(tmp_path, monkeypatch, s
         limits.clear()
         assert await store.list_keys(b"", b"\xff" * 10, 9) == kept
         assert key_cursor.PROBED_MAX not in limits
+
+
+@pytest.mark.parametrize("method", ["scan_tokens", "list_tokens", "read_tokens"])
+async def test_scans_in_token_order_cross_purged_records_in_steps(tmp_path, monkeypatch, method):
+    monkeypatch.setattr(key_cursor, "SKIPPED_MAX", 100)
+    monkeypatch.setattr(scan, "SKIPPED_MAX", 100)
+    content = records(2000)
+    keys = sorted(content, key=token_of)
+    kept = [keys[500], keys[501], keys[1500]]
+    more = {"bytes_max": 9999, "values": False} if method == "read_tokens" else {}
+    async with opened(tmp_path) as store:
+        store.write(inserts(content))
+        store.write(RecordBatch(purges=[key for key in keys if key not in kept]))
+
+        found = [None]
+        with spy(KeyCursor, "step") as steps:
+            for _ in range(4):
+                page = await getattr(store, method)(0, LAST, 9, found[-1], **more)
+                found += [item[0] for item in page.items]
+
+    assert found[1:] == kept
+    assert page.complete
+    assert steps.called
 
 
 async def test_the_estimate_during_a_recount_includes_the_tables(tmp_path):

@@ -19,6 +19,7 @@ from agi.core.dht.node.auth.audit_witnesses import AuditWitnesses
 from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.auth.role_table import RoleTable
 from agi.core.dht.node.compaction import Compaction
+from agi.core.dht.node.held_requests import HeldRequests
 from agi.core.dht.node.shm_table import HostTable
 from agi.core.dht.node.stall import StallDetector
 from agi.core.dht.protocol.wire.messages import Hello
@@ -53,6 +54,7 @@ class NodeComponents(NodeBase):
     indexes: Indexes
     sweeper: Sweeper
     stall: StallDetector
+    held: HeldRequests
     detector: FailureDetector
     handoff: Handoff
     antientropy: AntiEntropy

@@ -107,7 +107,8 @@ class NodeQueueStore:
             keys = [key.encode() for key in items]
             ttl_ms = int((ttl_s or 0) * 1000)
             message = m.Put(next(self._numbers), level, int(timeout * 1000), keys, list(items.values()), ttl_ms)
-            reply: m.PutReply = await replied(self._node.ready_coordinator().write, message, self._name)
+            write = self._node.held.prefetching(self._node.ready_coordinator().write)
+            reply: m.PutReply = await replied(write, message, self._name)
             return reply
 
         await self._known(attempt)
@@ -122,7 +123,8 @@ class NodeQueueStore:
     async def delete(self, keys: Collection[str]) -> None:
         async def attempt(timeout: float) -> m.DeleteReply:
             message = m.Delete(next(self._numbers), LEVEL, int(timeout * 1000), [key.encode() for key in keys])
-            reply: m.DeleteReply = await replied(self._node.ready_coordinator().write, message, self._name)
+            write = self._node.held.prefetching(self._node.ready_coordinator().write)
+            reply: m.DeleteReply = await replied(write, message, self._name)
             return reply
 
         await self._known(attempt)

@@ -511,8 +511,10 @@ def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tupl
         comparison = repair.get("progress")
         if comparison and comparison["peer"] in repair["not_compared"]:
             positions[name, "repair", comparison["peer"], change] = comparison["done"]
+            positions[name, "copied", comparison["peer"], change] = comparison["keys"]
         for target, count in state.get("hints", {}).items():
-            positions[name, "hints", target] = -count
+            if states.get(target, {}).get("ready"):  # Until then they only pile up.
+                positions[name, "hints", target] = -count
         if topology["in_transition"]:
             for counter in ("steps", "arcs_done"):
                 positions[name, counter, change] = state.get("change", {}).get(counter, 0)

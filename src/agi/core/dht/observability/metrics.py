@@ -74,6 +74,7 @@ class Metrics:
         self.replica_errors = self.expired_shrunk = 0
         self.group_commits = Histogram(GROUP_BUCKETS)
         self.sync_latency = Histogram()
+        self.read_wait = Histogram()
         self.snapshot_pause_s = 0.0
         self.last_sync = (0.0, 0.0)
         """When the last sync of the write-ahead log ended, in monotonic time, and how many seconds it took."""

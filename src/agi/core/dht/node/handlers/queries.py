@@ -116,7 +116,7 @@ class Queries:
             self._node.busy.take_notice(session.name, request.key)
             return
         if request.what == DISK_WAIT and session.kind == "node":
-            is_waiting = self._node.replica.unsynced or self._replica_requests.scans > 0
+            is_waiting = self._replica_requests.waits_for_disk
             session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(is_waiting)))
             return
         # Every client sends these two, so they take no task and do not count towards the limit.

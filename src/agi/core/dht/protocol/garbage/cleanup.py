@@ -17,7 +17,17 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from typing import NamedTuple
 
-from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HELD, REGISTER, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.formats.record import (
+    EXPIRES,
+    FLAGS,
+    HELD,
+    REGISTER,
+    TOMBSTONE,
+    expires_ms_of,
+    hlc_of,
+    watermark_position,
+)
+from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import expiry_of, fenced_until_ms
 
 CELL_BITS = 48
@@ -26,7 +36,9 @@ SECTION_BITS = 56
 SECTION_CELLS = 1 << (SECTION_BITS - CELL_BITS)
 """The index hands out its work by sections of adjacent cells."""
 LISTED_BYTES_MAX = 16 * 1024 * 1024
-"""The memory for listed keys, enough for about 130,000 short ones. Half of it is reserved for tombstones."""
+"""The memory for listed keys, enough for about 130,000 short ones."""
+SOON_MS = 3_600_000
+"""Half of that memory is reserved for records that are due this soon after their write."""
 ENTRY_BYTES = 100
 
 
@@ -75,7 +87,8 @@ class CleanupIndex:
                     return  # It is live, and never expires.
         elif flags & EXPIRES:
             due_ms = expires_ms_of(record)
-        bytes_max = LISTED_BYTES_MAX if flags & TOMBSTONE else LISTED_BYTES_MAX // 2
+        is_soon = not due_ms or due_ms < physical_ms(watermark_position(hlc_of(record))) + SOON_MS
+        bytes_max = LISTED_BYTES_MAX if is_soon else LISTED_BYTES_MAX // 2
         self._add(token, key, due_ms, bytes_max)
 
     def _add(self, token: int, key: bytes, due_ms: int, bytes_max: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing
+from itertools import islice
 from operator import itemgetter
 from typing import TypeAlias
 
@@ -58,6 +59,9 @@ class DueRecords:
             work = index.take(section, now_ms, gap)
             try:
                 while work.places:
+                    await self._replica.store.prefetcher.fetch(
+                        [each[8:] for each in islice(work.places, PAGE_KEYS_MAX)]
+                    )
                     yield self._look_up(work, owned)
                     await merkle.pace.turn()
                 async with aclosing(self._scan(work, owned)) as pages:

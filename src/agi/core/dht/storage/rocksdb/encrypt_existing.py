@@ -26,7 +26,7 @@ from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
 from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
-from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.scan import walk_briefly
 from agi.core.dht.storage.rocksdb.value_files import LOST
 from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
 from agi.core.dht.storage.rocksdb.value_gc import ValueFileCollector
@@ -110,7 +110,7 @@ class EncryptionPass:
 
     def _slice(self, family: Rdict, start: bytes) -> Iterator[tuple[bytes, bytes]]:
         size = 0
-        for at, (name, stored) in enumerate(walk(family, start, NO_FILL_CACHE)):
+        for at, (name, stored) in enumerate(walk_briefly(family, start, NO_FILL_CACHE)):
             yield name, stored
             size += len(stored)
             if at + 1 >= SLICE_ITEMS_MAX or size >= SLICE_BYTES_MAX:

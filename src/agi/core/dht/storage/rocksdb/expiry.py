@@ -8,13 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import islice
+from time import monotonic
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK
+from agi.core.dht.storage.prefetch import Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.options import MIB
-from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, walk
+from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, CHUNK_S, walk
 
 STALE_MAX = 1024
 """One `expired` call checks and drops at most this many stale entries beyond its limit."""
@@ -42,7 +45,9 @@ class Expiry:
         writable: Callable[[], Engine],
         headers: Callable[[Sequence[bytes]], list[bytes | None]],
         write: Callable[[Engine, WriteBatch], None],
+        prefetcher: Prefetcher,
     ) -> None:
+        self._prefetcher = prefetcher
         self._readable = readable
         self._writable = writable
         self._headers = headers
@@ -57,12 +62,15 @@ class Expiry:
         entries_left = limit + STALE_MAX
         bytes_left = BYTES_MAX
         while entries_left > 0 and bytes_left > 0:
+            if self._prefetcher.is_cold:
+                await self._prefetcher.fetch(self._next_keys(start, bound))
             stale: list[bytes] = []
             after = None
             visited = 0
             size = 0
+            until = monotonic() + CHUNK_S
             for visited, (entry, _value) in enumerate(walk(self._readable().expiry, start)):
-                is_chunk_full = visited >= CHUNK_ITEMS_MAX or size >= TURN_BYTES
+                is_chunk_full = visited >= CHUNK_ITEMS_MAX or size >= TURN_BYTES or (visited and monotonic() > until)
                 is_finished = entry[:8] >= bound or len(found) >= limit
                 if is_chunk_full or is_finished:
                     after = entry
@@ -88,6 +96,10 @@ class Expiry:
             bytes_left -= size
             await asyncio.sleep(0)
         return found
+
+    def _next_keys(self, start: bytes, bound: bytes) -> list[bytes]:
+        entries = islice(walk(self._readable().expiry, start), CHUNK_ITEMS_MAX)
+        return [entry[8:] for entry, _ in entries if entry < bound]
 
     def _drop(self, entries: list[bytes]) -> None:
         """Deletes stale entries, unless the store is rejecting writes."""

@@ -1,4 +1,4 @@
-"""Reads a range of the key index in bounded steps, however many of its keys have been purged.
+"""Reads the keys of a column family in bounded steps, however many of its keys have been purged.
 
 A purged key leaves a deletion marker until a compaction removes it, and an iterator skips a run of markers in one call
 that holds the GIL. RocksDB can give up after a number of markers, but does not say how far it got. The cursor then
@@ -11,7 +11,7 @@ import enum
 from collections.abc import Callable, Generator, Iterator
 from time import monotonic
 
-from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.engine import KEYS, Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import ReadOptions
 from agi.core.dht.types import KEY_BYTES_MAX
@@ -45,7 +45,16 @@ class KeyCursor:
         is_done: whether the range has no further keys.
     """
 
-    def __init__(self, engine: Callable[[], Engine], start: bytes, end: bytes | None, *, reverse: bool = False) -> None:
+    def __init__(
+        self,
+        engine: Callable[[], Engine],
+        start: bytes,
+        end: bytes | None,
+        *,
+        reverse: bool = False,
+        family: str = KEYS,
+    ) -> None:
+        self._family = family
         self.start = start
         self.end = ABOVE_KEYS if end is None else end
         self.is_done = False
@@ -133,7 +142,7 @@ class KeyCursor:
                 found = later
 
     def _first_key_from(self, start: bytes) -> Generator[None, None, bytes | None]:
-        cursor = KeyCursor(self._engine, start, self.end)
+        cursor = KeyCursor(self._engine, start, self.end, family=self._family)
         while not cursor.is_done:
             yield
             for key in cursor.step(1):
@@ -154,7 +163,7 @@ class KeyCursor:
         until = monotonic() + STEP_S
         keys: list[bytes] = []
         try:
-            iterator = engine.keys.iter(options)
+            iterator = engine.family(self._family).iter(options)
             try:
                 if reverse:
                     iterator.seek_to_last()
@@ -175,12 +184,17 @@ class KeyCursor:
             finally:
                 del iterator  # A traceback would keep it alive, and with it the directory lock.
         except Exception as error:
-            if not str(error).startswith("Result incomplete"):
+            if not has_skipped_too_many(error):
                 raise as_storage_error(error, "a scan failed") from error
-            if skipped_max == SKIPPED_MAX:
+            if skipped_max == SKIPPED_MAX and self._family == KEYS:
                 engine.skipped_markers += skipped_max
             return keys, _Stop.MARKERS
         return keys, _Stop.END
+
+
+def has_skipped_too_many(error: Exception) -> bool:
+    """Whether an iterator has given up at a run of markers."""
+    return str(error).startswith("Result incomplete")
 
 
 def _between(low: bytes, high: bytes) -> bytes | None:

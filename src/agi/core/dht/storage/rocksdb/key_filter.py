@@ -17,6 +17,12 @@ BYTES = 1 << 21
 """The filter's size, which is independent of the number of keys."""
 
 
+def may_contain(bits: bytearray, token: bytes) -> bool:
+    """Whether a filter's `bits` leave it open that a key with this token is stored."""
+    at = int.from_bytes(token[5:8])
+    return bool((bits[at >> 3] >> (at & 7)) & 1)
+
+
 class KnownKeys:
     """A Bloom filter of the keys in a store.
 

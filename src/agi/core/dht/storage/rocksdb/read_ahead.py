@@ -34,7 +34,7 @@ from agi.core.dht.storage.base import Page, RecordBatch
 from agi.core.dht.storage.rocksdb.compaction import versions_of
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.options import MIB, NO_FILL_CACHE
-from agi.core.dht.storage.rocksdb.scan import ABOVE_KEYS, walk
+from agi.core.dht.storage.rocksdb.scan import ABOVE_KEYS, walk_briefly
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
 if TYPE_CHECKING:
@@ -218,7 +218,7 @@ class _SortedCopy:
 def _steps(engine: Callable[[], Engine]) -> Iterator[list[tuple[bytes, bytes]]]:
     """Yields all entries in token order. No iterator stays open between steps (storage/rocksdb/scan.py)."""
     start = b""
-    while entries := list(islice(walk(engine().db, start, NO_FILL_CACHE), STEP_KEYS)):
+    while entries := list(islice(walk_briefly(engine().db, start, NO_FILL_CACHE), STEP_KEYS)):
         yield entries
         start = entries[-1][0] + b"\0"
 
@@ -229,7 +229,7 @@ class ReadAhead:
     Args:
         engine: returns the open database if it is writable. Raises StorageError.
         cipher: decrypts encrypted records, which stay encrypted in the copy.
-        short: returns whether the store is rejecting values for lack of space.
+        short: returns whether the store lacks the disk space or the disk speed for a copy.
     """
 
     def __init__(

@@ -13,7 +13,7 @@ the working set.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Protocol
 
@@ -82,6 +82,11 @@ class RecordCache:
     def old(self, key: bytes) -> bytes | None:
         """Looks up a record outside the young generation. The caller promotes it with `put` if it uses it."""
         return self._old.get(key) or self._scanned.get(key) or self._ahead.get(key)
+
+    def missing(self, keys: Iterable[bytes], *, values: bool) -> list[bytes]:
+        """Returns the keys that have no cached record. Without `values`, a cached header suffices."""
+        missing = [key for key in keys if key not in self.young and self.old(key) is None]
+        return missing if values else [key for key in missing if key not in self.heads]
 
     def put_scanned(self, key: bytes, record: bytes) -> None:
         """Caches a small record that a scan has just read from the store."""

@@ -84,6 +84,7 @@ class SnapshotStore(UnreplicatedStore):
             return None
 
     async def close(self) -> None:
+        self._cold_reads.stop()
         engine = self._engine
         self._engine = None
         if engine is not None:

@@ -35,7 +35,7 @@ RocksDB had stored for the key before may follow it."""
 
 
 class ValueFiles:
-    """The value files of one store. All methods run in the event loop, except `sync`, `delete` and `is_replaced`.
+    """The value files of one store. All methods run in the event loop, unless they say otherwise.
 
     A reference is `0xFE | file number (4) | offset (4) | length (4) | xxh3-64 of the record (8)`. Its bytes 1 to 8 are
     the record's position, which increases with every append.
@@ -135,7 +135,8 @@ class ValueFiles:
         self._active = number, str(self.path(number)), os.fstat(handle).st_ino
 
     def is_replaced(self) -> bool:
-        """Whether another program has deleted, replaced or truncated the active file. Raises OSError."""
+        """Whether another program has deleted, replaced or truncated the active file. May run in any thread. Raises
+        OSError."""
         active = self._active
         if active is None:
             return False
@@ -179,6 +180,15 @@ class ValueFiles:
         if len(found) < length:
             raise StorageCorrupt(f"{self.path(number).name} ends before offset {offset + length}")
         return found
+
+    def warm(self, reference: bytes, length: int) -> bytes:
+        """Like `beginning`, to bring a record into the page cache. May run in any thread. Raises OSError."""
+        _, number, offset, _, _ = _REFERENCE.unpack_from(reference)
+        handle = system.open_file(self.path(number), os.O_RDONLY)  # The event loop may close its own at any time.
+        try:
+            return system.read_at(handle, length, offset)
+        finally:
+            os.close(handle)
 
     def _open(self, number: int) -> int:
         try:

@@ -26,7 +26,7 @@ from agi.core.dht.storage.rocksdb.engine import Engine, get
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords, split_entry
 from agi.core.dht.storage.rocksdb.library import WriteBatch
-from agi.core.dht.storage.rocksdb.scan import walk
+from agi.core.dht.storage.rocksdb.scan import CHUNK_S, walk
 from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of, refers_to
 
 if TYPE_CHECKING:
@@ -90,8 +90,9 @@ class ValueFileCollector:
         """Whether the timer has started a round."""
         self._seen: dict[int, tuple[int, ...]] = {}
         """The result of `_state` when each file was last inspected."""
-        self._rotation: deque[int] = deque()
-        """The files that the current pass over all files has yet to reach."""
+        self._rotation: deque[int] = deque(random.SystemRandom().sample(list(large.files.live), len(large.files.live)))
+        """The files that the current pass over all files has yet to reach. The first pass is in random order, because
+        the process may not live to finish it."""
 
     def wake(self) -> None:
         """Schedules one more round, because a new file was started or the disk is full.
@@ -339,11 +340,12 @@ class ValueFileCollector:
             start = following
             following = None
             size = 0
+            until = time.monotonic() + CHUNK_S
             # Do not keep the iterator in a variable: it would hold the directory lock while other tasks run.
             for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
                 if number_of(position) != number:
                     break
-                if at == LOOKUP_ITEMS or size >= COPY_BYTES:
+                if at == LOOKUP_ITEMS or size >= COPY_BYTES or (at and time.monotonic() > until):
                     following = position
                     break
                 size += len(entry)
@@ -375,6 +377,8 @@ class ValueFileCollector:
                         stored = self._cipher.encrypt(key, self._cipher.decrypt(key, stored))
                     self.large.put(engine, writes, place, stored, is_damaged=is_damaged)
                     size += length_of(reference)
+                if time.perf_counter() > began + CHUNK_S:
+                    break
             self._write(engine, writes)
             bytes_max -= size
             await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.

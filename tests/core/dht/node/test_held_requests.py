@@ -1,0 +1,221 @@
+"""Where holding a request for the disk differs from a delay on the network."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest import mock
+
+import msgspec
+import pytest
+from cluster import Cluster, KeptStore
+from waiting import until
+
+from agi.core.dht import Consistency
+from agi.core.dht.errors import Overloaded, Unavailable
+from agi.core.dht.node import held_requests
+from agi.core.dht.node.grpc.gateway import Gateway, OperationState
+from agi.core.dht.protocol.access import BUSY, DISK_WAIT
+from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.registers.consensus import ADD, NAME_BYTES
+from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Put, PutReply, Query, Update
+from agi.core.dht.ring import token_bytes
+from agi.core.dht.runtime.tasks import resolve
+from agi.core.dht.storage.prefetch import Prefetcher
+
+
+class SlowDisk(Prefetcher):
+    """Takes `delay_s` for any batch with a key that begins with "cold", and completes reads meanwhile."""
+
+    is_cold = True
+    is_hung = False
+    delay_s = 0.3
+
+    def __init__(self):
+        super().__init__()
+        self.fetched = []
+
+    def start(self, keys, *, values):
+        if not self.is_cold or not any(key.startswith(b"cold") for key in keys):
+            return None
+        self.fetched += keys
+        loop = asyncio.get_running_loop()
+        fetching = loop.create_future()
+        if not self.is_hung:
+            loop.call_later(self.delay_s, resolve, fetching, None)
+            for step in range(50):
+                loop.call_later(self.delay_s * step / 50, self._complete_read)
+        return fetching
+
+    def _complete_read(self):
+        self.completed += 1
+
+
+def cold_store(i):
+    store = KeptStore(token_bytes("xxh3"))
+    store.prefetcher = SlowDisk()
+    return store
+
+
+@pytest.fixture
+async def cluster():
+    async with Cluster(store=cold_store, settings={"network.timeout_ms": 5000}) as cluster:
+        yield cluster
+
+
+def get(number, *keys):
+    return Get(number, Consistency.ONE, 5000, list(keys))
+
+
+def put(number, *keys, timeout_ms=5000, retry=False):
+    return Put(number, Consistency.ONE, timeout_ms, list(keys), [b"%d" % number] * len(keys), retry=retry)
+
+
+async def replies(wire, *requests):
+    wire.heard.clear()
+    for request in requests:
+        wire.link.send(request)
+
+    def heard():
+        return [each for each in wire.heard if isinstance(each, GetReply | PutReply)]
+
+    await until(lambda: len(heard()) == len(requests))
+    return heard()
+
+
+async def holding(cluster, request):
+    wire = await cluster.wire(0)
+    wire.link.send(request)
+    await until(lambda: cluster.node(0).held.count)
+    return wire
+
+
+async def test_every_kind_of_call_waits_for_the_disk_without_failing(cluster, monkeypatch):
+    monkeypatch.setattr(SlowDisk, "delay_s", 0.02)
+    client = await cluster.client()
+
+    async def move(tx):
+        tx.put("cold:b", await tx.get("cold:a"))
+
+    await client.put("cold:a", b"1")
+    await client.transact(move)
+    assert await client.incr("cold:counter") == 1
+    assert await client.delete("cold:a")
+    assert await client.get_many(["cold:a", "cold:b"]) == {"cold:a": None, "cold:b": b"1"}
+    for node in cluster.living():
+        assert {b"cold:a", b"cold:b", b"cold:counter"} <= set(node.store.prefetcher.fetched)
+
+
+async def test_a_link_keeps_its_order_except_for_unrelated_cached_reads(cluster):
+    wire = await cluster.wire(0)
+
+    heard = await replies(wire, put(1, b"cold", b"k"), put(2, b"k"), get(3, b"k"), get(4, b"other"))
+
+    assert [reply.id for reply in heard] == [4, 1, 2, 3]
+    assert heard[-1].records[0][HEADER:] == b"2"
+
+
+async def test_held_writes_are_handled_before_their_link_is_forgotten(cluster):
+    wire = await holding(cluster, put(1, b"cold"))
+    links = cluster.node(0).links
+
+    wire.link.close()
+    await until(lambda: cluster.node(0).links < links)
+
+    assert cluster.held("cold")[0][HEADER:] == b"1"
+
+
+async def test_a_handlers_exception_closes_the_link_and_drops_its_later_requests(cluster):
+    cluster.node(0)._for_clients[Get] = mock.Mock(side_effect=ValueError)
+    wire = await holding(cluster, get(1, b"cold"))
+    wire.link.send(put(2, b"k"))
+
+    await until(lambda: wire.closed)
+
+    assert cluster.held("k") == [None] * 3
+
+
+async def test_nothing_is_read_for_a_request_that_is_not_permitted(cluster):
+    wire = await cluster.wire(0)
+    node = cluster.node(0)
+    [session] = [session for session in node.sessions if session.kind == "client"]
+    session.permissions = mock.Mock()
+    denial = GetReply(1, [], None, Unavailable("denied").to_wire())
+
+    with mock.patch.object(node, "guard"), mock.patch("agi.core.dht.node.node.refusal", return_value=denial):
+        await replies(wire, get(1, b"cold"))
+
+    assert node.store.prefetcher.fetched == []
+
+
+async def test_the_time_held_counts_towards_the_timeout(cluster):
+    [reply] = await replies(await cluster.wire(0), put(1, b"cold", timeout_ms=200))
+
+    assert "after its deadline; nothing was written" in reply.error[1]
+    assert cluster.held("cold") == [None] * 3
+
+
+async def test_a_full_hold_refuses_reads_but_gives_a_resend_its_first_answer(cluster, monkeypatch):
+    monkeypatch.setattr(held_requests, "KEYS_MAX", 2)
+    wire = await cluster.wire(0)
+    [first] = await replies(wire, put(1, b"cold"))
+    await holding(cluster, get(9, b"cold:a", b"cold:b"))
+
+    [refused] = await replies(wire, get(2, b"cold"))
+    resending = asyncio.ensure_future(replies(wire, put(1, b"cold", retry=True), put(3, b"cold:c", b"cold:d")))
+    await asyncio.sleep(0.05)
+    assert cluster.node(0).held.count == 1
+    resent, new = await resending
+
+    assert refused.error[0] == Overloaded.code
+    assert (resent.error, resent.versions) == (None, first.versions)
+    assert new.error is None
+
+
+async def test_queries_bypass_the_hold_and_report_it(cluster):
+    cluster.node(0).store.prefetcher.delay_s = 2
+    wire = await holding(cluster, get(1, b"cold"))
+    await asyncio.sleep(1)
+
+    busy = await wire.ask(Query(0, BUSY, 0))
+    waits = await cluster.node(1).calls.call("n0", Query(0, DISK_WAIT, 1000))
+
+    assert "n0" in msgspec.msgpack.decode(busy.body)
+    assert msgspec.msgpack.decode(waits.body) is True
+    assert cluster.node(0).held.count == 1
+
+
+async def test_a_hung_disk_counts_as_no_progress_and_ends_the_hold(cluster):
+    cluster.node(0).store.prefetcher.is_hung = True
+    wire = await holding(cluster, get(1, b"cold"))
+    wire.heard.clear()
+
+    await asyncio.sleep((held_requests.HUNG_TICKS + 1) * held_requests.TICK_S)
+
+    assert list(map(type, wire.heard)) == [GetReply]
+    assert cluster.node(1).busy.delays() == {}
+
+
+async def test_a_grpc_update_is_stamped_before_it_is_held(cluster):
+    """R15."""
+    node = cluster.node(0)
+    update = Update(1, 5000, [Op(bytes(range(NAME_BYTES)), b"cold", ADD, delta=1)])
+    began = node.clock.boottime()
+
+    operation = Gateway(node)._operate(update, OperationState(b"content"), "", SimpleNamespace(budget_s=5))
+    result = await operation
+
+    assert result.number == 1
+    assert update.timeout_ms < 4750
+    assert update.asked_us / 1e6 == pytest.approx(began, abs=0.05)
+
+
+async def test_a_warm_node_offers_no_message_to_the_hold(cluster):
+    node = cluster.node(0)
+    node.store.prefetcher.is_cold = False
+    wire = await cluster.wire(0)
+
+    with mock.patch.object(node.held, "take") as take:
+        await replies(wire, get(1, b"cold"))
+
+    assert not take.called
