@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-cold bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-cold bench-farm bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-size bench-watch profile proto lock missing-packages system-packages help
 
 help:  ## show this list
@@ -265,6 +265,11 @@ bench-redis:  ## server CPU per job of Redis task queues, and per command by col
 
 bench-jobs: dist/redis/.installed missing-packages  ## submit-to-result against RQ and Celery on a Redis that syncs: SECONDS, JSON
 	@dist/redis/bin/python -m bench.jobs --seconds $(or $(SECONDS),5) $(if $(JSON),--json $(JSON))
+
+bench-farm: $(STAMP)  ## a task farm beside Dask's scheduler: IN_FLIGHT=32,1024, JOBS, ROUNDS
+	@[ -d dist/dask ] || $(BIN)/python -m pip install -q --disable-pip-version-check --target dist/dask distributed
+	@PYTHONPATH=$(abspath dist/dask) $(BIN)/python -m bench.farm $(addprefix --in-flight ,$(call list,$(IN_FLIGHT))) \
+	  $(addprefix --jobs ,$(JOBS)) $(addprefix --rounds ,$(ROUNDS))
 
 bench-watch: $(STAMP)  ## notification latency and CPU time with many watchers: WATCHERS, PUTS
 	@$(BIN)/python -m bench.watching --watchers $(or $(WATCHERS),100) --puts $(or $(PUTS),200)

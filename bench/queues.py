@@ -17,6 +17,7 @@ import asyncio
 import itertools
 import json
 import os
+import select
 import shutil
 import subprocess
 import sys
@@ -51,6 +52,7 @@ async def dht_workers(address: str, count: int) -> None:
         for _ in range(count):
             client = await DHTClient.open(address)
             group.create_task(client.queue("bench").work(nothing))
+        print("started", flush=True)
 
 
 async def redis_workers(address: str, count: int) -> None:
@@ -62,6 +64,7 @@ async def redis_workers(address: str, count: int) -> None:
             job = await server.blmove("jobs", own, 0, "LEFT", "RIGHT")
             await server.lrem(own, 1, job)
 
+    print("started", flush=True)
     await asyncio.gather(*map(work, range(count)))
 
 
@@ -74,16 +77,21 @@ def workers(kind: str, address: str, count: int) -> Iterator[None]:
     shares = [count // processes + (place < count % processes) for place in range(processes)]
     started = [
         subprocess.Popen(
-            [sys.executable, "-m", "bench.queues", "--as", kind, address, str(share)], stderr=subprocess.DEVNULL
+            [sys.executable, "-m", "bench.queues", "--as", kind, address, str(share)],
+            stdout=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
         )
         for share in shares
     ]
     try:
+        for process in started:  # Otherwise the measurement could begin while most workers are still connecting.
+            if not select.select([process.stdout], [], [], START_TIMEOUT_S)[0] or not process.stdout.readline():
+                raise RuntimeError(f"the {kind} workers must start within {START_TIMEOUT_S:g} s")
         yield
     finally:
         for process in started:
             process.kill()
-            process.wait()
+            process.communicate()
 
 
 async def rate(done: Callable[[], Awaitable[int]], seconds: float) -> float:

@@ -1,4 +1,4 @@
-"""Isolates suspects, the jobs that were running when a worker crashed, so that the next crash shows the culprit (Q13).
+"""Isolates suspects, the jobs that have been in several worker crashes, so that the next one shows the culprit (Q13).
 
 A crash ends the whole process, so isolation covers all of its `work` calls. These may be in different threads: each
 changes only its own state, and the shared lists change only through atomic operations.
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import math
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from dataclasses import dataclass, field
@@ -17,6 +16,9 @@ from typing import Any
 from agi.core.dht import system
 from agi.core.dht.queues.leases import SPARED_CRASHES
 
+SUSPECT_CRASHES = 2
+"""A job is a suspect after this many crashes. Most first crashes are not a job's fault, and isolating all jobs of a
+lost host would make the survivors run them one at a time."""
 ISOLATION_MAX_S = 5.0
 """A suspect does not wait for a job that has run this long. After this long, it also stops holding up other jobs."""
 MARK_SHARED_TIMEOUT_S = 1.0
@@ -45,7 +47,7 @@ class WorkCall:
 
 @dataclass(eq=False)
 class CrashSuspect:
-    """A job that was running when a worker crashed, and that a `work` call has now taken. `since` is when it was taken,
+    """A job that has been in several crashes, and that a `work` call has now taken. `since` is when it was taken,
     and later when it started."""
 
     call: WorkCall
@@ -121,10 +123,9 @@ class CrashIsolation:
         if self._must_run_alone(earlier, now) or (suspect.is_exclusive and any(each.is_exclusive for each in earlier)):
             self.release(suspect)
             return None
-        if self._must_run_alone([suspect], now):
-            for other in self._live_calls():
-                with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
-                    other.loop.call_soon_threadsafe(other.interrupt)
+        for other in self._live_calls():
+            with contextlib.suppress(RuntimeError):  # Its event loop has just closed.
+                other.loop.call_soon_threadsafe(other.interrupt)
         return suspect
 
     def release(self, suspect: CrashSuspect | None) -> None:
@@ -145,14 +146,8 @@ class CrashIsolation:
         return sum(call.active_tasks for call in calls) - long > 1
 
     def _must_run_alone(self, suspects: list[CrashSuspect], now: float) -> bool:
-        """Whether one of these suspects must run alone now. After two or more crashes, it always must. After one crash,
-        it must only if no long job is running: it would not be alone anyway, and most first crashes are not the job's
-        fault."""
-        crashes = max((each.crashes for each in suspects if now - each.since < ISOLATION_MAX_S), default=0)
-        if crashes != 1:
-            return crashes > 1
-        oldest = (min(call.started.copy().values(), default=math.inf) for call in self._live_calls())
-        return all(now - started < ISOLATION_MAX_S for started in oldest)
+        """Whether one of these suspects must run alone now."""
+        return any(now - each.since < ISOLATION_MAX_S for each in suspects)
 
 
 PROCESS_ISOLATION = CrashIsolation()

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
-from agi.core.dht.client.queues.isolation import CrashSuspect, WorkCall
+from agi.core.dht.client.queues.isolation import SUSPECT_CRASHES, CrashSuspect, WorkCall
 from agi.core.dht.client.queues.results import JobCodecs
 from agi.core.dht.errors import InvalidRequest, InvalidValue, JobLost
 from agi.core.dht.queues.records import Result
@@ -213,9 +213,10 @@ class WorkLoop:
             while delivery is not None:
                 isolation.release(suspect)
                 crashes = delivery.job.crashes
-                suspect = isolation.claim(self._work_call, crashes, self._now()) if crashes else None
+                is_suspect = crashes >= SUSPECT_CRASHES
+                suspect = isolation.claim(self._work_call, crashes, self._now()) if is_suspect else None
                 halted = self._halted() if suspect is None else not await self._await_start(delivery, suspect)
-                if halted or (crashes and suspect is None):
+                if halted or (is_suspect and suspect is None):
                     delivery.declined = True
                     await outcome_of(delivery.hand_back())
                     await asyncio.sleep(0 if halted else REFUSED_S)

@@ -1,0 +1,140 @@
+"""A task farm on real processes, beside Dask's scheduler: python -m bench.farm
+
+Four worker processes run coroutines that only sleep, so the farm itself is the limit. A job takes as long as allows
+4,096 a second. The time runs from the first submission to the last completion, and the workers are warmed up before.
+Three nodes sync each step of a job to disk, whereas Dask keeps nothing on disk.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import contextlib
+import statistics
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from typing import TypeAlias
+
+from bench import pages
+from bench.machine import package_version, provenance
+
+from agi.core.dht import DHTClient
+from agi.core.dht.local import LocalCluster
+
+PROCESSES = 4
+POSSIBLE_PER_S = 4096
+BODY = bytes(100)
+POLL_S = 0.05
+RUN_S_MAX = 300.0
+
+Farm: TypeAlias = Callable[[int, bool], Awaitable[None]]
+"""Runs this many jobs, with or without fetching their results."""
+
+
+async def job(seconds: float, body: bytes) -> bytes:
+    await asyncio.sleep(seconds)
+    return body
+
+
+async def work(address: str, in_flight: int) -> None:
+    async with DHTClient.open(address) as client:
+        print("started", flush=True)
+        await client.queue("farm").work(partial(job, in_flight / POSSIBLE_PER_S), concurrency=in_flight // PROCESSES)
+
+
+@contextlib.asynccontextmanager
+async def our_farm(in_flight: int) -> AsyncIterator[Farm]:
+    async def run(jobs: int, with_results: bool) -> None:
+        if with_results:
+            results = [result async for result in queue.map([BODY] * jobs, buffersize=max(1024, 2 * in_flight))]
+            assert results == [BODY] * jobs
+            return
+        target = (await queue.status()).done + jobs
+        await queue.add_many([BODY] * jobs)
+        while (await queue.status()).done < target:  # noqa: ASYNC110  # Other processes do the work.
+            await asyncio.sleep(POLL_S)
+
+    async with contextlib.AsyncExitStack() as stack:
+        cluster = await stack.enter_async_context(LocalCluster(3))
+        client = await stack.enter_async_context(DHTClient.open(cluster.addresses))
+        queue = client.queue("farm")
+        command = [sys.executable, "-m", "bench.farm", "--work", cluster.addresses[0], "--in-flight", str(in_flight)]
+        for _ in range(PROCESSES):
+            worker = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+            stack.push_async_callback(worker.wait)
+            stack.callback(worker.kill)
+            await worker.stdout.readline()
+        yield run
+
+
+@contextlib.asynccontextmanager
+async def dask_farm(in_flight: int) -> AsyncIterator[Farm]:
+    import distributed
+
+    async def run(jobs: int, with_results: bool) -> None:
+        futures = client.map(job, [in_flight / POSSIBLE_PER_S] * jobs, [BODY] * jobs, pure=False)
+        if with_results:
+            assert await client.gather(futures) == [BODY] * jobs
+        else:
+            await distributed.wait(futures)
+
+    options = {"n_workers": PROCESSES, "threads_per_worker": in_flight // PROCESSES, "silence_logs": "ERROR"}
+    async with (
+        distributed.LocalCluster(
+            host="127.0.0.1", dashboard_address="127.0.0.1:0", asynchronous=True, **options
+        ) as dask,
+        distributed.Client(dask, asynchronous=True) as client,
+    ):
+        yield run
+
+
+async def compare(sizes: list[int], jobs: int, rounds: int) -> str:
+    farms = {"job queue": our_farm, f"Dask {package_version('distributed')}": dask_farm}
+    rates: defaultdict[str, defaultdict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for in_flight in sizes * rounds:
+        for name, start in farms.items():
+            async with asyncio.timeout(RUN_S_MAX), start(in_flight) as run:
+                await run(in_flight, False)
+                for with_results in (False, True):
+                    began = time.monotonic()
+                    await run(jobs, with_results)
+                    row = f"{name}, {'with' if with_results else 'without'} results"
+                    rates[row][in_flight].append(jobs / (time.monotonic() - began))
+
+    head = ["jobs per second: median (range)", *(f"{size:,} in flight" for size in sizes)]
+    return pages.table(head, [[row, *map(summary, cells.values())] for row, cells in rates.items()])
+
+
+def summary(rates: list[float]) -> str:
+    median, low, high = (pages.rounded(float(f"{pick(rates):.2g}")) for pick in (statistics.median, min, max))
+    return f"{median} ({low} to {high})"
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--in-flight", default="32,1024", help=f"multiples of {PROCESSES}")
+    parser.add_argument("--jobs", type=int, default=5000)
+    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--work", help=argparse.SUPPRESS)
+    pages.add_option(parser)
+    given = parser.parse_args()
+    sizes = [int(size) for size in given.in_flight.split(",")]
+    if any(size <= 0 or size % PROCESSES for size in sizes):
+        parser.error(f"--in-flight must have positive multiples of {PROCESSES}; got {given.in_flight}")
+    if given.work:
+        asyncio.run(work(given.work, sizes[0]))
+        return
+
+    print(provenance(), flush=True)
+    table = asyncio.run(compare(sizes, given.jobs, given.rounds))
+    print(table)
+    if given.docs:
+        pages.write(given.docs, "farm", table)
+
+
+if __name__ == "__main__":
+    main()
