@@ -21,7 +21,7 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/
 BY_TEST = -n $(WORKERS) --dist load --maxschedchunk 1
 # Setting up a file's fixtures in every worker would take longer than its fast tests.
 BY_FILE = -n $(FAST_WORKERS) --dist loadfile
-ONE_PART = -p tests.selection $(addprefix --part ,$(PART))
+ONE_PART = -p tests.selection $(addprefix --part ,$(PART)) $(if $(DURATIONS),-p tests.durations)
 SELECTION = $(ONE_PART) $(if $(ALL)$(SLOW),$(BY_TEST) $(if $(SLOW),--slow) $(if $(filter few 0,$(MUTANTS)),--few-mutants),$(BY_FILE) --fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.
@@ -85,15 +85,30 @@ test-flaky: $(STAMP) missing-packages  ## repeat the real-time tests beside a CP
 	@$(BIN)/python scripts/test_flaky.py $(addprefix --passes ,$(PASSES)) $(addprefix --hogs ,$(HOGS)) \
 	  $(addprefix --since ,$(SINCE)) $(FILES) -- $(PYTEST) $(BY_TEST)
 
-check: $(STAMP)  ## formatting, lint, types, import layers, generated code, project conventions
+test-mutants: $(STAMP)  ## the long mutation tests, which CI leaves out
+	@$(PYTEST) $(ONE_PART) $(BY_TEST) --long-mutants
+
+# These are separate targets, so that `make --keep-going check` shows the failures of all.
+CHECKS := $(addprefix check-,format lint types types-macos types-windows imports proto conventions)
+.PHONY: $(CHECKS) test-environments test-mutants
+$(CHECKS): $(STAMP)
+check: $(CHECKS)  ## formatting, lint, types, import layers, generated code, project conventions
+check-format:
 	@$(BIN)/ruff format --check src lab tests bench examples
+check-lint:
 	@$(BIN)/ruff check src lab tests bench examples
+check-types:
 	@$(BIN)/mypy --strict
+check-types-macos:
 	@$(BIN)/mypy --strict --platform darwin --cache-dir .mypy_cache/darwin -p agi.core.dht
+check-types-windows:
 	@$(BIN)/mypy --strict --platform win32 --cache-dir .mypy_cache/win32 -p agi.core.dht \
 	  --follow-imports silent --exclude '$(NOT_ON_WINDOWS)'
+check-imports:
 	@$(BIN)/lint-imports
+check-proto:
 	@scripts/make_proto --check "$(BIN)"
+check-conventions:
 	@$(BIN)/python -m pytest -q -n 0 tests/core/dht/test_tidy.py tests/core/dht/test_prose.py
 
 test-macos: $(STAMP) $(if $(SHORT),,$(UV))  ## the README, the demo, local mode, the quick tests and integrations under the limits of macOS, or on a Mac: SHORT=1
@@ -111,6 +126,8 @@ dist/frameworks/.installed: pyproject.toml
 
 dist/redis/.installed: pyproject.toml
 	@scripts/test_redis "$(PYTHON)" dist/redis --version
+
+test-environments: dist/frameworks/.installed dist/redis/.installed
 
 test-frameworks: dist/frameworks/.installed  ## the integrations, with their frameworks' public test suites, in a separate environment: ONLY=langgraph, PART=1/3
 	@scripts/system_packages frameworks

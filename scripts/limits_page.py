@@ -8,6 +8,7 @@ import sys
 from agi.core.dht import types
 from agi.core.dht.client import async_client
 from agi.core.dht.client.api import large_values, semaphores, snapshots
+from agi.core.dht.client.api import membership as membership_calls
 from agi.core.dht.client.api import scan as client_scan
 from agi.core.dht.client.batching import batch, flow_control
 from agi.core.dht.client.core import read_modify_write
@@ -18,7 +19,7 @@ from agi.core.dht.coordinator import consensus, requests, scan, search, writes
 from agi.core.dht.coordinator import locks as lock_lines
 from agi.core.dht.launch import member
 from agi.core.dht.membership import joins, migration
-from agi.core.dht.node import chunk_gc, node, queue_stats
+from agi.core.dht.node import chunk_gc, held_requests, node, queue_stats
 from agi.core.dht.node.grpc import health, messages, receipts, service, streams
 from agi.core.dht.node.grpc import jobs as grpc_jobs
 from agi.core.dht.node.grpc import locks as grpc_locks
@@ -233,6 +234,9 @@ backoff until their deadline.
 | Membership changes | one at a time | `ChangeRefused` |
 | Streaming rate during rebalancing | `migration.bytes_per_s` while clients are served | throttling |
 | Concurrent key listings for nodes that are receiving data | {migration.LISTS_MAX} | `Overloaded`; the other node asks again, or asks another one |
+| Requests that wait for a cold disk | {held_requests.KEYS_MAX:,} keys, or {held_requests.HELD_S_MAX:g} s | reads get `Overloaded`, and the node handles the oldest requests at once |
+| Wait for a membership change, without a timeout | {membership_calls.CHANGE_STALL_S:g} s without progress | `TimedOut`; the change continues |
+| `wait-healthy`, without a timeout | {membership_calls.HEALING_STALL_S:g} s without progress | `TimedOut` |
 | Duration of `serve --leave` | `--leave-timeout`, or else {leave.STALL_S:g} s without progress | the node stops without leaving |
 | Nodes that join in one change | {joins.WAITING_MAX} | the rest join in the next |
 | Remembered reasons for refused nodes | {joins.REFUSED_MAX} | the oldest are evicted |

@@ -42,10 +42,14 @@ def pytest_runtest_setup() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
+def is_load_test(item: pytest.Item) -> bool:
+    return item.path.stem in LOAD_TESTS and item.get_closest_marker("long") is not None
+
+
 @pytest.hookimpl(wrapper=True, tryfirst=True)  # The wait is not part of the test's timeout.
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
     """Lets the workers run only one load test at a time. Several would starve each other's nodes."""
-    if item.path.stem not in LOAD_TESTS or item.get_closest_marker("long") is None or system.NAME == "Windows":
+    if not is_load_test(item) or system.NAME == "Windows":
         return (yield)
     import fcntl
 
@@ -80,6 +84,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if "simulation" in item.path.parts and "mutant" in item.name.partition("[")[0]:
             item.add_marker("mutation")
     items.sort(key=lambda item: (item.get_closest_marker("heavy") is None, "simulation" not in item.path.parts))
+    spread_load_tests(items)
+
+
+def spread_load_tests(items: list[pytest.Item]) -> None:
+    """Spreads the load tests among the heavy ones. In a row, they would leave all workers but one waiting."""
+    load_tests = list(filter(is_load_test, items))
+    items[:] = [item for item in items if not is_load_test(item)]
+    heavy = sum(item.get_closest_marker("heavy") is not None for item in items)
+    for number, item in enumerate(load_tests):
+        items.insert(number + number * heavy // len(load_tests), item)
 
 
 @settings(max_examples=1, database=None)

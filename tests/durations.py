@@ -32,9 +32,15 @@ class Duration(NamedTuple):
 
 
 def expensive_tests():
-    """Returns the `Duration` of each expensive test by its id."""
+    """Returns the `Duration` of each expensive test by its `name_of`."""
     recorded = json.loads(RECORDED.read_text("utf-8"))
-    return {nodeid: Duration(*times) for nodeid, times in recorded.items()}
+    return {name: Duration(*times) for name, times in recorded.items()}
+
+
+def name_of(nodeid):
+    """Returns a test's id without its directory, which differs between suites. The names of files are unique."""
+    path, _, test = nodeid.partition("::")
+    return f"{Path(path).name}::{test}"
 
 
 def cpu_so_far_s():
@@ -45,8 +51,8 @@ def cpu_so_far_s():
 def record(measured):
     durations = expensive_tests() | measured
     lines = [
-        f"{json.dumps(nodeid)}: [{duration.cpu_s:.3f}, {duration.elapsed_s:.3f}]"
-        for nodeid, duration in sorted(durations.items())
+        f"{json.dumps(name)}: [{duration.cpu_s:.3f}, {duration.elapsed_s:.3f}]"
+        for name, duration in sorted(durations.items())
         if duration.cost_s > CHEAP_S
     ]
     RECORDED.write_text("{\n" + ",\n".join(lines) + "\n}\n", "utf-8")
@@ -73,7 +79,7 @@ class Recorder:
         if not report.passed:
             self._unfinished.add(report.nodeid)
         if report.when == "teardown" and report.nodeid not in self._unfinished:
-            self._measured[report.nodeid] = Duration(*report.times)
+            self._measured[name_of(report.nodeid)] = Duration(*report.times)
 
     def pytest_sessionfinish(self, session):
         if not hasattr(session.config, "workerinput"):

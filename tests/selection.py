@@ -4,7 +4,8 @@
 in `slow.json`, so a new test runs until it is recorded. In a file with uncommitted changes, only tests marked
 `long` are left out.
 
-`--slow` runs exactly the others. `--part K/N` keeps every Nth test, starting with the Kth, and those marked `smoke`.
+`--slow` runs exactly the others. `--part K/N` keeps all cheap tests, those marked `smoke`, and the Kth of N parts of
+the expensive ones (`durations.py`). A test's part depends only on its name.
 """
 
 from __future__ import annotations
@@ -12,9 +13,11 @@ from __future__ import annotations
 import argparse
 import json
 import subprocess
+import zlib
 from pathlib import Path
 
 import pytest
+from tests.durations import expensive_tests, name_of
 
 SLOW_TESTS = Path(__file__).with_name("slow.json")
 """The names of the slow tests, by file. `fast_selection.py` writes it."""
@@ -32,6 +35,7 @@ def pytest_addoption(parser):
     parser.addoption("--fast", action="store_true", help="leave out the slow tests")
     parser.addoption("--slow", action="store_true", help="leave out the tests that --fast runs")
     parser.addoption("--few-mutants", action="store_true", help="leave out the long mutation tests")
+    parser.addoption("--long-mutants", action="store_true", help="leave out the tests that --few-mutants runs")
     parser.addoption("--part", type=part_of, default=(1, 1), metavar="K/N", help="run the Kth of N parts of the tests")
 
 
@@ -45,13 +49,23 @@ def pytest_collection_modifyitems(config, items):
     if config.getoption("--fast") or config.getoption("--slow"):
         slow = set(slow_tests(items, json.loads(SLOW_TESTS.read_text("utf-8")), changed_files(config.rootpath)))
         left_out.update(slow if config.getoption("--fast") else set(items) - slow)
+    long_mutants = {item for item in items if all(map(item.get_closest_marker, ("long", "mutation")))}
     if config.getoption("--few-mutants"):
-        left_out.update(item for item in items if all(map(item.get_closest_marker, ("long", "mutation"))))
-    part, parts = config.getoption("--part")
-    optional = [item for item in items if item not in left_out and not item.get_closest_marker("smoke")]
-    left_out.update(item for index, item in enumerate(optional) if index % parts != part - 1)
+        left_out.update(long_mutants)
+    if config.getoption("--long-mutants"):
+        left_out.update(set(items) - long_mutants)
+
+    expensive = expensive_tests()
+    for item in items:
+        if not item.get_closest_marker("smoke") and not is_in_part(name_of(item.nodeid), config.option.part, expensive):
+            left_out.add(item)
     items[:] = [item for item in items if item not in left_out]
     config.stash[LEFT_OUT] = getattr(config, "workeroutput", {})["left out"] = len(left_out)
+
+
+def is_in_part(name, part, expensive):
+    number, parts = part
+    return name not in expensive or zlib.crc32(name.encode()) % parts == number - 1
 
 
 def slow_tests(items, listed, changed):

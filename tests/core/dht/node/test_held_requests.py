@@ -210,6 +210,26 @@ async def test_a_grpc_update_is_stamped_before_it_is_held(cluster):
     assert update.asked_us / 1e6 == pytest.approx(began, abs=0.05)
 
 
+async def test_requests_without_a_link_keep_their_order(cluster):
+    started = []
+    start = cluster.node(0).held.prefetching(lambda request: started.append(request.id))
+
+    start(put(1, b"cold", b"k"))
+    start(put(2, b"k"))
+    await until(lambda: len(started) == 2)
+
+    assert started == [1, 2]
+
+
+async def test_one_stuck_read_ends_its_hold_although_others_complete(cluster):
+    cluster.node(0).store.prefetcher.delay_s = 2 * held_requests.HELD_S_MAX
+    await holding(cluster, get(1, b"cold"))
+
+    await asyncio.sleep(held_requests.HELD_S_MAX + 2 * held_requests.TICK_S)
+
+    assert cluster.node(0).held.count == 0
+
+
 async def test_a_warm_node_offers_no_message_to_the_hold(cluster):
     node = cluster.node(0)
     node.store.prefetcher.is_cold = False

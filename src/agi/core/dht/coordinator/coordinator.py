@@ -66,6 +66,7 @@ class Coordinator:
         self._coverage = RingCoverage(node, topology, ring, on_stale)
         self._scanner = Scanner(self._coverage, self.proposer)
         self._searcher = Searcher(self._coverage, self._reads)
+        self.prefetcher = node.store.prefetcher
         self.get = self._reads.start
         self.write = self._writes.start
         self.update = self.updates.start
@@ -173,6 +174,7 @@ async def read_records(coordinator: Callable[[], Coordinator], request: Get, tra
 
     found: dict[bytes, bytes | None] = {}
     while left := [key for key in dict.fromkeys(request.keys) if key not in found]:
+        await coordinator().prefetcher.fetch(left, values=True, within_s=request.timeout_ms / 2000)
         reply: GetReply = await answered(partial(start, left))
         if reply.error is not None:
             raise from_wire(*reply.error)

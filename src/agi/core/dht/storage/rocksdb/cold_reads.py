@@ -169,7 +169,12 @@ class ColdReads(Prefetcher):
         self._sample(engine, files, places)
 
         if pool not in self._pools:
-            self._pools[pool] = ThreadPoolExecutor(THREADS, pool)
+            executor = ThreadPoolExecutor(THREADS, pool)
+            try:
+                executor.submit(int)
+            except RuntimeError:  # Without a first thread, no batch would ever end.
+                return None
+            self._pools[pool] = executor
         batch = _Batch(places, values=values or self._is_encrypted)
         batch.done.set_running_or_notify_cancel()  # Only its threads may end it, because `stop` waits for them.
         self._in_flight.add(batch)
