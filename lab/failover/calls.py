@@ -12,8 +12,10 @@ from agi.core.dht.client import DHTClient, Transaction
 ROWS = (
     "put", "put-shared", "put_many", "delete", "put-1MB", "chunked", "get", "scan", "incr", "update", "incr-hot",
     "update-hot", "lock", "lock-shared", "semaphore", "transaction", "transaction-shared", "add", "job",
-    "watch", "search",
+    "watch", "search", "get-40kB", "scan-40kB", "update-40kB", "update-40kB-slow", "put-40kB-slow",
 )  # fmt: skip
+"""With "40kB", values are so large that only one replica sends them, even in a scan. With "slow", another
+replica has a slow disk."""
 COUNTERS = ("incr-hot", "update-hot", "transaction-shared")
 """The rows in which every call adds one to the same key."""
 CONTENDED = ("lock-shared", "semaphore", "add", "job")
@@ -22,6 +24,10 @@ QUEUES = ITEMS = 3
 
 def plus_one(value: bytes | None) -> bytes:
     return b"%d" % (int(value or 0) + 1)
+
+
+def padded(row: str, value: bytes) -> bytes:
+    return value.ljust(40_000) if "40kB" in row else value
 
 
 @dataclass
@@ -46,7 +52,7 @@ class Caller:
 
         match kind:
             case "put":
-                await client.put(key, bytes(1 << 20) if variant == "1MB" else self.name.encode())
+                await client.put(key, bytes(1 << 20) if variant == "1MB" else padded(self.row, self.name.encode()))
             case "put_many":
                 await client.put_many({f"{key}:{number}": b"x" for number in range(12)})
             case "chunked":
@@ -55,7 +61,7 @@ class Caller:
             case "scan":
                 assert len([each async for each in client.iterate("item:")]) == ITEMS
             case "update":
-                await client.update(key, plus_one)
+                await client.update(key, lambda value: padded(self.row, plus_one(value)))
             case "lock" | "semaphore":
                 async with client.lock(key) if kind == "lock" else client.semaphore("permits", 4):
                     pass

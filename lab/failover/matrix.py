@@ -18,12 +18,15 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import BatchError, DHTError
 from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import Simulation
-from lab.failover.calls import CONTENDED, COUNTERS, ITEMS, QUEUES, Caller
+from lab.failover.calls import CONTENDED, COUNTERS, ITEMS, QUEUES, Caller, padded
 from lab.healthy import healthy_cluster, in_new_process
 
 VICTIM, AFTER_S, GIVE_UP_S = "n1", 7.0, 40.0
 FAULTS = ("killed", "hung", "vanished", "restarted", "client-cut", "peer-cut")
 PAUSE_S, CONTENDED_PAUSE_S = 1.3, 3.0
+SLOW_SYNC_S = 0.35
+SLOW_SYNCS = 8
+"""An update reads and writes in two phases each, and a phase may wait for the sync in progress before its own."""
 _CLIENTS = {"incr-hot": 32, "update-hot": 32, "chunked": 2}
 
 
@@ -36,7 +39,10 @@ class Cell:
 
     @property
     def meets_goal(self) -> bool:
-        return not self.errors and self.pause_s <= (CONTENDED_PAUSE_S if self.row in CONTENDED else PAUSE_S)
+        allowed_s = CONTENDED_PAUSE_S if self.row in CONTENDED else PAUSE_S
+        if self.row.endswith("slow"):
+            allowed_s += SLOW_SYNCS * SLOW_SYNC_S
+        return not self.errors and self.pause_s <= allowed_s
 
 
 async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
@@ -89,6 +95,8 @@ class _Run:
             start(f"new{n}", partial(self._new, f"new{n}", at), delay_s=at - sim.now) for n, at in enumerate(times)
         ]
         await asyncio.sleep(self._at - sim.now)
+        if self._row.endswith("slow"):
+            self._cluster.disks["n2"].faults.sync_s = (SLOW_SYNC_S, SLOW_SYNC_S)
         await fail(self._cluster, fault)
         await asyncio.gather(*tasks)
         background.cancel()
@@ -123,7 +131,8 @@ class _Run:
         await self._measure(Caller(self._row, name, client, self._key_of), began)
 
     async def _prepare(self, client: DHTClient) -> None:
-        await client.put_many({self._key_of("all", ""): b"0"} | {f"item:{number}": b"x" for number in range(ITEMS)})
+        values = {self._key_of("all", ""): b"0"} | {f"item:{number}": b"x" for number in range(ITEMS)}
+        await client.put_many({key: padded(self._row, value) for key, value in values.items()})
         if self._row == "search":
             notes = await client.collection("notes:", dims=2)
             for number in range(ITEMS):

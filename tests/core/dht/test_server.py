@@ -8,6 +8,8 @@ import errno
 import gc
 import signal
 import socket
+import subprocess
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from pathlib import Path
@@ -181,3 +183,52 @@ async def test_node_restarts_after_a_sync_failed_on_a_full_disk(
                     break
         assert await client.get("kept") == await client.get("after") == b"1"
     await server.stop()
+
+
+LEFT_RUNNING = """
+import asyncio, sys
+from agi.core.dht import DHTClient
+from agi.core.dht.server import DHTServer, DHTServerConfig
+
+async def main():
+    server = DHTServer(DHTServerConfig("a", "127.0.0.1", int(sys.argv[2]), sys.argv[1]))
+    await server.start()
+    async with await DHTClient.open(server.address, timeout=30) as client:
+        await asyncio.gather(*(client.put(f"key {number}", bytes(1000)) for number in range(3000)))
+    sys.argv[2] = server.address.rpartition(":")[2]
+    raise ValueError
+
+for _ in range(3):
+    try:
+        asyncio.run(main())
+    except ValueError:
+        print("raised")
+"""
+
+
+@pytest.mark.real_time
+def test_an_exception_before_stop_reaches_the_caller_and_frees_the_port(tmp_path):
+    command = [sys.executable, "-c", LEFT_RUNNING, tmp_path, "0"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=120)
+
+    assert done.returncode == 0, done.stderr
+    assert done.stdout == "raised\n" * 3
+
+
+@pytest.mark.real_time
+async def test_the_port_is_released_if_the_store_fails_to_close(tmp_path, monkeypatch):
+    close = RocksStore.close
+
+    async def fail(store):
+        await close(store)
+        raise StorageFull("cannot flush")
+
+    server = server_at(tmp_path)
+    await server.start()
+    port = int(server.address.rpartition(":")[2])
+    monkeypatch.setattr(RocksStore, "close", fail)
+
+    with pytest.raises(StorageFull):
+        await server.stop()
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection("127.0.0.1", port)

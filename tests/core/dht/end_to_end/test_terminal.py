@@ -68,6 +68,7 @@ async def test_first_start_prints_the_next_step_in_two_lines(tmp_path: Path) -> 
             await a.shows(f"Waiting for {peers[1]}: start it\n")
             async with on_terminal(tmp_path, "--port", second, "--peers", peers[0]) as b:
                 ready = r"Ready: 2 nodes\. Connect to localhost:{}, console at\s+http://localhost:\d+\n"
+                ready += r"(Also listening on port \d+\. To close it: --set network\.(data|http)_port=0\n)*"
                 await a.shows(ready.format(first))
                 await b.shows(ready.format(second))
                 # A step of the bootstrap is shown only if it takes seconds, as it may on a busy machine.

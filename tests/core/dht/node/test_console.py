@@ -62,6 +62,7 @@ async def test_a_dead_node_is_named_and_the_others_are_shown() -> None:
     assert [row["state"] for row in state["nodes"]] == ["ready", "down", "ready"]
     assert state["headline"] == "All keys are available, but another node failure cannot be tolerated."
     assert state["missing"][0] == "n1 is not connected"
+    assert len(state["reasons"]) == 1
     (remedy, *_) = state["remedies"]
     assert remedy["why"].startswith("Restart n1.")
     assert remedy["command"] == f"agi-dht replace n1 --connect {state['nodes'][0]['address']}"

@@ -8,12 +8,14 @@ from unittest import mock
 import pytest
 from cluster import Cluster
 
+from agi.core.dht.cli import output
 from agi.core.dht.cli.commands import top
 from agi.core.dht.errors import StorageError
 from agi.core.dht.observability.cluster_state import (
     ClusterState,
     backlog_warnings,
     headline,
+    reasons_for_people,
     remedies,
     summarize,
     summarize_topology,
@@ -167,3 +169,24 @@ async def test_a_node_whose_store_is_unreachable_reports_why(monkeypatch: pytest
         assert state.cells(state.nodes[2], people=True)["keys"] == "-"
         row = summarize_topology(topology, await client.stats())["nodes"][2]
         assert (row["state"], row["error"], row["keys"]) == ("waiting", "the server is down", None)
+
+
+def test_people_get_one_line_for_a_dead_node():
+    implied = ["c is down", "5 hints wait for c", "not all ranges were compared yet with c"]
+    others = ["1 hint waits for b", "not all ranges were compared yet with b, c"]
+    answers = {"a": _answer(missing=implied + others), "c": {"error": "c is not connected"}}
+
+    assert reasons_for_people(answers) == ["c is down", *(f"a: {reason}" for reason in others)]
+
+
+@pytest.mark.parametrize("columns", [20, 60, 80, 200])
+def test_a_printed_remedy_is_on_one_line(monkeypatch, capfd, columns):
+    command = "agi-dht cancel --connect node1:7000 && agi-dht replace n2 --connect node1:7000"
+    monkeypatch.setattr(output, "width", lambda: columns)
+
+    output.sentence(f"n2 is down: restart it. If it is permanently lost: {command}")
+    output.flush()
+
+    *prose, last = capfd.readouterr().out.splitlines()
+    assert last.endswith(command)
+    assert all(len(line) <= columns for line in prose)

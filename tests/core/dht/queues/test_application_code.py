@@ -4,12 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import dataclasses
 import importlib
+import io
+import itertools
 import sys
 import threading
 import warnings
+from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
+import msgspec
+import numpy as np
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import in_virtual_time
@@ -17,6 +24,7 @@ from test_job_interface import Request, echo
 from waiting import HANG_S
 
 from agi.core.dht import InvalidValue, JobFailed, Json, MessagePack
+from agi.core.dht.client.queues import consumables
 from agi.core.dht.client.queues.results import JobCodecs
 
 
@@ -166,18 +174,39 @@ async def test_a_passing_error_of_a_codec_repeats_the_encoding_but_not_the_job(c
     assert (await handle.result(), (await handle.status()).attempts) == (b"result", 1)
 
 
+@dataclasses.dataclass(slots=True)
+class Slotted:
+    field: object
+
+
+class Model(msgspec.Struct):
+    field: object
+
+
+def test_a_file_or_iterator_is_found_in_any_container_or_field(monkeypatch):
+    holders = [lambda part: [part], lambda part: {"a": part}, lambda part: SimpleNamespace(a=part), Slotted, Model]
+    for outer, inner in itertools.product(holders, repeat=2):
+        for part in (io.BytesIO(), iter(()), (each for each in ())):
+            assert consumables.may_be_consumed(outer(inner(part)))
+        for part in (b"", np.zeros(2_000_000), np.float32(1), Path("a"), range(3), io.BytesIO):
+            assert not consumables.may_be_consumed(outer(inner(part)))
+
+    monkeypatch.setattr(consumables, "OBJECTS_MAX", 10)
+    assert consumables.may_be_consumed([0] * 11)
+
+
 @in_virtual_time()
 async def test_a_codec_is_not_given_an_iterator_that_it_has_consumed(cluster: Cluster) -> None:
     errors = [ConnectionError()]
 
     def encode(parts):
-        encoded = b"".join(parts)
+        encoded = b"".join(parts["text"])
         if errors:
             raise errors.pop()
         return encoded
 
     async def report(_):
-        return iter([b"report"])
+        return {"text": iter([b"report"])}
 
     client = await cluster.client()
     queue = client.queue("jobs", result_codec=mock.Mock(encode=encode, decode=bytes))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import json
+import logging
 import os
 import sys
 import time
@@ -33,10 +34,13 @@ from agi.core.dht.local_mode.sharing import share
 from agi.core.dht.runtime.native_threads import start_native_thread
 from agi.core.dht.storage import retire
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
+from agi.core.dht.storage.files import CUT_PREFIX
 from agi.core.dht.storage.host_lease import has_foreign_lease, lease_note
 
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
+
+_log = logging.getLogger("agi.core.dht.client")
 
 
 def find_or_start_node(directory: str, timeout_s: float = START_S, *, again: bool = False) -> dict[str, str]:
@@ -147,6 +151,29 @@ def _prepare(directory: str) -> list[str]:
 
 def _start(directory: str, until: float) -> dict[str, str]:
     """Starts the node and waits until it is serving. Raises its startup error, if any."""
+    cuts_before = _cuts(directory)
+    try:
+        return _start_process(directory, until)
+    finally:
+        for kept, _ in sorted(_cuts(directory) - cuts_before):
+            _log.warning(
+                "%s was not closed, and the unreadable end of a log was cut off. A power loss does that only to "
+                "unsynced writes. Otherwise acknowledged writes may be gone, so check the disk. "
+                "The bytes are kept in %s",
+                directory,
+                kept,
+            )
+
+
+def _cuts(directory: str) -> set[tuple[Path, int]]:
+    """Returns the files in which a start has kept what it cut from a log, with their modification times."""
+    try:
+        return {(path, path.stat().st_mtime_ns) for path in Path(directory).glob(f"{CUT_PREFIX}*")}
+    except OSError:  # The start reports it.
+        return set()
+
+
+def _start_process(directory: str, until: float) -> dict[str, str]:
     python = _python()
     environment = _environment()
     name = standby.standby_name(directory, (python, environment["PYTHONPATH"]))

@@ -47,6 +47,7 @@ class NodeComponents(NodeBase):
         on_pubsub: forwards pub/sub messages from other nodes to the Redis port. None if that port is disabled.
         restoring: the name of the snapshot that is being restored into the cluster, or an empty string.
         exposed: whether the node accepts plaintext connections from other hosts. Set by the node process.
+        further_ports: the ports that are open only by default, each with the option that closes it.
     """
 
     bootstrap: Bootstrapper | None = None
@@ -69,6 +70,7 @@ class NodeComponents(NodeBase):
     roles: RoleTable | None
     table: HostTable | None
     exposed = False
+    further_ports: tuple[tuple[int, str], ...] = ()
     restoring = ""
     wrong_cluster_reason = ""
     """Why the node serves no requests, if it has taken the place of another cluster's member without having that

@@ -7,6 +7,7 @@ and is used by `agi-dht status` and `wait-healthy`. `stats` returns the load and
 
 from __future__ import annotations
 
+import re
 import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -661,6 +662,32 @@ def _reasons(answers: Answers) -> list[str]:
     if more:
         lines.append(f"{more} more reasons; see `agi-dht status`")
     return lines
+
+
+def reasons_for_people(answers: Answers) -> list[str]:
+    """Like the "missing" of `summarize`, but a node that its peers have lost gets one line."""
+    silent = [name for name, answer in answers.items() if "error" in answer]
+    reported = {reason for answer in answers.values() for reason in answer.get("missing", ())}
+    implied = {reason for reason in reported if _follows_from_outage(reason, silent)}
+
+    condensed: dict[str, Mapping[str, Any]] = {}
+    for name, answer in answers.items():
+        if name in silent:
+            states = (f"{name} is {status.word}" for status in (MemberStatus.LEFT, MemberStatus.DEAD))
+            condensed[name] = {"error": next((state for state in states if state in reported), answer["error"])}
+        else:
+            condensed[name] = {**answer, "missing": [each for each in answer.get("missing", ()) if each not in implied]}
+    return _reasons(condensed)
+
+
+def _follows_from_outage(reason: str, silent: Collection[str]) -> bool:
+    """Whether a peer's reason says only that silent nodes are away or behind. Nodes report their reasons as text."""
+    about = (
+        re.match(rf"(\S+) is (?:not connected|{MemberStatus.DEAD.word}$|{MemberStatus.LEFT.word}$)", reason)
+        or re.search(r" hints? (?:waits? )?for ([^\s,]+)", reason)
+        or re.search(r"compared yet with (.+)", reason)
+    )
+    return about is not None and all(name in silent for name in about[1].split(", "))
 
 
 def _row(member: Mapping[str, Any], answer: Mapping[str, Any] | None) -> dict[str, Any]:

@@ -62,6 +62,7 @@ class WatchManager:
         self.spared = 0
         self.shared = 0
         self.parted = 0
+        self.recreations = 0
         self._ranges: dict[int, Subscription] = {}
         self._alike: dict[object, dict[Subscription, None]] = {}
         """The subscriptions that may be merged, by `Subscription.alike`."""
@@ -216,6 +217,13 @@ class WatchManager:
         """Rechecks all subscriptions because the members or their links have changed."""
         for subscription in self._ranges.values():
             self.wake(subscription)
+
+    def forget_versions(self) -> None:
+        """Restarts the order of versions, because the cluster was recreated."""
+        self.recreations += 1
+        for subscription in self._ranges.values():
+            subscription.reconciler.forget_versions(self.clock.monotonic())
+        self.wake_all()
 
     def end(self, error: DHTError) -> None:
         """Fails all watches with this error."""

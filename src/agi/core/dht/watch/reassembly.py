@@ -48,6 +48,7 @@ class Reassembler:
         """The calls of `caught_up` that wait for queued events, each with the value that `_taken` must reach."""
         self._ahead: dict[str, tuple[int, float]] = {}
         """The versions that were delivered before the subscription reported them, each with the time of its read."""
+        self._recreations = manager.recreations
 
     @property
     def full(self) -> bool:
@@ -133,6 +134,9 @@ class Reassembler:
         if is_complete:
             self._forward_complete()
             return
+        if self._recreations != self._manager.recreations:
+            self._recreations = self._manager.recreations
+            self._ahead = {each: (0, read_at) for each, (_, read_at) in self._ahead.items()}
         ahead, _ = self._ahead.get(key, (0, 0.0))
         if version < ahead:
             if value is None:  # The subscription would not report another deletion after this one.

@@ -271,7 +271,10 @@ class ChunkStore:
                     if own_work and not isinstance(error, Unavailable | OutcomeUnknown):
                         await self.discard([], work)
                     if is_race:
-                        raise TimedOut("timed out retrying after write conflicts; nothing was written") from None
+                        raise TimedOut(
+                            "timed out retrying after write conflicts; nothing was written. Writers of one "
+                            "chunked value take turns, so pass a longer timeout, or let only one of them save it"
+                        ) from None
                     raise
                 assert isinstance(error, VersionConflict)
                 record = conflicting_record(error) or await core.read_linearizable(key, seconds)

@@ -67,6 +67,7 @@ class TopologyTracker:
 
     def start(self) -> None:
         """Starts polling."""
+        self._cluster.on_recreated = self._session.watch_manager.forget_versions
         self._refresher = asyncio.get_running_loop().create_task(self._refresh(), name="refresh")
         self._refresher.add_done_callback(log_failure)
 

@@ -8,8 +8,9 @@ import contextlib
 import inspect
 import logging
 import threading
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 
+from agi.core.dht.client.queues.consumables import may_be_consumed
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
 from agi.core.dht.client.queues.descriptions import DescribedFailure, log_failure
 from agi.core.dht.client.queues.failures import FailureRecorder, note_traceback
@@ -385,7 +386,7 @@ def result_to_store(delivery: Delivery, value: object, codecs: JobCodecs, *, may
         return Result(False) if delivery.attempt is None else codecs.encode_result(value)
     except Exception as error:
         may_pass = not isinstance(error, _VALUE_ERRORS)
-        if may_pass and isinstance(value, Iterator):  # The codec may have consumed it, so the job must run again.
+        if may_pass and may_be_consumed(value):  # Only running the job again gives the whole result.
             raise
         if may_pass and may_retry:
             raise EncodeAgain from None

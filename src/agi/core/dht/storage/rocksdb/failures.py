@@ -45,7 +45,10 @@ def as_storage_error(error: BaseException, doing: str, *, opening: bool = False)
     if not opening:
         return StorageError(message)
     if _LOCKED_HERE in text:
-        return FolderUnusable(f"{doing}: this process already has it open; give each node its own directory")
+        return FolderUnusable(
+            f"{doing}: this process already has it open; give each node its own directory. "
+            "If an earlier node has failed to close it, restart the process"
+        )
     if _contains_any(text, _LOCKED):
         return _lock_error(doing, text)
     if _contains_any(text, _UNUSABLE) or isinstance(error, PermissionError | NotADirectoryError):

@@ -10,7 +10,7 @@ import xxhash
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import TOMBSTONE, flags_of
-from agi.core.dht.storage.rocksdb import torn_tail, wal_check
+from agi.core.dht.storage.rocksdb import missing_files, torn_tail, wal_check
 from agi.core.dht.storage.rocksdb.engine import META
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import AccessType, Options, Rdict
@@ -42,6 +42,7 @@ def _open_read_only(directory: Path) -> Iterator[Rdict]:
     """A node reads its metadata before it opens the store, so this must also work after a power loss."""
     try:
         with contextlib.ExitStack() as cleanup:
+            missing_files.check_manifest(directory)
             options = Options(raw_mode=True)
             path = str(directory)
             if tears := torn_tail.find(directory):

@@ -23,7 +23,7 @@ import structlog
 
 from agi.core.dht import system
 from agi.core.dht.storage.dir_lock import is_locked
-from agi.core.dht.storage.files import open_shared, share
+from agi.core.dht.storage.files import CUT_PREFIX, open_shared, share
 from agi.core.dht.storage.rocksdb import missing_files
 from agi.core.dht.storage.rocksdb.crc32c import flipped_byte, masked_crc32c
 from agi.core.dht.storage.rocksdb.manifest import LiveTables, manifest_of
@@ -32,7 +32,6 @@ from agi.core.dht.storage.rocksdb.wal_check import BLOCK_BYTES, RECORD_HEADER, w
 _log = structlog.get_logger("agi.core.dht.storage.rocksdb.torn_tail")
 
 SECTOR_BYTES = 512
-KEPT_PREFIX = "dht.cut."
 KEPT_FILES = 4
 """How many of the files with earlier cuts are kept."""
 _LENGTH_OFFSET = 4
@@ -59,11 +58,11 @@ def cut(directory: Path) -> None:
     tears = find(directory)
     if not tears or is_locked(directory):
         return
-    earlier = sorted(directory.glob(f"{KEPT_PREFIX}*"), key=lambda path: path.stat().st_mtime, reverse=True)
+    earlier = sorted(directory.glob(f"{CUT_PREFIX}*"), key=lambda path: path.stat().st_mtime, reverse=True)
     for path in earlier[KEPT_FILES:]:
         path.unlink()
     for path, offset in tears:
-        kept = directory / f"{KEPT_PREFIX}{path.name}.{offset}"
+        kept = directory / f"{CUT_PREFIX}{path.name}.{offset}"
         with path.open("r+b") as file, kept.open("wb") as copy:
             share(directory, kept)
             file.seek(offset)
@@ -78,7 +77,7 @@ def cut(directory: Path) -> None:
 
 def delete_kept(directory: Path) -> None:
     """Deletes the bytes of earlier cuts. Raises OSError."""
-    for path in directory.glob(f"{KEPT_PREFIX}*"):
+    for path in directory.glob(f"{CUT_PREFIX}*"):
         path.unlink()
 
 

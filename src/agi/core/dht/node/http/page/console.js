@@ -461,7 +461,7 @@ function App() {
         <h1 class=${error ? "warn" : state.tone}><span aria-hidden="true">${state.tone === "good" && !error ? "✓ " : "! "}</span>${error
           ? `${error[0].toUpperCase()}${error.slice(1)}. Showing data from ${time(at / 1000)}.` : state.headline}</h1>
       </div>
-      ${state.missing.length > 0 && html`<ul class="reasons">${state.missing.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>`}
+      ${state.reasons.length > 0 && html`<ul class="reasons">${state.reasons.map((reason) => html`<li key=${reason}>${reason}</li>`)}</ul>`}
       ${(state.remedies ?? []).map(({ why, command }) => html`<p class="remedy" key=${command}>${why} <code>${command}</code></p>`)}
     </header>
     <nav aria-label="Views">${Object.entries(VIEWS).filter(([, [title]]) => title).map(([name, [title]]) =>
