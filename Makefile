@@ -1,8 +1,8 @@
 # The project's commands. `make test` needs no setup on a fresh machine with Python 3.11, pip, make and git.
 
 # Debian's interpreter is built with PGO and LTO; a plain build of the same version is 20 to 33 % slower on this work.
-# RocksDB has no build for the newest Python yet, so a plain python3 comes last.
-PYTHON ?= $(firstword $(wildcard /usr/bin/python3.11) $(foreach minor,11 12 13 14,$(shell command -v python3.$(minor))) \
+# Python 3.15 needs an installed RocksDB library, so it comes last.
+PYTHON ?= $(firstword $(wildcard /usr/bin/python3.11) $(foreach minor,11 12 13 14 15,$(shell command -v python3.$(minor))) \
   $(shell command -v python3))
 VENV   ?= .venv
 BIN    := $(VENV)/bin
@@ -90,7 +90,7 @@ test-mutants: $(STAMP)  ## the long mutation tests, which CI leaves out
 
 # These are separate targets, so that `make --keep-going check` shows the failures of all.
 CHECKS := $(addprefix check-,format lint types types-macos types-windows imports proto conventions)
-.PHONY: $(CHECKS) test-environments test-mutants
+.PHONY: $(CHECKS) test-bindings test-environments test-mutants
 $(CHECKS): $(STAMP)
 check: $(CHECKS)  ## formatting, lint, types, import layers, generated code, project conventions
 check-format:
@@ -222,8 +222,11 @@ ifeq ($(SHORT),)
 	@WINE_PYTHONPATH=Z:$(abspath dist/windows/frameworks) scripts/test_windows $(UV) dist/windows $(LAPTOP_INTEGRATIONS)
 endif
 
-test-pythons:  ## `make test`, with its options, on other Python versions, each in its own environment: PYTHONS="3.12 3.13 3.14"
-	@scripts/test_pythons $(or $(PYTHONS),3.12 3.13 3.14)
+test-pythons:  ## `make test`, with its options, on other Python versions, each in its own environment: PYTHONS="3.12 3.13 3.14 3.15"
+	@scripts/test_pythons $(or $(PYTHONS),3.12 3.13 3.14 3.15)
+
+test-bindings: $(STAMP)  ## the storage tests on Python 3.15 with RocksDB from conda-forge, and data that moves between the bindings: ROCKSDB="9.10 11.8"
+	@scripts/test_bindings "$(BIN)/python" dist/bindings $(or $(ROCKSDB),9.10 11.8)
 
 ##@ Benchmark
 

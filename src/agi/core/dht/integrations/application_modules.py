@@ -74,7 +74,7 @@ def describe_modules(names: Iterable[str]) -> Iterator[tuple[str, str, dict[str,
         if (name := left.pop(0)) in seen:
             continue
         seen.add(name)
-        spec = _find(name)
+        spec = find_module(name)
         if spec is None or not spec.has_location or not spec.origin or not is_application_file(spec.origin):
             continue
         with contextlib.suppress(OSError):  # The file is in an archive, or was deleted.
@@ -91,14 +91,14 @@ def nested_code(code: types.CodeType) -> Iterator[types.CodeType]:
             yield from nested_code(each)
 
 
-def _find(name: str) -> ModuleSpec | None:
+def find_module(name: str) -> ModuleSpec | None:
     """Like `importlib.util.find_spec`, but does not import a submodule's package."""
     package, _, _ = name.rpartition(".")
     if name in sys.modules or not package:
         with contextlib.suppress(ImportError, ValueError):
             return importlib.util.find_spec(name)
         return None
-    parent = _find(package)
+    parent = find_module(package)
     finders = map(pkgutil.get_importer, (parent and parent.submodule_search_locations) or ())
     for finder in filter(None, finders):
         if spec := finder.find_spec(name):

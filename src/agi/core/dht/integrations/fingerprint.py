@@ -36,6 +36,7 @@ from agi.core.dht.integrations.application_modules import (
     nested_code,
 )
 from agi.core.dht.integrations.base import Integration
+from agi.core.dht.integrations.lazy_imports import load_lazy_submodules, resolved
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -88,6 +89,7 @@ def cache_version(version: str | int) -> Callable[[F], F]:
       dicts.
     - A module of yours that is imported in a function's body counts as a whole, with the modules that it imports, and
       is read without being imported.
+    - A lazy import that the function uses is resolved. If that fails, its module is read in the same way.
 
     The fingerprint cannot see:
 
@@ -299,6 +301,7 @@ class _Describer:
         imported = [
             name for each in references.imports for name in each.modules(function.__globals__.get("__package__"))
         ]
+        variables = {name: resolved(each, imported) for name, each in variables.items()}
         closed, used = (dict(self._used_variables(each, references, imported)) for each in (cells, variables))
         more = self._describe_modules(imported)
         attributes = [self._value_to_hash(each) for name, each in vars(function).items() if name[:2] != "__"]
@@ -328,7 +331,9 @@ class _Describer:
                 yield name, self._value_to_hash(value, uses)
             if isinstance(value, types.ModuleType) and is_application_module(value.__name__) and value not in expanded:
                 expanded.add(value)
-                left[:0] = [(f"{name}.{each}", vars(value)[each]) for each in references.names if each in vars(value)]
+                load_lazy_submodules(value, uses, imported)
+                attributes = [each for each in references.names if each in vars(value)]
+                left[:0] = [(f"{name}.{each}", resolved(vars(value)[each], imported)) for each in attributes]
                 imported += [value.__name__] if _USED_AS_VALUE in uses else []
 
     def _describe_modules(self, names: list[str]) -> list[object]:

@@ -40,7 +40,7 @@ from agi.core.dht.storage.host_lease import has_foreign_lease, lease_note
 _PYTHON_SETTINGS = ("PYTHONHOME", "PYTHONPYCACHEPREFIX", "PYTHONUSERBASE")
 """The interpreter settings that the node inherits. They locate libraries and compiled modules."""
 
-_log = logging.getLogger("agi.core.dht.client")
+_log = logging.getLogger("agi.core.dht.local_mode")
 
 
 def find_or_start_node(directory: str, timeout_s: float = START_S, *, again: bool = False) -> dict[str, str]:

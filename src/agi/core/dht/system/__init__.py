@@ -4,6 +4,7 @@
     posix                     what Linux and macOS share
     portable                  what macOS and Windows use instead of Linux's facilities
     windows_*                 the file and socket services of `windows`, and its Win32 calls
+    rocksdb_library           finds an installed RocksDB, where there is no rocksdict
     clocks                    the `time` module as no test has patched it
 
 `make check` type-checks the callers against each of the three. Nodes import this package before they handle signals,

@@ -45,7 +45,7 @@ def _items_of(part: Any) -> Iterable[object]:
     if isinstance(part, list | tuple | set | frozenset | deque):
         return part
     is_object_array = hasattr(type(part), "flat") and part.dtype == object
-    return part.flat if is_object_array else ()  # type: ignore[no-any-return]  # NumPy is optional
+    return part.flat if is_object_array else ()
 
 
 def _fields_of(part: object) -> Iterator[object]:

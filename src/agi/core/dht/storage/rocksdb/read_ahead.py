@@ -33,8 +33,9 @@ from agi.core.dht.protocol.formats.record import verify
 from agi.core.dht.storage.base import Page, RecordBatch
 from agi.core.dht.storage.rocksdb.compaction import versions_of
 from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.key_cursor import ABOVE_KEYS
 from agi.core.dht.storage.rocksdb.options import MIB, NO_FILL_CACHE
-from agi.core.dht.storage.rocksdb.scan import ABOVE_KEYS, walk_briefly
+from agi.core.dht.storage.rocksdb.scan import walk_briefly
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
 if TYPE_CHECKING:

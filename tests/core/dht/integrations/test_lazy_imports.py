@@ -1,0 +1,49 @@
+"""A fingerprint follows every form of lazy import, even one that fails, and does not change at its first use."""
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = [pytest.mark.real_time, pytest.mark.skipif(sys.version_info < (3, 15), reason="needs lazy imports")]
+
+PROGRAM = """
+import contextlib, sys
+from agi.core.dht.integrations.fingerprint import fingerprint, fingerprint_of_helpers
+lazy import colorsys
+{statement}
+
+def compute():
+    return colorsys.ONE_THIRD * {function}()
+
+before = fingerprint(compute), fingerprint_of_helpers(compute)
+assert "colorsys" not in sys.modules
+with contextlib.suppress(ImportError):
+    compute()
+assert (fingerprint(compute), fingerprint_of_helpers(compute)) == before
+print(*before)
+"""
+FORMS = {
+    "lazy from tools.helper import scale": "scale",
+    "lazy from tools import helper": "helper.scale",
+    "lazy import tools.helper": "tools.helper.scale",
+    "lazy import tools.helper as helper": "helper.scale",
+    "import tools": "tools.scale",
+    "lazy from tools import scale": "scale",
+}
+
+
+@pytest.mark.parametrize("first_line", ["", "import only_on_the_workers"])
+@pytest.mark.parametrize("statement", FORMS)
+def test_an_edit_to_the_helper_changes_the_fingerprint(tmp_path, statement, first_line):
+    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools" / "__init__.py").write_text("lazy from .helper import scale")
+    (tmp_path / "main.py").write_text(PROGRAM.format(statement=statement, function=FORMS[statement]))
+
+    fingerprints = []
+    for factor in (2, 30):
+        (tmp_path / "tools" / "helper.py").write_text(f"{first_line}\ndef scale(): return {factor}")
+        fingerprints.append(subprocess.check_output([sys.executable, "main.py"], cwd=tmp_path, timeout=60).split())
+
+    assert len(fingerprints[0]) == 2
+    assert set(fingerprints[0]).isdisjoint(fingerprints[1])
