@@ -14,7 +14,7 @@ import threading
 from types import FrameType
 from typing import Any
 
-CALLBACKS = {"data_received", "resume_handling", "_flush", "_depart", "_deliver", "depart", "synced"}
+CALLBACKS = {"data_received", "resume_handling", "_flush", "_commit_next", "_depart", "_deliver", "depart", "synced"}
 """The functions with which a node's work on a request begins."""
 ENTRY_POINTS = {"SyncThread._run", "SyncDHTClient.put", "SyncDHTClient.get"}
 PERIODIC = {"_checked_engine", "pause_handling", "_peer_message", "_handle_hello", "request"}

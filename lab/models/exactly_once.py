@@ -74,7 +74,7 @@ class Bounds:
         operations: names from OPERATIONS.
         homes: for each operation, the node of its first attempt.
         leads: for each node, by how many versions its clock is ahead of the key.
-        window: the length of the key's history, in place of WINDOW.
+        window: the length of the key's history, in place of HISTORY_OPS.
         retries: how often each operation may be retried.
     """
 
@@ -224,7 +224,7 @@ class Search:
     def run(self) -> Report:
         """Raises Violation."""
         window = self._bounds.window
-        with mock.patch.object(consensus, "WINDOW", window), mock.patch.object(lineage, "WINDOW", window):
+        with mock.patch.object(consensus, "HISTORY_OPS", window), mock.patch.object(lineage, "HISTORY_OPS", window):
             first = self._first_world()
             self._came_from[first] = None
             level = self._with_events(first)

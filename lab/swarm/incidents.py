@@ -146,9 +146,9 @@ class Incidents:
         """Lets a store accept only deletions for a while."""
         if (node := self.cluster.running.get(name)) is not None:
             self.counts["disks low on space"] += 1
-            node.store.short = StorageFull(f"the disk of {name} is nearly full")
+            node.store.shortage = StorageFull(f"the disk of {name} is nearly full")
             await asyncio.sleep(self.rng.uniform(0.1, 1.0))
-            node.store.short = None
+            node.store.shortage = None
 
     # --- restarts
 

@@ -102,12 +102,12 @@ async def _fill(cluster: SimCluster, node: ClusterNode, rng: random.Random, coun
     """Keeps a node's disk full for most of the time, until the faults end."""
     while not cluster.settling:
         is_full = rng.random() < 0.75
-        node.store.short = StorageFull(f"the disk of {node.node_id} is nearly full") if is_full else None
+        node.store.shortage = StorageFull(f"the disk of {node.node_id} is nearly full") if is_full else None
         retired = node.reclaimer.counts.retired
         await asyncio.sleep(rng.uniform(0.1, 0.9))
         if any(closed < reclaimed for _, _, (_, closed, reclaimed) in node.replica.watermarks.spans):
             counts["retired without closing"] += node.reclaimer.counts.retired - retired
-    node.store.short = None
+    node.store.shortage = None
 
 
 async def _repair_late(cluster: SimCluster, node: ClusterNode, rng: random.Random) -> None:

@@ -208,7 +208,7 @@ async def test_background_work_holds_a_saturated_loop_for_fifty_milliseconds() -
 
 @pytest.mark.parametrize(("sync_s", "pause_s"), [(0.0006, 0.0003), (0.1, 0.001)])
 def test_a_group_commit_pauses_for_half_a_sync_and_at_most_a_millisecond(sync_s: float, pause_s: float) -> None:
-    Committer._depart(committer := mock.Mock(_suspended=False, _average_sync_s=sync_s, depart=lambda _: Pause(1)))
+    Committer._commit_next(committer := mock.Mock(_suspended=False, _average_sync_s=sync_s, depart=lambda _: Pause(1)))
     committer._store.pause.assert_called_once_with(pause_s, mock.ANY)
 
 

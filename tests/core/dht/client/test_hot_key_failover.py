@@ -8,7 +8,7 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht.errors import OutcomeUnknown, VersionConflict
-from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.registers.consensus import HISTORY_OPS
 from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import Update
 from agi.core.dht.types import LOCK_PREFIX
@@ -30,7 +30,7 @@ async def stalled(cluster, direction, delays=(STALL_S,)):
 
 async def displace(other):
     await asyncio.sleep(0.01)
-    await asyncio.gather(*(other.incr("hot") for _ in range(2 * WINDOW)))
+    await asyncio.gather(*(other.incr("hot") for _ in range(2 * HISTORY_OPS)))
 
 
 @pytest.mark.parametrize("direction", ["request", "reply"])
@@ -39,7 +39,7 @@ async def test_each_operation_of_a_batch_takes_effect_once(direction):
         client, other = await stalled(cluster, direction)
         calls = asyncio.gather(client.incr("cold", 5), client.incr("hot", 100), client.incr("hot", 1000))
         await displace(other)
-        total = 1101 + 2 * WINDOW
+        total = 1101 + 2 * HISTORY_OPS
         assert await calls == ([5, 101, 1101] if direction == "reply" else [5, total - 1000, total])
         assert await other.incr("hot", 0) == total and await other.incr("cold", 0) == 5
 
@@ -52,7 +52,7 @@ async def test_a_conditional_write_gets_its_true_result(direction):
         await displace(other)
         await asyncio.wait([call])
         assert isinstance(call.exception(), VersionConflict) if direction == "request" else call.result()
-        assert await other.incr("hot", 0) == 2 * WINDOW + (1 if direction == "request" else 100)
+        assert await other.incr("hot", 0) == 2 * HISTORY_OPS + (1 if direction == "request" else 100)
 
 
 async def test_the_outcome_is_unknown_if_no_node_has_the_lineage(monkeypatch):
@@ -63,12 +63,12 @@ async def test_the_outcome_is_unknown_if_no_node_has_the_lineage(monkeypatch):
         await displace(other)
         with pytest.raises(OutcomeUnknown, match="hidden its result"):
             await call
-        assert await other.incr("hot", 0) == 2 + 2 * WINDOW
+        assert await other.incr("hot", 0) == 2 + 2 * HISTORY_OPS
 
 
 async def test_a_lock_does_not_wait_for_the_first_coordinator():
     async def take_turns():
-        for _ in range(WINDOW):
+        for _ in range(HISTORY_OPS):
             async with other.lock("hot"):
                 pass
 

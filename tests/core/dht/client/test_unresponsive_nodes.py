@@ -17,7 +17,7 @@ from agi.core.dht.client.cluster.health import HealthEvent
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.timing import SILENT_S
 from agi.core.dht.errors import DHTError, OutcomeUnknown, Overloaded, TimedOut, Unavailable, VersionConflict, from_wire
-from agi.core.dht.protocol.registers.consensus import LOOK, MOVE_AFTER_S, WINDOW, state_of
+from agi.core.dht.protocol.registers.consensus import HISTORY_OPS, MOVE_AFTER_S, READ_VALUE, state_of
 from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
     Get,
@@ -169,13 +169,13 @@ async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late
 
         heard = cluster.rule(rule)
         assert await client.incr(key) == 2
-        for _ in range(WINDOW + 1):  # The operation has now left the operation log.
+        for _ in range(HISTORY_OPS + 1):  # The operation has now left the operation log.
             await other.incr(key)
         stopped[0] = False
         async with asyncio.timeout(TIMEOUT_S):
             await done.wait()
         heard()
-        assert await other.get(key, consistency=Consistency.LINEARIZABLE) == b"%d" % (WINDOW + 3)
+        assert await other.get(key, consistency=Consistency.LINEARIZABLE) == b"%d" % (HISTORY_OPS + 3)
 
 
 async def test_node_that_resumes_late_does_not_execute_what_another_refused() -> None:
@@ -258,7 +258,7 @@ async def test_retry_reports_an_outcome_that_it_cannot_determine(monkeypatch: py
         heard = cluster.rule(rule)
         waiting = asyncio.ensure_future(client.put(key, b"2", if_version=version))
         await until(lambda: any(record is not None and state_of(record).value == b"2" for record in cluster.held(key)))
-        for _ in range(WINDOW):
+        for _ in range(HISTORY_OPS):
             await other.update(key, lambda value: b"other")
         with pytest.raises(OutcomeUnknown, match="16 other operations"):
             await waiting
@@ -272,13 +272,13 @@ async def test_linearizable_read_is_unaffected_by_later_operations(way: str) -> 
         key = "k"
         lock = await client.try_lock("l", ttl=60)
         assert lock is not None
-        for _ in range(WINDOW + 1):
+        for _ in range(HISTORY_OPS + 1):
             await client.incr(key)
         silence(cluster, 0)
         if way == "update":
-            assert await client.update(key, lambda value: (value or b"") + b"!") == b"%d!" % (WINDOW + 1)
+            assert await client.update(key, lambda value: (value or b"") + b"!") == b"%d!" % (HISTORY_OPS + 1)
         else:
-            assert await client.get(key, fence=lock) == b"%d" % (WINDOW + 1)
+            assert await client.get(key, fence=lock) == b"%d" % (HISTORY_OPS + 1)
 
 
 @pytest.mark.parametrize("how", ["update", "get", "exists", "scan"])
@@ -309,7 +309,7 @@ async def test_unanswered_linearizable_read_reports_that_nothing_was_written(how
 async def test_retried_linearizable_read_writes_nothing_unless_fenced(fence: tuple[bytes, int] | None) -> None:
     async with Cluster(3) as cluster:
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, RegisterPromises) else None)
-        op = Op(bytes(16), b"k", LOOK, fence=fence, retry=True)
+        op = Op(bytes(16), b"k", READ_VALUE, fence=fence, retry=True)
         reply = await (await cluster.wire(0)).ask(Update(0, 300, [op]))
         assert type(from_wire(*reply.results[0].error)) is (Unavailable if fence is None else OutcomeUnknown)
 
@@ -365,8 +365,8 @@ async def test_a_burst_after_an_idle_time_stays_at_the_keys_coordinator() -> Non
         await asyncio.sleep(10)
         tries: list[str] = []
         cluster.rule(lambda src, dst, message: tries.append(dst) if isinstance(message, Update) else None)
-        counts = await asyncio.gather(*(client.incr("k") for _ in range(4 * WINDOW)))
-        assert sorted(counts) == list(range(2, 4 * WINDOW + 2))
+        counts = await asyncio.gather(*(client.incr("k") for _ in range(4 * HISTORY_OPS)))
+        assert sorted(counts) == list(range(2, 4 * HISTORY_OPS + 2))
         assert len(tries) > 1 and set(tries) == {"n0"}
 
 

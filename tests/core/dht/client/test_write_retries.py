@@ -14,7 +14,7 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import NotReady, OutcomeUnknown, Overloaded
-from agi.core.dht.protocol.registers.consensus import ADD, WINDOW
+from agi.core.dht.protocol.registers.consensus import ADD, HISTORY_OPS
 from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import Delete, Hello, Message, Op, Put, PutReply, Update, UpdateReply
 from agi.core.dht.types import Consistency
@@ -66,12 +66,12 @@ async def test_leaving_node_still_reports_the_outcome_of_an_increment() -> None:
         call, remote, _ = await unanswered(
             cluster, client, lambda: asyncio.ensure_future(client.incr("n", 1000, timeout=TIMEOUT_S))
         )
-        for _ in range(WINDOW + 1):  # The first operation has now left the operation log.
+        for _ in range(HISTORY_OPS + 1):  # The first operation has now left the operation log.
             await other.incr("n")
         cluster.node(int(remote.node_id[1]))._leaving = True
         cluster.network.cut(remote.links[0])
         assert await call == 1000
-        assert await other.incr("n", 0) == 1000 + WINDOW + 1
+        assert await other.incr("n", 0) == 1000 + HISTORY_OPS + 1
 
 
 async def test_leaving_node_starts_nothing_and_forgets_nothing() -> None:
@@ -113,7 +113,7 @@ async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, m
             return asyncio.ensure_future(client.incr("k", 1000, timeout=TIMEOUT_S))
 
         pending, remote, _ = await unanswered(cluster, client, call)
-        for _ in range(WINDOW + 1):
+        for _ in range(HISTORY_OPS + 1):
             await other.incr("k")
         send, full = Remote.send, [True]
 
@@ -127,7 +127,7 @@ async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, m
         cluster.network.cut(remote.links[0])
         with pytest.raises(OutcomeUnknown):
             await pending
-        assert not full and await other.incr("k", 0) == 1000 + WINDOW + 1
+        assert not full and await other.incr("k", 0) == 1000 + HISTORY_OPS + 1
 
 
 async def test_failed_retry_of_a_put_reports_an_unknown_outcome() -> None:

@@ -25,8 +25,8 @@ from agi.core.dht.errors import from_wire
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
     IF_VERSION,
-    LOOK,
     PUT,
+    READ_VALUE,
     REMOVE,
     Body,
     State,
@@ -54,7 +54,7 @@ def op(kind: int, token: int = 0, lock: bytes = LOCK, **fields: int) -> Op:
     return made
 
 
-@pytest.mark.parametrize("kind", [PUT, REMOVE, LOOK])
+@pytest.mark.parametrize("kind", [PUT, REMOVE, READ_VALUE])
 def test_stored_token_never_decreases(kind: int) -> None:
     state, error = step(State(), op(kind, 5))
     assert error is None and state.fence == (LOCK, 5)
@@ -62,7 +62,7 @@ def test_stored_token_never_decreases(kind: int) -> None:
     assert error is None and state.fence == (LOCK, 5)
     state, error = step(state, op(kind, 9))
     assert error is None and state.fence == (LOCK, 9)
-    for late in (PUT, REMOVE, LOOK, ADD):
+    for late in (PUT, REMOVE, READ_VALUE, ADD):
         after, error = step(state, op(late, 8))
         assert type(error) is FenceRejected and after == state
         after, error = step(state, op(late, 10, OTHER))
@@ -71,14 +71,14 @@ def test_stored_token_never_decreases(kind: int) -> None:
 
 def test_unfenced_write_passes_and_keeps_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
-    for kind in (PUT, LOOK, REMOVE):
+    for kind in (PUT, READ_VALUE, REMOVE):
         state, error = step(state, op(kind))
         assert error is None and state.fence == (LOCK, 5)
 
 
 def test_fenced_read_does_not_change_the_version() -> None:
     state, _ = step(State(), op(PUT, 5))
-    seen, _ = step(state, op(LOOK, 6))
+    seen, _ = step(state, op(READ_VALUE, 6))
     assert seen == replace(state, fence=(LOCK, 6))
     after, error = step(seen, op(PUT, 6, condition=IF_VERSION, version=state.version))
     assert error is None and after.version > state.version
@@ -92,7 +92,7 @@ def test_failed_condition_raises_only_the_stored_token() -> None:
 
 def test_stored_token_outlives_expiry_and_deletion() -> None:
     state, _ = step(State(), op(PUT, 5, ttl_ms=1000))
-    seen, error = step(state, op(LOOK), NOW_MS + 2000)
+    seen, error = step(state, op(READ_VALUE), NOW_MS + 2000)
     assert error is None and seen.value is None and seen.fence == (LOCK, 5)
     after, error = step(state, op(PUT, 4), NOW_MS + 2000)
     assert type(error) is FenceRejected and after.value is None and after.fence == (LOCK, 5)
@@ -152,7 +152,7 @@ async def test_fenced_get_also_locks_out_former_holders() -> None:
 async def test_fenced_get_that_may_have_raised_the_token_reports_an_unknown_outcome() -> None:
     async with Cluster(3) as cluster:
         wire = await cluster.wire(0)
-        looks = [Op(b"look" * 4, key, LOOK, fence=(LOCK, 5)) for key in (b"k", b"absent")]
+        looks = [Op(b"look" * 4, key, READ_VALUE, fence=(LOCK, 5)) for key in (b"k", b"absent")]
         assert await (await cluster.client()).put("k", b"v", fence=Fence("l", 3))
         undo = cluster.rule(lambda src, dst, message: LOST if isinstance(message, RegisterAccepted) else None)
         reply = await wire.ask(Update(0, 300, looks))

@@ -8,7 +8,7 @@ from cluster import LOST, WAIT_S, Cluster
 from waiting import until
 
 from agi.core.dht.errors import Overloaded, Truncated, from_wire
-from agi.core.dht.protocol.registers.consensus import IF_EQUALS, IF_VERSION, LOOK, PUT
+from agi.core.dht.protocol.registers.consensus import IF_EQUALS, IF_VERSION, PUT, READ_VALUE
 from agi.core.dht.protocol.wire.messages import Message, Op, RegisterPrepare, RegisterPromises, Update, UpdateReply
 from agi.core.dht.types import BATCH_BYTES_MAX, Fence
 
@@ -29,7 +29,7 @@ async def test_reply_to_linearizable_reads_is_bounded_and_not_cached() -> None:
     async with Cluster(1) as cluster:
         client, wire = await cluster.client(), await cluster.wire(0)
         await client.put_many({f"k{n}": bytes(MIB) for n in range(8)})
-        looks = [Op(bytes([n]) * 16, b"k%d" % n, LOOK) for n in range(8)]
+        looks = [Op(bytes([n]) * 16, b"k%d" % n, READ_VALUE) for n in range(8)]
         replies: list[UpdateReply] = [await wire.ask(Update(7, 5000, looks)) for _ in range(2)]
         first, again = ([result.record for result in reply.results] for reply in replies)
         assert MIB < sum(map(len, filter(None, first))) <= BATCH_BYTES_MAX

@@ -23,7 +23,7 @@ from agi.core.dht.errors import TimedOut
 from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     FORGET,
-    LOOK,
+    READ_VALUE,
     RESOLVE,
     CommitRecord,
     Intent,
@@ -85,7 +85,7 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
         name=b"name", anchor=b"anchor", version=1, since=1, value=b"", expires_ms=0, lock_only=False, beat=0
     )
     for number in range(CONCURRENT_CLEANUPS):
-        resolver.clean_up(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, LOOK), 1)
+        resolver.clean_up(b"%d" % number, Op(CLEANUP_NAME, b"%d" % number, READ_VALUE), 1)
     assert not resolver.free_cleanup_slots()
     while ops:
         ops.pop()[1](OpResult())
@@ -101,6 +101,6 @@ async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     commit = CommitRecord(b"name", [b"%d" % number for number in range(10 * INTENTS_RESOLVED_PER_S)])
     record = register_of(b"anchor", b"\x80" * 16, replace(State(1, b"", 0, 0), commit_records=(commit,)))
     for now, is_taken_over in ((BULK_HEARTBEAT_TIMEOUT_S + 9, False), (BULK_HEARTBEAT_TIMEOUT_S + 11, True)):
-        resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", LOOK), now)
+        resolver.clean_up(b"anchor", Op(CLEANUP_NAME, b"anchor", READ_VALUE), now)
         resolver.on_chosen(b"anchor", record)
         assert bool(resolver._completing) == is_taken_over

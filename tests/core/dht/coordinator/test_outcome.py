@@ -15,16 +15,16 @@ from agi.core.dht.errors import VersionConflict
 from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.registers.consensus import (
     ADD,
+    HISTORY_OPS,
     IF_EQUALS,
     IF_VERSION,
-    LOOK,
     NOTHING,
     OUTCOME_FORGOTTEN,
     PUT,
+    READ_VALUE,
     RETRY_NOT_EXECUTED,
     STARTED_TOO_LATE,
     UNCONDITIONAL,
-    WINDOW,
     Done,
     State,
     ballot,
@@ -42,7 +42,7 @@ def name(number: int) -> bytes:
     return number.to_bytes(16, "big")
 
 
-FULL = State(115, b"1", done=tuple(Done(name(number), number, 0) for number in range(100, 100 + WINDOW)))
+FULL = State(115, b"1", done=tuple(Done(name(number), number, 0) for number in range(100, 100 + HISTORY_OPS)))
 NEWEST, FORGOTTEN = FULL.done[-1], Done(name(99), 99, 0)
 REPEATED = replace(NEWEST, version=114)
 """The same operation in a state that was never chosen."""
@@ -62,7 +62,7 @@ def op(*, since: int = 99, retry: bool = False, version: int = 0, kind: int = AD
         (op(retry=True), replace(FULL, done=FULL.done[1:]), FORGOTTEN, 90, 0, True),
         (op(since=100, retry=True), FULL, None, 0, 200, True),
         (op(retry=True, version=115), FULL, None, 0, 0, True),
-        (op(retry=True, kind=LOOK), FULL, None, 0, 200, True),
+        (op(retry=True, kind=READ_VALUE), FULL, None, 0, 200, True),
         (op(), FULL, None, 0, 0, False),
         (op(), FULL, FORGOTTEN, 101, 0, False),
         (op(), replace(FULL, done=FULL.done[-3:]), None, 114, 200, False),
@@ -122,7 +122,7 @@ def test_refusals_are_logged_and_evicted_like_successes() -> None:
 
 
 def test_earlier_operations_in_the_same_round_displace_nothing() -> None:
-    later = tuple(Done(name(number), number, 0) for number in range(200, 200 + WINDOW))
+    later = tuple(Done(name(number), number, 0) for number in range(200, 200 + HISTORY_OPS))
     assert outcome(op(), replace(FULL, done=later), FULL, NEWEST, 0, 0, late=True) is None
     shifted = replace(FULL, done=(Done(OURS, 100, 7), *FULL.done[1:]))
     found = outcome(op(), replace(shifted, done=later), shifted, NEWEST, 0, 0, late=True)
@@ -170,7 +170,7 @@ def effect(state: State) -> bool:
 steps = st.lists(
     st.tuples(
         st.sampled_from(["others", "first", "second", "taken"]),
-        st.sampled_from([1, WINDOW - 1, WINDOW, WINDOW + 1, 2 * WINDOW]),
+        st.sampled_from([1, HISTORY_OPS - 1, HISTORY_OPS, HISTORY_OPS + 1, 2 * HISTORY_OPS]),
         st.sampled_from([False, False, True]),
     ),
     min_size=4,
@@ -181,13 +181,13 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
 
 @settings(max_examples=500)
 @example(  # The first sends it with a version far ahead, based on an old state, and then comes late.
-    steps=[("first", 1, True), ("second", 1, False), ("others", WINDOW + 1, False), ("first", 1, False)],
+    steps=[("first", 1, True), ("second", 1, False), ("others", HISTORY_OPS + 1, False), ("first", 1, False)],
     before=1,
     by_value=False,
     **TIMES,
 )
 @example(  # The first applies it but does not learn that, and then finds it displaced.
-    steps=[("first", 1, False), ("others", 2 * WINDOW, False), ("first", 1, False), ("second", 1, False)],
+    steps=[("first", 1, False), ("others", 2 * HISTORY_OPS, False), ("first", 1, False), ("second", 1, False)],
     before=1,
     by_value=False,
     **TIMES,
@@ -199,7 +199,7 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
     **TIMES,
 )
 @example(  # As above, but the refusal has left the operation log.
-    steps=[("others", 1, False), ("second", 1, False), ("others", WINDOW + 1, False), ("first", 1, False)],
+    steps=[("others", 1, False), ("second", 1, False), ("others", HISTORY_OPS + 1, False), ("first", 1, False)],
     before=1,
     by_value=True,
     **TIMES,
@@ -207,7 +207,7 @@ TIMES = {"clocks": (200, 0, 0), "ahead": 200, "moves_at": 1, "old": False}
 @given(
     steps=steps,
     clocks=st.tuples(*[st.sampled_from([0, 10, 40, 200])] * 3),
-    before=st.sampled_from([0, 1, WINDOW, WINDOW + 5]),
+    before=st.sampled_from([0, 1, HISTORY_OPS, HISTORY_OPS + 5]),
     ahead=st.sampled_from([1, 200]),
     moves_at=st.integers(0, 4),
     old=st.booleans(),

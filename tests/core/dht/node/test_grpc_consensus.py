@@ -26,7 +26,7 @@ from waiting import until
 
 from agi.core.dht.errors import FenceRejected, VersionConflict
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, MOVE_AFTER_S, WINDOW, is_register
+from agi.core.dht.protocol.registers.consensus import COUNTER_MAX, HISTORY_OPS, MOVE_AFTER_S, is_register
 from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
     Message,
@@ -306,13 +306,13 @@ async def test_only_late_retries_on_a_hot_key_have_an_unknown_outcome() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         pair: dict[str, Any] = {"client_id": "alice", "sequence": 1}
         assert await served.add("n", **pair) == 1
-        for number in range(2, WINDOW + 4):
+        for number in range(2, HISTORY_OPS + 4):
             assert await served.add("n", client_id="alice", sequence=number) == number
         assert await served.add("n", **pair) == 1  # This node remembers the result longer.
         cluster.node(1).acceptor.lineage = Lineage()  # As after a restart.
         status, detail = await failure(other.add("n", retry=True, **pair))
         assert (status, detail.code, detail.retryable) == (UNKNOWN, 40, False)
-        assert (await other.get("n")).record.value == b"%d" % (WINDOW + 3)
+        assert (await other.get("n")).record.value == b"%d" % (HISTORY_OPS + 3)
 
 
 async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -325,7 +325,7 @@ async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pyt
         await until(lambda: served.service._gateway._waiting)
         gone.cancel()
         assert await other.add("n", 1000, retry=True, **pair) == 1000
-        for _ in range(WINDOW + 1):  # The first operation has now left the deduplication window.
+        for _ in range(HISTORY_OPS + 1):  # The first operation has now left the deduplication window.
             await other.add("n")
         clock = cluster.clocks[0]
         boottime = clock.boottime
@@ -333,7 +333,7 @@ async def test_a_partitioned_node_does_not_reapply_an_operation(monkeypatch: pyt
         heal()
         proposer = cluster.node(0).coordinator.proposer  # type: ignore[union-attr]
         await until(lambda: not proposer.pending)
-        assert await other.add("n", 0) == 1000 + WINDOW + 1
+        assert await other.add("n", 0) == 1000 + HISTORY_OPS + 1
 
 
 async def test_operation_ids_of_different_clients_do_not_collide(one: Served) -> None:
@@ -370,11 +370,11 @@ async def test_a_retry_resolves_an_unknown_outcome() -> None:
         pair["sequence"] = 2
         assert (await timed_out(served.add("n", **pair)))[1].code == 40
         heal()
-        await asyncio.gather(*(served.add("n") for _ in range(WINDOW)))
+        await asyncio.gather(*(served.add("n") for _ in range(HISTORY_OPS)))
         # It took effect, but the value no longer shows that.
-        assert (await served.get("n")).record.value == b"%d" % (WINDOW + 2)
+        assert (await served.get("n")).record.value == b"%d" % (HISTORY_OPS + 2)
         assert await served.add("n", **pair) == 2  # The nodes remember it (R14).
-        assert (await served.get("n")).record.value == b"%d" % (WINDOW + 2)
+        assert (await served.get("n")).record.value == b"%d" % (HISTORY_OPS + 2)
 
 
 async def test_an_operation_proven_ineffective_is_no_longer_a_retry() -> None:
@@ -388,7 +388,7 @@ async def test_an_operation_proven_ineffective_is_no_longer_a_retry() -> None:
         heal()
         status, detail = await failure(served.swap("k", None, b"1", **pair))
         assert (status, detail.code, detail.current_version) == (FAILED, 43, version)
-        for number in range(WINDOW):
+        for number in range(HISTORY_OPS):
             await other.swap("k", b"%d" % (number + 2), b"%d" % (number + 3))
         assert await other.delete("k")
         assert await served.swap("k", None, b"1", **pair) > version
@@ -545,7 +545,7 @@ async def test_a_rejected_fence_proves_that_no_earlier_attempt_took_effect(
         for _ in range(2):
             status, detail = await failure(served.put("k", b"1", **late))
             assert (status, detail.code) == refusal
-            for _ in range(WINDOW):  # These writes would hide an earlier one that may have taken effect.
+            for _ in range(HISTORY_OPS):  # These writes would hide an earlier one that may have taken effect.
                 await other.put("k", b"3", fence=fence(9))
         assert (await served.get("k")).record.value == b"3"
 

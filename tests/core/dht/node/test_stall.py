@@ -67,7 +67,7 @@ async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster
         for lines in (state.lines(), state.advice()):  # What `agi-dht status` prints to a pipe and to a terminal.
             assert any(f"n0 is not ready: {reason}" in line for line in lines)
 
-        committer._depart()
+        committer._commit_next()
         await until(lambda: not node.waiting_for)
         await client.put("k", b"v", consistency="ALL")
     assert _stall_events(logs) == [("writes_stalled", "error"), ("writes_resumed", "info")]

@@ -6,7 +6,7 @@ import pytest
 
 from agi.core.dht.protocol.access import BUILT_IN, Permissions, described, principal_of
 from agi.core.dht.protocol.catalog import KINDS, ROWS, refused
-from agi.core.dht.protocol.registers.consensus import ADD, EDIT, IF_EQUALS, LOOK, PUT, QUEUE, REMOVE, TOUCH
+from agi.core.dht.protocol.registers.consensus import ADD, EDIT, IF_EQUALS, PUT, QUEUE, READ_VALUE, REMOVE, TOUCH
 from agi.core.dht.protocol.wire import messages
 from agi.core.dht.protocol.wire.messages import (
     Delete,
@@ -78,7 +78,7 @@ def test_operation_needs_permission_on_all_of_its_keys() -> None:
     both = read | write
     locked = both | Permissions((), (), (b"l",))
     cases = [
-        (Op(name, b"a", LOOK), read),
+        (Op(name, b"a", READ_VALUE), read),
         (Op(name, b"a", PUT), write),
         (Op(name, b"a", REMOVE), write),
         (Op(name, b"a", TOUCH), write),

@@ -95,7 +95,7 @@ def test_unavailable_is_reported_only_if_no_replica_can_have_the_write(replicas:
 def test_possible_earlier_write_makes_the_outcome_unknown() -> None:
     quorum = WriteQuorum(2, 3)
     assert type(quorum.unreachable(1)) is Unavailable
-    quorum.maybe = 1
+    quorum.unknown = 1
     error = quorum.unreachable(1)
     assert type(error) is OutcomeUnknown and (error.needed, error.answered) == (2, 1)
 
@@ -322,7 +322,7 @@ def test_joint_write_reports_an_unreachable_new_replica_set() -> None:
     assert quorum.cannot_succeed
     error = quorum.unreachable(3)
     assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
-    quorum.maybe = 1  # An earlier attempt may have stored it.
+    quorum.unknown = 1  # An earlier attempt may have stored it.
     assert type(quorum.unreachable(3)) is OutcomeUnknown
 
 

@@ -22,7 +22,7 @@ class SmallDisk(MemoryStore):
     """Once it is `short`, it behaves like a disk that has released its reserve."""
 
     def check_room(self, growth: int) -> None:
-        if self.short is not None:
+        if self.shortage is not None:
             raise StorageFull("no room")
 
 
@@ -79,7 +79,7 @@ def test_failed_jobs_do_not_block_a_full_store(runner: asyncio.Runner, kind: typ
             queue = client.queue("jobs", tries=2)
             await queue.add_many([b"bad", b"good"])
             if kind is SmallDisk:
-                cluster.stores[0].short = StorageFull("no room")
+                cluster.stores[0].shortage = StorageFull("no room")
             await fill_with_values(client)
             with pytest.raises(StorageFull):
                 await queue.add(b"a new delayed job", delay=1)
@@ -96,7 +96,7 @@ def test_a_full_store_refuses_even_a_small_job(runner: asyncio.Runner, kind: typ
             queue = client.queue("jobs")
             await queue.add_many([bytes(400)] * 5)
             if kind is SmallDisk:
-                cluster.stores[0].short = StorageFull("no room")
+                cluster.stores[0].shortage = StorageFull("no room")
             await fill_with_values(client)
             with pytest.raises(StorageFull):
                 await queue.add(b"small")

@@ -13,7 +13,7 @@ from waiting import until
 
 from agi.core.dht.client.queues.view import CROWD
 from agi.core.dht.coordinator import proposals
-from agi.core.dht.protocol.registers.consensus import NAME_BYTES, QUEUE, WINDOW
+from agi.core.dht.protocol.registers.consensus import HISTORY_OPS, NAME_BYTES, QUEUE
 from agi.core.dht.protocol.registers.queues import AddJobs, NextJobs, is_next_jobs, pack
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.runtime.tasks import cancel_all
@@ -33,7 +33,7 @@ async def test_a_round_takes_many_requests_for_jobs_but_few_additions():
     assert not any(result.error for result in results)
     kinds = [list(map(is_next_jobs, call.args[1])) for call in rounds.call_args_list]
     assert max(each.count(True) for each in kinds) > 200
-    assert max(each.count(False) for each in kinds) == WINDOW
+    assert max(each.count(False) for each in kinds) == HISTORY_OPS
 
 
 async def test_priorities_and_pauses_hold_in_a_crowd():

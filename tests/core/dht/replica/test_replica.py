@@ -336,7 +336,7 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(disk: Bench)
 async def test_nearly_full_store_accepts_deletes_while_refusing_values(disk: Bench) -> None:
     disk.write(record(b"a", b"1", 1000))
     await disk.land()
-    disk.store.short, disk.store._bytes_max = StorageFull("no room"), 1
+    disk.store.shortage, disk.store._bytes_max = StorageFull("no room"), 1
     refused = disk.write(record(b"b", b"2", 2000))
     deleted = disk.write(record(b"a", b"", 2000, flags=1))
     await disk.land()

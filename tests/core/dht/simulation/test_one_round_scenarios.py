@@ -20,9 +20,9 @@ from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.grpc.transactions import NodeSteps
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, LINKED_FLAG, UNVOTED
 from agi.core.dht.protocol.registers.consensus import (
-    LOOK,
-    LOOK_NAME,
     PUT,
+    READ_NAME,
+    READ_VALUE,
     Done,
     ballot,
     next_ballot,
@@ -83,7 +83,7 @@ async def put_at(cluster: Cluster, index: int, key: bytes, value: bytes) -> None
 
 
 async def read_at(cluster: Cluster, index: int, key: bytes, seconds: float = 1.0) -> bytes:
-    result = await cluster.node(index).ready_coordinator().proposer.operate(Op(LOOK_NAME, key, LOOK), seconds)
+    result = await cluster.node(index).ready_coordinator().proposer.operate(Op(READ_NAME, key, READ_VALUE), seconds)
     return decided(result).record[HEADER:]
 
 

@@ -18,7 +18,7 @@ from agi.core.dht.coordinator import reads
 from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.protocol.formats.record import is_live
 from agi.core.dht.protocol.invariants import InvariantViolation, observe_violations
-from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, RESOLVE, WINDOW, WRITE_INTENT
+from agi.core.dht.protocol.registers.consensus import COMMIT, COMMIT_ALL, HISTORY_OPS, RESOLVE, WRITE_INTENT
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.types import Consistency
 
@@ -163,7 +163,7 @@ async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
             if op.kind == COMMIT_ALL and first:
                 first = False
                 await operate(op, seconds)
-                for _ in range(WINDOW):
+                for _ in range(HISTORY_OPS):
                     await other.incr("a")
                 op.retry = True
                 return await cluster.node(0).ready_coordinator().proposer.operate(op, seconds)

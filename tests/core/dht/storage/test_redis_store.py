@@ -230,12 +230,12 @@ async def test_store_above_its_limit_accepts_only_deletions(server: RedisServer)
     async with opened(server.url, max_mb=16) as store:
         content = {b"%d" % at: rec(b"%d" % at, bytes(1 << 20)) for at in range(15)}
         await store.apply(inserts(content))
-        assert store.short is None
+        assert store.shortage is None
         with pytest.raises(StorageFull, match=r"15 of 16 MiB; raise storage.memory_max_mb"):
             await store.apply(inserts({b"more": rec(b"more", bytes(1 << 20))}))
-        assert store.short is not None  # From now on, a node rejects values up front.
+        assert store.shortage is not None  # From now on, a node rejects values up front.
         await store.apply(RecordBatch({b"0": rec(b"0", b"", hlc=2, flags=TOMBSTONE)}))
-        assert store.short is None
+        assert store.shortage is None
     async with opened(server.url, max_mb=4) as store:  # All that was stored is served.
         assert store.read([b"1"]) == [content[b"1"]]
         with pytest.raises(StorageFull):

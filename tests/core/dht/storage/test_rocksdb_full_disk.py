@@ -390,12 +390,12 @@ async def test_deletions_make_room_on_a_disk_full_of_values(
                 await store.apply(inserts(part))
                 kept.update(part)
                 await asyncio.sleep(0.001)
-        await until(lambda: store.short, "it takes deletions")
+        await until(lambda: store.shortage, "it takes deletions")
         assert "only deletions are accepted until there is disk space" in store.stuck()
         with pytest.raises(StorageFull):
             store.check_room(1)
     async with opened(sudden_disk / "a", WalSync.GROUP) as store:
-        assert store.short
+        assert store.shortage
         monkeypatch.setattr(reserve.Reserve, "restore", restore)
         for key in list(kept)[::2]:
             kept[key] = rec(key, b"", hlc=9, flags=1)
@@ -879,7 +879,7 @@ async def test_a_full_store_opens_without_automatic_compactions(
     (tmp_path / "reserve").touch()
     monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: 4 << 20)
     await (store := kind(tmp_path, token_of)).open()
-    assert store.short is not None
+    assert store.shortage is not None
     await store.close()
     assert {*re.findall(r"disable_auto_compactions=(\w+)", max(tmp_path.glob("OPTIONS-*")).read_text())} == {"true"}
 

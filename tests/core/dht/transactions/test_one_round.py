@@ -13,7 +13,7 @@ from waiting import until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CLEANUP_AT_COMMIT_RECORDS
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HELD, LINKED_FLAG
+from agi.core.dht.protocol.formats.record import FLAGS, HELD, LINKED_FLAG, VALUE_OMITTED
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import linked
 from agi.core.dht.protocol.registers.commit_all import LINKED_BYTES_MAX, LINKED_KEYS_MAX
@@ -159,7 +159,7 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_record
 
         def note(source: str, target: str, message: object) -> None:
             if type(message) is Changes:
-                flags.update(record[FLAGS] & (LINKED_FLAG | CUT) for record in message.records if record)
+                flags.update(record[FLAGS] & (LINKED_FLAG | VALUE_OMITTED) for record in message.records if record)
 
         cluster.rule(note)
         async with watcher.copy("") as live:
@@ -170,7 +170,7 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_record
             await live.catch_up()
             assert (live.get("a"), live.get("b")) == (b"1", b"1")
         assert {each for each in flags if each & LINKED_FLAG} == {
-            LINKED_FLAG if reads_linked_records else LINKED_FLAG | CUT
+            LINKED_FLAG if reads_linked_records else LINKED_FLAG | VALUE_OMITTED
         }
 
 

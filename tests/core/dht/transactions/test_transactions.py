@@ -23,7 +23,7 @@ from agi.core.dht.errors import (
     VersionConflict,
 )
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
-from agi.core.dht.protocol.registers.consensus import WINDOW
+from agi.core.dht.protocol.registers.consensus import HISTORY_OPS
 from agi.core.dht.protocol.wire.messages import Message, Op, OpResult, Update
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 from agi.core.dht.transactions.steps import Conflict
@@ -277,7 +277,7 @@ async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
             await asyncio.sleep(0.03)
             attempt.release()
 
-        await asyncio.gather(*map(take, range(3 * WINDOW)))
+        await asyncio.gather(*map(take, range(3 * HISTORY_OPS)))
         assert order == sorted(order)
 
 

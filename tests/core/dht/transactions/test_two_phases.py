@@ -13,7 +13,7 @@ from waiting import until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.early_prepare import HOLD_S, REQUIRED_FREE_BYTES
-from agi.core.dht.protocol.registers.consensus import COMMIT, LOOK, LOOK_NAME, PREPARE_ONLY, PUT
+from agi.core.dht.protocol.registers.consensus import COMMIT, PREPARE_ONLY, PUT, READ_NAME, READ_VALUE
 from agi.core.dht.protocol.wire.messages import Op, OpResult, RegisterPrepare, ReplicaRead, Update
 from agi.core.dht.transactions import known_versions
 from agi.core.dht.transactions.known_versions import KnownVersions
@@ -118,7 +118,7 @@ async def test_a_commit_takes_no_ballot_from_another_coordinator(is_same_coordin
 
 async def announce(cluster: Cluster, key: str) -> None:
     wire = await cluster.wire(cluster.holders(key)[0])
-    await wire.ask(Update(0, 1000, [Op(LOOK_NAME, key.encode(), LOOK, delta=PREPARE_ONLY)]))
+    await wire.ask(Update(0, 1000, [Op(READ_NAME, key.encode(), READ_VALUE, delta=PREPARE_ONLY)]))
     await asyncio.sleep(0.01)
 
 

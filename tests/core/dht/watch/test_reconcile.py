@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, TOMBSTONE, pack, shrink
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, TOMBSTONE, VALUE_OMITTED, pack, shrink
 from agi.core.dht.protocol.registers.consensus import Intent, State, ballot, register_of, unvoted
 from agi.core.dht.watch.reconcile import EXPIRED_REREAD_MS, SETTLE_S, Reconciler
 
@@ -158,7 +158,7 @@ def test_register_is_delivered_based_on_its_votes(told: Told) -> None:
 
 def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None:
     record = _put(1)
-    header = record[:FLAGS] + bytes((CUT,)) + record[FLAGS + 1 : HEADER]
+    header = record[:FLAGS] + bytes((VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
     told.report("abc", header)
     assert told.events == [] and told.reconciler.to_read(0) == [KEY]
     told.reconciler.settled(KEY, record, 1.0)
@@ -168,7 +168,7 @@ def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None
 
 def test_large_register_is_reread_only_until_a_majority_has_reported_it(told: Told) -> None:
     record = register_of(KEY, ballot(1, 1), State(1, b"1"))
-    header = record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]
+    header = record[:FLAGS] + bytes((record[FLAGS] | VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
     for now, node in enumerate(NODES):
         told.report(node, header, now)
         told.reconciler.settled(KEY, _put(1), now + 0.5)

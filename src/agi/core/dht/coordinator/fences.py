@@ -15,7 +15,7 @@ from typing import NamedTuple
 from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
 from agi.core.dht.errors import DHTError, Unavailable, from_wire
 from agi.core.dht.protocol.hlc import physical_ms
-from agi.core.dht.protocol.registers.consensus import LOOK, LOOK_NAME, State
+from agi.core.dht.protocol.registers.consensus import READ_NAME, READ_VALUE, State
 from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS, ReadFence, may_be_forgotten
 from agi.core.dht.protocol.registers.locks import fence_refusal, refusal_if_superseded
 from agi.core.dht.protocol.wire.messages import Op, OpResult
@@ -98,7 +98,7 @@ class TokenChecks:
         if len(others) == 1:
             on_read = partial(self._on_lock_read, fence, self._now_ms, self._clock.boottime())
             deadline = max(self._clock.monotonic() + LOCK_READ_TIMEOUT_S, waiting.deadline)
-            self._run(Op(LOOK_NAME, fence[0], LOOK), deadline, on_read)
+            self._run(Op(READ_NAME, fence[0], READ_VALUE), deadline, on_read)
 
     def _on_lock_read(self, fence: tuple[bytes, int], at_ms: int, at: float, result: OpResult) -> None:
         if result.error is None:

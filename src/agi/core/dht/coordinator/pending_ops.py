@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Protocol, TypeAlias
 
 from agi.core.dht.errors import DHTError, OutcomeUnknown
-from agi.core.dht.protocol.registers.consensus import LOOK, State
+from agi.core.dht.protocol.registers.consensus import READ_VALUE, State
 from agi.core.dht.protocol.registers.exactly_once import Attempt
 from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
 from agi.core.dht.protocol.registers.linked import InDoubt
@@ -63,7 +63,7 @@ class PendingOp(Attempt):
     def failed_result(self, error: DHTError) -> OpResult:
         """Returns the error as a result, or OutcomeUnknown if the operation may still take effect (D3)."""
         op = self.op
-        is_read_only = op.kind == LOOK and op.fence is None  # A fenced read may raise the key's token.
+        is_read_only = op.kind == READ_VALUE and op.fence is None  # A fenced read may raise the key's token.
         may_be_accepted = self.first_sent_version or op.retry  # Another coordinator may have sent a retried one.
         if may_be_accepted and not is_read_only:
             message = f"{error.message}; some replica may have accepted it"

@@ -22,7 +22,7 @@ from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import BATCH_BYTES_MAX
 
 TIMEOUT_MS_MAX = 3_600_000
-CUT = OpResult(error=TRUNCATED.to_wire())
+TRUNCATED_RESULT = OpResult(error=TRUNCATED.to_wire())
 """The result of a read whose record does not fit the reply."""
 _UNANSWERED = OpResult(error=OutcomeUnknown("the operation has no result").to_wire())
 
@@ -122,7 +122,7 @@ class Updates:
             size = len(result.record)
             # The first record is always included, so a client that asks again for the rest makes progress.
             if batch.reply_bytes and batch.reply_bytes + size > BATCH_BYTES_MAX:
-                result = CUT
+                result = TRUNCATED_RESULT
             else:
                 batch.reply_bytes += size
         batch.results[index] = result
@@ -142,7 +142,7 @@ class Updates:
         answer = self._stamped(UpdateReply(request.id, results))
         remembered = answer
         if batch.reply_bytes:  # Values are not cached for duplicates, because reads are safe to retry.
-            without_values = [result if result.record is None else CUT for result in results]
+            without_values = [result if result.record is None else TRUNCATED_RESULT for result in results]
             remembered = msgspec.structs.replace(answer, results=without_values)
         self._dedup.update(batch.client, request.id, remembered)
         delay_s = self.delay_s(request.ops, (batch.deadline - now) / 2)

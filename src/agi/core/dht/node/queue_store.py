@@ -21,11 +21,11 @@ from agi.core.dht.protocol.registers.consensus import (
     EDIT,
     IF_ABSENT,
     IF_EQUALS,
-    LOOK,
-    LOOK_NAME,
     NAME_BYTES,
     PUT,
     QUEUE,
+    READ_NAME,
+    READ_VALUE,
     REMOVE,
     UNCONDITIONAL,
 )
@@ -202,7 +202,7 @@ class NodeQueueStore:
         await self._known(attempt)
 
     async def settle(self, key: str) -> None:
-        await self._known(partial(self._operate, m.Op(LOOK_NAME, key.encode(), LOOK)))
+        await self._known(partial(self._operate, m.Op(READ_NAME, key.encode(), READ_VALUE)))
 
     def later(self, steps: Coroutine[Any, Any, None]) -> None:
         self._node.own(_quietly(steps), "queue")

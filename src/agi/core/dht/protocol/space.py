@@ -27,9 +27,9 @@ from agi.core.dht.protocol.formats.record import FLAGS, HELD, SHRUNK, TOMBSTONE
 from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of
 from agi.core.dht.protocol.registers.consensus import (
     FORGET,
-    LOOK,
     PROBE,
     QUEUE,
+    READ_VALUE,
     REMOVE,
     RESOLVE,
     TRY_ABORT,
@@ -234,7 +234,7 @@ def _values(state: State) -> list[bytes]:
 
 def growth_bound(op: Op) -> int:
     """Returns, without reading the key, the most that an operation can add. It is 0 if it stores no value."""
-    if op.kind in (LOOK, REMOVE, RESOLVE, TRY_ABORT, FORGET, PROBE):
+    if op.kind in (READ_VALUE, REMOVE, RESOLVE, TRY_ABORT, FORGET, PROBE):
         return 0
     if op.tx is not None and op.tx.demand is not None:
         return max(op.tx.demand)

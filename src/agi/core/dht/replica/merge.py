@@ -27,6 +27,7 @@ from agi.core.dht.protocol.formats.record import (
     FLAGS,
     HEADER,
     REGISTERED,
+    THROUGH_CHECKSUM,
     TOMBSTONE,
     hlc_of,
     is_live,
@@ -47,7 +48,6 @@ LOWEST_REGISTER = REGISTERED.to_bytes(8, "big")
 # Offsets in a record's header (protocol/formats/record.py).
 _VERSION_END = 8
 _FLAGS_END = 17
-_CHECKSUM_END = 32
 
 
 class OwnWrite(enum.Enum):
@@ -168,7 +168,7 @@ class Merger:
             current = merged.get(key, header)
             if current is None:
                 inserts.append(key)
-            elif current[:_CHECKSUM_END] == record[:_CHECKSUM_END]:
+            elif current[THROUGH_CHECKSUM] == record[THROUGH_CHECKSUM]:
                 continue  # The replica has this very record.
             elif is_fresh and current[:_FLAGS_END] == record[:_FLAGS_END]:
                 continue  # A duplicate of the same write. Replicas may differ in a key's creation time.

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Collection, Iterable
 from typing import NamedTuple
 
-from agi.core.dht.protocol.formats.record import HEADER, expires_ms_of, hlc_of
+from agi.core.dht.protocol.formats.record import HEADER, WRITER, expires_ms_of, hlc_of
 from agi.core.dht.transactions.known_versions import KnownVersions
 
 _NO_WRITER = bytes(8)
@@ -33,7 +33,7 @@ class ReadValue(NamedTuple):
         if record is None:
             return cls(0, None)
         # A register is read as a record without a writer.
-        return cls(hlc_of(record), record[HEADER:], expires_ms_of(record), record[8:16] == _NO_WRITER)
+        return cls(hlc_of(record), record[HEADER:], expires_ms_of(record), record[WRITER] == _NO_WRITER)
 
 
 class ReadSet:

@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from math import inf
 from typing import NamedTuple, Protocol
 
-from agi.core.dht.protocol.formats.record import CUT, EXPIRES, FLAGS, HEADER, HELD, REGISTER, expires_ms_of
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, HELD, REGISTER, VALUE_OMITTED, expires_ms_of
 from agi.core.dht.watch.reconcile import NOTHING, Stamp, is_newer, may_have_changed, stamp_of
 
 ENTRY_BYTES = 500
@@ -222,9 +222,9 @@ class CacheEntries:
 def _reported_stamp(record: bytes) -> Stamp:
     """Returns the state that a replica's report shows. A transaction rewrites the keys that it only reads, but with
     their versions unchanged (X13, X19)."""
-    if record[FLAGS] & REGISTER and record[FLAGS] & CUT and len(record) > HEADER:
+    if record[FLAGS] & REGISTER and record[FLAGS] & VALUE_OMITTED and len(record) > HEADER:
         return record[HEADER:]
-    if record[FLAGS] & HELD and (record[FLAGS] & CUT or may_have_changed(record)):
+    if record[FLAGS] & HELD and (record[FLAGS] & VALUE_OMITTED or may_have_changed(record)):
         return UNKNOWN
     return stamp_of(record)
 

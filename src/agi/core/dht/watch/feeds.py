@@ -30,7 +30,7 @@ from typing import Any, Protocol
 
 from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt
 from agi.core.dht.observability.metrics import Metrics
-from agi.core.dht.protocol.formats.record import CUT, FLAGS, HEADER, HELD, REGISTER
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, HELD, REGISTER, VALUE_OMITTED
 from agi.core.dht.protocol.wire.messages import (
     Changes,
     Follow,
@@ -544,9 +544,9 @@ def _wire_record(record: bytes | None) -> bytes | None:
 def _header_of(record: bytes) -> bytes:
     """Returns a record's header. That of a register has no version, so its stamp follows, by which a cache knows
     whether the value has changed. Older clients ignore it."""
-    if record[FLAGS] & CUT:
+    if record[FLAGS] & VALUE_OMITTED:
         return record
-    header = record[:FLAGS] + bytes((record[FLAGS] | CUT,)) + record[FLAGS + 1 : HEADER]
+    header = record[:FLAGS] + bytes((record[FLAGS] | VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
     with contextlib.suppress(StorageCorrupt):
         if record[FLAGS] & REGISTER and not may_have_changed(record):
             return header + stamp_of(record)

@@ -154,7 +154,7 @@ class Remote:
         known, read_at = self._boottime
         return known + int((now - read_at) * (1 - DRIFT) * 1e6) if known else 0
 
-    def is_blurred(self, now: float) -> bool:
+    def has_old_clock_reading(self, now: float) -> bool:
         """Returns whether `boottime_us` may be well behind the node's clock, because the reading is old."""
         return now - self._boottime[1] > BLURRED_S
 

@@ -20,10 +20,10 @@ from agi.core.dht.protocol.registers.consensus import (
     EDIT,
     FORGET,
     IF_VERSION,
-    LOOK,
     NAME_BYTES,
     PUT,
     QUEUE,
+    READ_VALUE,
     RESOLVE,
     TRY_ABORT,
     UNCONDITIONAL,
@@ -34,7 +34,7 @@ from agi.core.dht.types import (
     ttl_to_ms,
 )
 
-_WITHOUT_NEW_VALUE = (LOOK, RESOLVE, TRY_ABORT, FORGET)
+_WITHOUT_NEW_VALUE = (READ_VALUE, RESOLVE, TRY_ABORT, FORGET)
 """The operations that only read, or clean up after a transaction."""
 
 
@@ -73,5 +73,5 @@ def batch_kind_of(op: Op) -> BatchKind:
     if op.kind == QUEUE:
         return BatchKind.QUEUE
     if op.kind == ADD_IN_WINDOW:
-        return BatchKind.WINDOW
+        return BatchKind.INCR_WITH_TTL
     return BatchKind.IDEMPOTENT_UPDATE if may_run_concurrently else BatchKind.UPDATE

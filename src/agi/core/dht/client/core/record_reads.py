@@ -20,8 +20,8 @@ from agi.core.dht.errors import (
 from agi.core.dht.parts.reassembly import MANIFESTS
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of
 from agi.core.dht.protocol.registers.consensus import (
-    LOOK,
     NAME_BYTES,
+    READ_VALUE,
 )
 from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.types import (
@@ -116,7 +116,7 @@ async def _last_version_by_consensus(core: ClientCore, key: bytes, timeout: floa
     """Like `last_version`, but runs a consensus round, which makes an expiry final. Until then, a node with a
     slower clock could still return the value or extend its TTL (V4)."""
     try:
-        result = await core.try_execute(Op(secrets.token_bytes(NAME_BYTES), key, LOOK), timeout, counted=counted)
+        result = await core.try_execute(Op(secrets.token_bytes(NAME_BYTES), key, READ_VALUE), timeout, counted=counted)
     except OutcomeUnknown as error:  # The read shares a batch with writes, and gets their error.
         raise Unavailable("the replicas did not answer a read") from error
     if result.error is not None:

@@ -24,7 +24,7 @@ from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.parts.reassembly import reassemble
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.registers.consensus import LOOK, PUT
+from agi.core.dht.protocol.registers.consensus import PUT, READ_VALUE
 from agi.core.dht.protocol.registers.queues import StoredJob
 from agi.core.dht.protocol.wire.messages import Get, Op, Update
 from agi.core.dht.queues.arguments import DELAY_S_MAX, idempotency_key_of, priority_of
@@ -64,7 +64,7 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
     outbox_key = lane.outbox_key()
     added_at = store.boottime()
     ops = [
-        Op(b"", key, LOOK, version=0),  # The record must be absent.
+        Op(b"", key, READ_VALUE, version=0),  # The record must be absent.
         Op(b"", key, PUT, value=record.encode()),
         Op(b"", encode_key(outbox_key), PUT, value=entry.encode()),
     ]

@@ -37,8 +37,8 @@ from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
     IF_EQUALS,
     IF_VERSION,
-    LOOK,
     PUT,
+    READ_VALUE,
     REMOVE,
     TOUCH,
 )
@@ -291,7 +291,7 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
     """Converts a request to a consensus operation, without an id. Raises InvalidRequest or a subclass."""
     op = Op(b"", encode_key(request.key), REMOVE)
     if isinstance(request, pb.GetRequest):
-        op.kind = LOOK
+        op.kind = READ_VALUE
     elif isinstance(request, pb.IncrementRequest):
         op.kind = ADD
         op.delta = request.delta

@@ -31,11 +31,11 @@ from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
     IF_VERSION,
-    LOOK,
-    LOOK_NAME,
     MOVE_AFTER_S,
     NAME_BYTES,
     PUT,
+    READ_NAME,
+    READ_VALUE,
     REMOVE,
     name_of,
 )
@@ -48,8 +48,8 @@ RECEIPT_TTL_MS = 600_000
 """How long after an attempt its retries are still recognized."""
 IDEMPOTENCY_KEY_BYTES_MAX = 128
 PROBE_INTERVAL_S = 0.01
-"""The interval between a resumed write's probes. Fewer than WINDOW other operations may run on a key in this time, or
-they hide the write's outcome."""
+"""The interval between a resumed write's probes. Fewer than HISTORY_OPS other operations may run on a key in this time,
+or they hide the write's outcome."""
 _NO_VERSION = 1
 """A version that no key has."""
 
@@ -137,7 +137,7 @@ class Claim:
                 self.version = await self._store(self.receipt, RECEIPT_TTL_MS + self.left_ms)
                 return
             except VersionConflict:
-                found = await self._operate(Op(LOOK_NAME, self.key, LOOK))
+                found = await self._operate(Op(READ_NAME, self.key, READ_VALUE))
             self.resumed = found.record is not None
             self.receipt, self.version = (_decode(found.record[HEADER:]), found.version) if found.record else (new, 0)
             if self.receipt.digest != new.digest:
@@ -189,7 +189,7 @@ class Claim:
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
         needs_all = self._node.config.replication.write_consistency == Consistency.ALL
         while versions:
-            if (await self._operate(Op(LOOK_NAME, self.key, LOOK))).version != self.version:
+            if (await self._operate(Op(READ_NAME, self.key, READ_VALUE))).version != self.version:
                 raise Unavailable("a later attempt has taken over")
             ops = [
                 Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at, needs_all=needs_all)

@@ -19,7 +19,7 @@ from agi.core.dht.node.grpc.messages import (
     ttl_ms_of,
 )
 from agi.core.dht.proto import dht_pb2 as pb
-from agi.core.dht.protocol.registers.consensus import LOOK, PUT, QUEUE, REMOVE
+from agi.core.dht.protocol.registers.consensus import PUT, QUEUE, READ_VALUE, REMOVE
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.records import checked_job_id
@@ -149,7 +149,9 @@ def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
     """Converts a gRPC transaction to a native message that lists the keys read and written, on which permissions are
     checked. node/grpc/transactions.py runs the transaction itself."""
     fence = fence_of(request.fence) if request.HasField("fence") else None
-    ops = [messages.Op(b"", encode_key(each.key), LOOK, version=each.version, fence=fence) for each in request.reads]
+    ops = [
+        messages.Op(b"", encode_key(each.key), READ_VALUE, version=each.version, fence=fence) for each in request.reads
+    ]
     for each in request.writes:
         key = encode_key(each.key)
         kind = PUT if each.HasField("value") else REMOVE

@@ -42,7 +42,7 @@ from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTServicer, add_DHTServicer_to_server
 from agi.core.dht.protocol.catalog import WRITES, keys_deleted_by
-from agi.core.dht.protocol.registers.consensus import LOOK
+from agi.core.dht.protocol.registers.consensus import READ_VALUE
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.transport.grpc import SERVICE_NAME
 from agi.core.dht.transport.grpc_status import abort
@@ -197,7 +197,7 @@ class Service:
         if isinstance(message, messages.Put | messages.Delete):
             return bool(message.keys)
         if isinstance(message, messages.Update):
-            return any(op.kind != LOOK for op in message.ops)
+            return any(op.kind != READ_VALUE for op in message.ops)
         assert isinstance(message, search_messages.Nearest)
         search.authorize_delete(self._node, message, call)
         return True

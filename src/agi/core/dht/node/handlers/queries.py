@@ -174,7 +174,10 @@ class Queries:
     async def _formats(self) -> dict[str, int]:
         node = self._node
         was_full = any(marks.closed < marks.reclaimed for _, _, marks in node.replica.watermarks.spans)  # (G6)
-        return {"links": await node.reclaimer.scan.count_links(), "was_full": was_full or node.store.short is not None}
+        return {
+            "links": await node.reclaimer.scan.count_links(),
+            "was_full": was_full or node.store.shortage is not None,
+        }
 
     def _poll(self, session: PeerSession, request: Query) -> dict[str, object]:
         """Answers a client's topology query, with only the clocks if the client has the rest."""

@@ -19,7 +19,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
-from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE
+from agi.core.dht.protocol.formats.record import FLAGS, REGISTERED_BYTE, SHRUNK, TOMBSTONE
 
 KEYS_LEAST = 32
 """A key range with fewer deleted or expired records than this is not worth caching for scans to skip, unless it
@@ -173,7 +173,7 @@ class Gaps:
 def is_permanently_dead(record: bytes) -> bool:
     """Whether a record can never be readable again, even if the clock is set back: it is a tombstone, or an expired
     record whose value was discarded. Always False for a key under consensus."""
-    return bool(record) and record[0] < 0x80 and bool(record[FLAGS] & (TOMBSTONE | SHRUNK))
+    return bool(record) and record[0] < REGISTERED_BYTE and bool(record[FLAGS] & (TOMBSTONE | SHRUNK))
 
 
 def joined(left: Gap, right: Gap) -> list[Gap]:

@@ -32,7 +32,15 @@ from operator import lt
 from typing import NamedTuple, TypeAlias
 
 from agi.core.dht.errors import StorageCorrupt
-from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, LATER, REGISTERED, TOMBSTONE, expires_ms_of
+from agi.core.dht.protocol.formats.record import (
+    COUNTER_MASK,
+    EXPIRES,
+    FLAGS,
+    HLC_FIELD,
+    REGISTERED,
+    TOMBSTONE,
+    expires_ms_of,
+)
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.invariants import violated
 
@@ -62,7 +70,7 @@ NONE = Watermark()
 def promise_of(sealed: int) -> bytes:
     """Returns a Paxos promise that refuses every ballot up to and including the millisecond of `sealed`, the version up
     to which garbage collection has blocked new writes."""
-    return (REGISTERED | (sealed & ~LATER)).to_bytes(8, "big") + _MAX_PROPOSER
+    return (REGISTERED | (sealed & ~COUNTER_MASK)).to_bytes(8, "big") + _MAX_PROPOSER
 
 
 class Watermarks:
@@ -189,7 +197,7 @@ def unpack(data: bytes) -> Watermarks:
 def is_dead_at(record: bytes, watermark: int) -> bool:
     """Whether tombstone garbage collection up to the version `watermark` removes this record, as deleted or expired.
     The result does not depend on any clock, so all replicas agree."""
-    if record[:8] > watermark.to_bytes(8, "big"):
+    if record[HLC_FIELD] > watermark.to_bytes(8, "big"):
         return False
     flags = record[FLAGS]
     if flags & TOMBSTONE:

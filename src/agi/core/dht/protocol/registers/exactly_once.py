@@ -1,8 +1,8 @@
 """Decides whether an operation may be applied, so that none takes effect twice (R4).
 
 An operation can reach a register more than once: its round is restarted, or its client retries at another node. The
-register records its last WINDOW operations, so a recent one is found by its id. One that is not found may have been
-displaced, and is applied only if there is a proof that it was not. With a window of 2:
+register records its last HISTORY_OPS operations, so a recent one is found by its id. One that is not found may have
+been displaced, and is applied only if there is a proof that it was not. With a window of 2:
 
     history   event
     [a b]     n1 receives x, and is cut off before it can propose.

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.recent import RecentMap
-from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, WINDOW, Done, State
+from agi.core.dht.protocol.registers.consensus import BALLOT_BYTES, HISTORY_OPS, Done, State
 from agi.core.dht.protocol.wire.messages import Op
 
 LINEAGE_BYTES = 4 * 1024 * 1024
@@ -30,7 +30,7 @@ _decode = msgspec.msgpack.Decoder(tuple[bytes, list[Done]]).decode
 
 def displaced_by(before: State, after: State) -> list[Done]:
     """Returns the entries that one operation has pushed out of a key's history."""
-    if after.done is before.done or len(after.done) < WINDOW:
+    if after.done is before.done or len(after.done) < HISTORY_OPS:
         return []
     oldest = abs(after.done[0].version)
     return list(takewhile(lambda entry: abs(entry.version) < oldest, before.done))
@@ -38,13 +38,13 @@ def displaced_by(before: State, after: State) -> list[Done]:
 
 def origin_of(base_ballot: bytes, base_state: State, proposal: State, displaced: list[Done], now_ms: int) -> bytes:
     """Encodes a proposal's step of the lineage. Returns empty bytes if no retry is likely to need it."""
-    if len(proposal.done) < WINDOW:
+    if len(proposal.done) < HISTORY_OPS:
         return b""
     oldest_ms = physical_ms(abs(proposal.done[0].version))
     if oldest_ms < now_ms - HOT_MS:
         return b""
     # A history that is not full has lost nothing, so the lineage ends there.
-    parent_ballot = base_ballot if len(base_state.done) >= WINDOW else b""
+    parent_ballot = base_ballot if len(base_state.done) >= HISTORY_OPS else b""
     return _encode((parent_ballot, displaced))
 
 
@@ -62,7 +62,7 @@ class Lineage:
     def extended(self, op: Op, ballot: bytes, state: State, floor: int, since: int = 0) -> State:
         """Returns the `state` of a ballot with a history that reaches back to `since` or the operation's, if that is
         known. Of the added entries, it has only the oldest and the operation's own. `floor` is as in `outcome`."""
-        if len(state.done) < WINDOW:
+        if len(state.done) < HISTORY_OPS:
             return state
         oldest = abs(state.done[0].version)
         own: list[Done] = []

@@ -23,9 +23,9 @@ from agi.core.dht.protocol.registers.consensus import (
     IF_ABSENT,
     IF_EQUALS,
     IF_VERSION,
-    LOOK,
     PUT,
     QUEUE,
+    READ_VALUE,
     REMOVE,
     TOUCH,
     UNCONDITIONAL,
@@ -116,7 +116,7 @@ def _is_past_deadline(op: Op, now_ms: int) -> bool:
 def _is_retried_write(op: Op) -> bool:
     """Whether this write was first sent to another coordinator, which must be able to find its outcome in the key's
     history (R4)."""
-    return op.retry and op.kind != LOOK
+    return op.retry and op.kind != READ_VALUE
 
 
 def _refused(
@@ -169,7 +169,7 @@ def _check(op: Op, state: State) -> None:
 def _new_content(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple[_Content | None, int]:
     """Computes the effect of a read, write, delete or increment on a key. Returns the key's new content (None if
     unchanged), and the `number` of the operation's result, such as a counter's new value."""
-    if op.kind == LOOK:
+    if op.kind == READ_VALUE:
         return None, 0
     if op.kind == REMOVE:
         if state.value is None and op.condition != UNCONDITIONAL:

@@ -44,7 +44,7 @@ from operator import itemgetter
 import msgspec
 import xxhash
 
-from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS
+from agi.core.dht.protocol.formats.record import CREATED, EXPIRES, EXPIRY, FLAGS, VERSION
 from agi.core.dht.protocol.garbage.cleanup import CleanupIndex
 
 MASK = (1 << 64) - 1
@@ -78,7 +78,7 @@ def contribution(key: bytes, header: bytes) -> int:
     """Returns the hash that a record adds to its Merkle tree leaf. It stays the same when an expired record's value is
     discarded, so replicas match whether or not they have done that yet."""
     if header[FLAGS] & EXPIRES:
-        return _hash_int(header[:16] + header[17:24] + header[32:40] + key)
+        return _hash_int(header[VERSION] + header[CREATED] + header[EXPIRY] + key)
     checksum: int = _FLAGS_AND_CHECKSUM(header)[1]
     return checksum
 

@@ -8,7 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agi.core.dht.protocol.formats.record import FLAGS, REGISTERED, TOMBSTONE, created_ms_of, hlc_of, pack
+from agi.core.dht.protocol.formats.record import (
+    FLAGS,
+    REGISTERED,
+    REGISTERED_BYTE,
+    TOMBSTONE,
+    created_ms_of,
+    hlc_of,
+    pack,
+)
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.recent import RecentMap
 
@@ -36,7 +44,7 @@ class RecentWrites:
 
     def note_replaced(self, keys: Sequence[bytes], headers: Sequence[bytes | None]) -> None:
         for index, header in enumerate(headers):
-            if header is not None and header[0] < 0x80:  # It is not a register.
+            if header is not None and header[0] < REGISTERED_BYTE:  # It is not a register.
                 self._replaced.add(hash(keys[index] + header[:_ID_BYTES]), True)
 
     def still_superseded(

@@ -223,7 +223,7 @@ class RedisStore(MemoryStore):
             self._purged += batch.purges
 
     def _full(self) -> StorageFull:
-        self.short = super()._full()
+        self.shortage = super()._full()
         return super()._full()
 
     def sync(self, done: SyncDone) -> None:
@@ -262,7 +262,7 @@ class RedisStore(MemoryStore):
                 for batch, growth in staged:
                     self._take(batch, growth)
                 if self._used < self._bytes_max * SHORT_SHARE:
-                    self.short = None
+                    self.shortage = None
             ended = self._syncs[:syncs]
             del self._syncs[:syncs]
             for done in ended:

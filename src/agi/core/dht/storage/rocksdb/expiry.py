@@ -12,7 +12,7 @@ from itertools import islice
 from time import monotonic
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK
+from agi.core.dht.protocol.formats.record import EXPIRY, FLAGS, HEADER, SHRUNK
 from agi.core.dht.storage.prefetch import Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.library import WriteBatch
@@ -81,7 +81,7 @@ class Expiry:
                 except StorageCorrupt:  # Its repair adds the entry again.
                     record = None
                 size += len(record or b"")
-                if record is not None and record[32:40] == entry[:8] and not record[FLAGS] & SHRUNK:
+                if record is not None and record[EXPIRY] == entry[:8] and not record[FLAGS] & SHRUNK:
                     found.append((key, record[:HEADER]))
                 else:
                     stale.append(entry)
