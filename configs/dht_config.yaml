@@ -164,7 +164,7 @@ dht:
     # for all interfaces)
     host: auto
 
-    # The single port for clients, other nodes, gRPC, the console, metrics and probes. 0: any free port, which is
+    # The main port, for clients, other nodes, gRPC, the console, metrics and probes. 0: any free port, which is
     # reported in the startup message on stdout. (integer, 0 to 65535)
     port: 7000
 

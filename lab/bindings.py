@@ -33,6 +33,7 @@ def check(client: SyncDHTClient, batches: int) -> None:
 
 def take_turn(root: Path, turn: int) -> None:
     backup = root / "backup"
+    (root / "nodes").mkdir(exist_ok=True)
     if turn:
         restored = root / f"restored{turn}"
         restore = [sys.executable, "-m", "agi.core.dht.cli", "restore", str(backup), "--into", str(restored)]

@@ -105,7 +105,7 @@ described in [configuration.md](configuration.md).
 | Keys of `get_many`, `put_many` and `delete_many` | none; the client splits them into frames of up to {batch.BATCH_KEYS_MAX:,} keys and {size(types.BATCH_BYTES_MAX)}, so a call is not atomic | `BatchError` with the keys that failed |
 | Queued updates per key and client | {read_modify_write.WAITING_MAX:,} | `Overloaded` |
 | Conditional operations that wait for one key at a node | {consensus.WAITING_MAX:,} | `Overloaded` |
-| Results of conditional operations that a key keeps for retries | the last {registers.WINDOW}, and for busy keys at least 4 MiB more in the memory of each node | `OutcomeUnknown` for the retry of an older one |
+| Results of conditional operations that a key keeps for retries | the last {registers.HISTORY_OPS}, and for busy keys at least 4 MiB more in the memory of each node | `OutcomeUnknown` for the retry of an older one |
 | Concurrent calls of one client | {admission.BURST_MAX:,}, and at most as many as the cluster answers within `queue_s` (0.5 s); {async_client.ADMITTED_CALLS_MIN:,} in any case | `Overloaded` without a retry. Use `put_many` or fewer callers. |
 | Bytes of large reads in flight per client | {size(flow_control.WINDOW_BYTES)} from each replica | the client waits for earlier replies |
 | Page of a scan | {types.SCAN_LIMIT_MAX:,} keys and {size(types.BATCH_BYTES_MAX)} | a shorter page; `iterate` gets all pages |

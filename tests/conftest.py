@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import importlib.util
 import os
 import signal
 import subprocess
@@ -114,6 +115,15 @@ def _no_violations(request):
     with observe_violations(found.append):
         yield
     assert not found or any(map(request.node.get_closest_marker, ("violates", "mutation"))), str(found[0])
+
+
+@pytest.fixture(autouse=True, scope="session")
+def _skip_without_stemmers():
+    """Skips a test once it needs PyStemmer, which has no wheel for Python 3.15."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.version_info >= (3, 15) and importlib.util.find_spec("Stemmer") is None:
+            patch.setattr("agi.core.dht.search.analysis._stemmer", lambda _: pytest.skip("needs PyStemmer"))
+        yield
 
 
 @pytest.fixture(autouse=True, scope="module")

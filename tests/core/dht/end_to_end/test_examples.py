@@ -73,6 +73,7 @@ async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
 
         assert (await run("examples/model_calls.py", cluster.addresses[0])).endswith("40 answers, 120 tokens\n")
 
+        pytest.importorskip("grpc_tools")
         stubs = [f"--python_out={tmp_path}", f"--grpc_python_out={tmp_path}"]
         await run("-m", "grpc_tools.protoc", "-Isrc/agi/core/dht/proto", *stubs, "dht.proto")
         said = await run("examples/grpc_client.py", cluster.addresses[0], path=str(tmp_path))

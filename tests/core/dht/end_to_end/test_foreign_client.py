@@ -43,6 +43,7 @@ async def run(*arguments: object, path: Path) -> None:
 
 
 async def test_stubs_generated_from_the_proto_alone_cover_the_api(tmp_path: Path) -> None:
+    pytest.importorskip("grpc_tools")
     stubs, data = tmp_path / "stubs", tmp_path / "data"
     stubs.mkdir()
     data.mkdir()

@@ -13,8 +13,11 @@ from agi.core.dht.integrations.fingerprint import fingerprint, fingerprint_of_he
 lazy import colorsys
 {statement}
 
+def third():
+    return colorsys.ONE_THIRD
+
 def compute():
-    return colorsys.ONE_THIRD * {function}()
+    return third() * colorsys.ONE_THIRD * {function}()
 
 before = fingerprint(compute), fingerprint_of_helpers(compute)
 assert "colorsys" not in sys.modules
@@ -29,6 +32,7 @@ FORMS = {
     "lazy import tools.helper": "tools.helper.scale",
     "lazy import tools.helper as helper": "helper.scale",
     "import tools": "tools.scale",
+    "import tools.same": "tools.same.same",
     "lazy from tools import scale": "scale",
 }
 
@@ -36,7 +40,9 @@ FORMS = {
 @pytest.mark.parametrize("first_line", ["", "import only_on_the_workers"])
 @pytest.mark.parametrize("statement", FORMS)
 def test_an_edit_to_the_helper_changes_the_fingerprint(tmp_path, statement, first_line):
-    (tmp_path / "tools").mkdir()
+    (tmp_path / "tools" / "same").mkdir(parents=True)
+    (tmp_path / "tools" / "same" / "__init__.py").write_text("lazy from .same import same")
+    (tmp_path / "tools" / "same" / "same.py").write_text("from ..helper import scale as same")
     (tmp_path / "tools" / "__init__.py").write_text("lazy from .helper import scale")
     (tmp_path / "main.py").write_text(PROGRAM.format(statement=statement, function=FORMS[statement]))
 

@@ -8,6 +8,7 @@ import dataclasses
 import importlib
 import io
 import itertools
+import logging
 import sys
 import threading
 import warnings
@@ -188,7 +189,7 @@ def test_a_file_or_iterator_is_found_in_any_container_or_field(monkeypatch):
     for outer, inner in itertools.product(holders, repeat=2):
         for part in (io.BytesIO(), iter(()), (each for each in ())):
             assert consumables.may_be_consumed(outer(inner(part)))
-        for part in (b"", np.zeros(2_000_000), np.float32(1), Path("a"), range(3), io.BytesIO):
+        for part in (b"", np.zeros(2_000_000), np.float32(1), Path("a"), range(3), io.BytesIO, logging.getLogger()):
             assert not consumables.may_be_consumed(outer(inner(part)))
 
     monkeypatch.setattr(consumables, "OBJECTS_MAX", 10)

@@ -8,6 +8,7 @@ from contract.storage_harness import inserts, rec
 from test_rocksdb_faults import opened
 
 from agi.core.dht.errors import FolderUnusable, StorageCorrupt, StorageError
+from agi.core.dht.storage.rocksdb.manifest import records as manifest_records
 from agi.core.dht.storage.rocksdb.meta import read_meta
 from agi.core.dht.storage.rocksdb.missing_files import CLOSED
 
@@ -75,6 +76,16 @@ async def test_no_damage_to_one_file_loses_data_silently(tmp_path):
                 (copy / file.name).write_bytes(content)
             await check(copy, records)
             shutil.rmtree(copy)
+
+
+async def test_a_copy_that_stops_in_the_manifest_is_refused(tmp_path):
+    records = await fill(tmp_path / "sound")
+    [manifest] = (tmp_path / "sound").glob("MANIFEST-*")
+
+    for _, end in list(manifest_records(manifest)):
+        copy = shutil.copytree(manifest.parent, tmp_path / str(end), ignore=shutil.ignore_patterns("dht.*", "reserve"))
+        (copy / manifest.name).write_bytes(manifest.read_bytes()[: end - 1])
+        await check(copy, records)
 
 
 async def test_the_advice_for_a_damaged_checksum_file_works(tmp_path):

@@ -287,7 +287,7 @@ class _Describer:
         cells = {
             name: cell.cell_contents
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True)
-            if _cell_has_value(cell)
+            if _cell_has_value(cell) and name != "__classdict__"  # That has the class's bookkeeping too.
         }
         if id(function) not in self._roots and not _is_application_function(function):
             wrapped = [
@@ -297,11 +297,9 @@ class _Describer:
             self.has_helpers |= bool(version)
             return function.__module__, function.__qualname__, *map(self.describe, wrapped), *version
         references = _references(code)
-        variables = {name: function.__globals__[name] for name in references.names if name in function.__globals__}
-        imported = [
-            name for each in references.imports for name in each.modules(function.__globals__.get("__package__"))
-        ]
-        variables = {name: resolved(each, imported) for name, each in variables.items()}
+        scope = function.__globals__
+        imported = [name for each in references.imports for name in each.modules(scope.get("__package__"))]
+        variables = {name: resolved(scope, name, imported) for name in references.names if name in scope}
         closed, used = (dict(self._used_variables(each, references, imported)) for each in (cells, variables))
         more = self._describe_modules(imported)
         attributes = [self._value_to_hash(each) for name, each in vars(function).items() if name[:2] != "__"]
@@ -333,7 +331,7 @@ class _Describer:
                 expanded.add(value)
                 load_lazy_submodules(value, uses, imported)
                 attributes = [each for each in references.names if each in vars(value)]
-                left[:0] = [(f"{name}.{each}", resolved(vars(value)[each], imported)) for each in attributes]
+                left[:0] = [(f"{name}.{each}", resolved(vars(value), each, imported)) for each in attributes]
                 imported += [value.__name__] if _USED_AS_VALUE in uses else []
 
     def _describe_modules(self, names: list[str]) -> list[object]:
@@ -587,8 +585,17 @@ def _class_declarations(kind: type) -> dict[str, object]:
     if issubclass(kind, enum.Enum):
         found["__members__"] = {name: each._value_ for name, each in kind.__members__.items()}
     scope = getattr(sys.modules.get(kind.__module__), "__dict__", {})
-    quoted = _quoted_names([*vars(kind).get("__annotations__", {}).values()])
-    return found | {"": {name: scope[name] for name in quoted if name in scope}}
+    quoted = _quoted_names([*_annotations(kind).values()])
+    return found | {"": {name: resolved(scope, name, []) for name in quoted if name in scope}}
+
+
+def _annotations(kind: type) -> dict[str, object]:
+    if sys.version_info >= (3, 14):
+        import annotationlib
+
+        with contextlib.suppress(Exception):  # An annotation may raise anything.
+            return annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)
+    return dict(vars(kind).get("__annotations__", {}))
 
 
 def _quoted_names(annotations: Iterable[object]) -> Iterator[str]:

@@ -14,21 +14,27 @@ from typing import Any
 from agi.core.dht.integrations.application_modules import Import, find_module, is_application_file
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
+_stand_ins: dict[str, types.ModuleType] = {}
+"""Empty modules in place of lazily imported libraries. Only their names count, and an import may take seconds."""
+_failed: set[str] = set()
 
 
-def resolved(value: Any, unresolved: list[str]) -> object:
-    """Returns the object that a lazy import stands for, or any other value unchanged."""
+def resolved(namespace: dict[str, Any], variable: str, unresolved: list[str]) -> object:
+    """Returns a module's variable, after resolving it as its first use would."""
+    value = namespace[variable]
     if type(value) is not _LAZY_IMPORT:
         return value
     name = repr(value).partition("'")[2].rpartition("'")[0]  # No attribute has it.
-    if _is_unloaded_library(name):  # Only its name counts, and importing it may take seconds.
-        return types.ModuleType(name)
+    if _is_unloaded_library(name):
+        return _stand_ins.setdefault(name, types.ModuleType(name))
 
-    try:
-        return value.resolve()
-    except (Exception, SystemExit):  # noqa: BLE001  # A module may raise anything.
-        unresolved += Import(name).modules(None)
-        return name
+    if name not in _failed:
+        try:
+            return eval(variable, namespace)  # Unlike `resolve`, this also rebinds the variable.
+        except (Exception, SystemExit):  # noqa: BLE001  # A module may raise anything.
+            _failed.add(name)
+    unresolved += Import(name).modules(None)
+    return name
 
 
 def load_lazy_submodules(package: types.ModuleType, attributes: Iterable[str], unresolved: list[str]) -> None:

@@ -17,7 +17,15 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 
 from agi.core.dht import system
-from agi.core.dht.errors import BootstrapConflict, ConnectFailed, FolderMismatch, FolderUnusable, StorageFull, from_wire
+from agi.core.dht.errors import (
+    BootstrapConflict,
+    ConfigError,
+    ConnectFailed,
+    FolderMismatch,
+    FolderUnusable,
+    StorageFull,
+    from_wire,
+)
 from agi.core.dht.local_mode import standby
 from agi.core.dht.local_mode.lock_files import (
     HOLDER,
@@ -106,7 +114,7 @@ def _restore_on_error(directory: str) -> Iterator[list[str]]:
     before = _prepare(directory)
     try:
         yield before
-    except (FolderUnusable, FolderMismatch):
+    except (FolderUnusable, FolderMismatch, ConfigError):
         _remove_new_files(directory, (LOG, HOLDER, LOCK), before)
         if new:
             with contextlib.suppress(OSError):

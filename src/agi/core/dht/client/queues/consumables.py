@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import enum
+import inspect
+import logging
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from itertools import chain, islice
@@ -11,7 +13,7 @@ from typing import Any
 
 OBJECTS_MAX = 1_000_000
 _SCALARS = frozenset((str, bytes, bytearray, int, float, complex, bool, type(None)))
-_SHARED = (type, ModuleType, FunctionType, enum.Enum)
+_SHARED = (type, ModuleType, FunctionType, enum.Enum, logging.Logger)
 """These are encoded by name, if at all."""
 
 
@@ -25,7 +27,7 @@ def may_be_consumed(value: object) -> bool:
         if type(part) in _SCALARS or id(part) in seen or isinstance(part, _SHARED):
             continue
         seen[id(part)] = part  # Keeping it alive keeps its id unique.
-        if isinstance(part, Iterator | AsyncIterator) or callable(getattr(type(part), "read", None)):
+        if isinstance(part, Iterator | AsyncIterator) or _is_file(part):
             return True
 
         try:
@@ -37,6 +39,11 @@ def may_be_consumed(value: object) -> bool:
             return True
         pending += children
     return False
+
+
+def _is_file(part: object) -> bool:
+    read = inspect.getattr_static(type(part), "read", None) if hasattr(type(part), "read") else None
+    return callable(read) and not isinstance(read, staticmethod)  # That, like a class method, is a constructor.
 
 
 def _items_of(part: Any) -> Iterable[object]:

@@ -9,6 +9,7 @@ import inspect
 import logging
 import threading
 from collections.abc import Awaitable, Callable
+from pickle import PicklingError
 
 from agi.core.dht.client.queues.consumables import may_be_consumed
 from agi.core.dht.client.queues.consumer import Consumer, Delivery, outcome_of
@@ -365,7 +366,16 @@ class WorkLoop:
 
 ENCODING_PAUSES_S = (0.1, 0.4, 1.5, 0.0)
 """The pause after each failed attempt to encode a result. The last attempt has none."""
-_VALUE_ERRORS = (InvalidValue, TypeError, ValueError, AttributeError, RecursionError)
+_VALUE_ERRORS = (
+    InvalidValue,
+    TypeError,
+    ValueError,
+    AttributeError,
+    RecursionError,
+    OverflowError,
+    NotImplementedError,
+    PicklingError,
+)
 
 
 class EncodeAgain(Exception):  # control flow, not an error
