@@ -84,6 +84,8 @@ class _Run:
 
     async def run(self, fault: str) -> Cell:
         start, sim, cell = partial(in_new_process, self._cluster), self._sim, self._cell
+        if self._row.endswith("slow"):  # As docs/client.md advises.
+            start = partial(start, timeout=10)
         await asyncio.sleep(3)
         await start("prepare", self._prepare)
         self._at, half = sim.now + 2.5 + self._rng.random(), 2 if self._row == "chunked" else 12

@@ -158,9 +158,10 @@ async def a_client_crashes_after_its_commit(client: DHTClient) -> None:
 async def a_worker_crashes_with_several_jobs(client: DHTClient) -> None:
     queue = client.queue("jobs", tries=1)
     await queue.add_many([b"suspect"] * 3 + [b"other"] * 4)
-    for number in range(3):
-        await queue._working.take("crashes", number)
-    await queue.repair()
+    for crash in range(2):
+        for number in range(3):
+            await queue._working.take(f"crashes {crash}", number)
+        await queue.repair()
     running: list[bytes] = []
     started: list[bytes] = []
     together = asyncio.Barrier(4)

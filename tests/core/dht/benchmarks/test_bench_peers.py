@@ -462,7 +462,16 @@ def test_the_readme_compares_with_every_documented_peer_that_syncs() -> None:
 
 def test_every_benchmark_states_its_version_and_machine() -> None:
     assert re.fullmatch(r"Measured with version \d+\.\d+\.\d+\S* on [\d-]+: \d+ x .*Python 3.*ms\.", provenance())
-    parts = {"machine", "bare_quorum", "bytecodes", "minio", "regression_workloads", "search_filters", "search_start"}
+    parts = {
+        "machine",
+        "bare_quorum",
+        "bytecodes",
+        "minio",
+        "regression_workloads",
+        "search_filters",
+        "search_start",
+        "slow_reads",
+    }
     programs = [path for path in (pages.ROOT / "bench").glob("*.py") if path.stem not in parts]
     programs += (pages.ROOT / "bench").glob("*/runner.py")
     assert [path.name for path in programs if not re.search(r"provenance[()]", path.read_text())] == []

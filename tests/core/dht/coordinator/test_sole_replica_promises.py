@@ -110,6 +110,6 @@ async def test_one_of_several_replicas_stores_its_promise_when_it_is_asked_alone
 async def test_a_full_sole_replica_reports_that_nothing_was_written() -> None:
     async with Cluster(1, store=RecordingStore) as cluster:
         (store,) = cluster.stores
-        with mock.patch.multiple(store, is_full=True, short=StorageFull("no space")):
+        with mock.patch.multiple(store, is_full=True, shortage=StorageFull("no space")):
             error = (await increment(cluster, 0)).error
         assert error is not None and error[0] == StorageFull.code

@@ -22,6 +22,7 @@ SHARED = {
     "fingerprint",
     "frameworks",
     "journal",
+    "lazy_imports",
     "keyspace",
     "mcp_servers",
     "slots",

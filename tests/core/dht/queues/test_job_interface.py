@@ -565,6 +565,8 @@ def test_an_idle_worker_is_woken_although_the_reply_to_an_addition_is_lost(call:
 async def test_a_recovered_job_that_waits_to_run_alone_obeys_a_pause(cluster: Cluster) -> None:
     queue, started, release = (await cluster.client()).queue("jobs", lease=3), [], asyncio.Event()
     await queue.add_many([b"recovered", b"slow"])
+    await queue._working.take("crashes", 0)
+    await queue.repair()
     await (await cluster.client(host="dead")).queue("jobs", lease=1).take()
     cut_off(cluster, "dead")
 

@@ -137,7 +137,9 @@ def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: byte
         await asyncio.sleep(0.5)
         calls.append(asyncio.create_task(queue.work(function, concurrency=4)))
         await asyncio.sleep(ISOLATION_MAX_S + 1)
-        if long == b"other":
+        if crashes == 1:
+            assert started[b"suspect"] < began + 1, "one crash makes no suspect"
+        elif long == b"other":
             assert started[b"suspect"] > began + ISOLATION_MAX_S - 0.1, "it waits for the jobs of other queues too"
         if (crashes, long) == (3, b"suspect"):  # They could not both be excused, so another process must run one.
             job = await (await cluster.client()).queue("jobs").take(timeout=0)

@@ -197,6 +197,7 @@ def test_a_text_has_every_term_of_the_query(language: str, text: str, query: str
 
 @in_virtual_time()
 async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster) -> None:
+    pytest.importorskip("Stemmer")
     client = await cluster.client()
     plain, texts = await client.collection("plain:", dims=1), await client.collection("texts:", language="simple")
     dots = await client.collection("dots:", dims=1, metric="dot", language="simple")

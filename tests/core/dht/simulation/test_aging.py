@@ -70,6 +70,7 @@ def test_only_a_steady_rise_is_a_finding(shape: Callable[[int], int], rises: boo
 
 
 def test_the_load_makes_every_public_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("Stemmer")
     missing: set[str] = set()
 
     def recorded(name: str, function: Callable[..., Any]) -> Callable[..., Any]:

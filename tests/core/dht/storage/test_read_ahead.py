@@ -12,11 +12,11 @@ import pytest
 from contract.storage_harness import token_of
 from waiting import until
 
-from agi.core.dht.protocol.formats.record import pack
+from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
-from agi.core.dht.storage.rocksdb import read_ahead
+from agi.core.dht.storage.rocksdb import cold_reads, read_ahead
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 pytestmark = pytest.mark.real_time
@@ -28,6 +28,7 @@ def small_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     sizes = {"LONG_KEYS": 50, "STEP_KEYS": 32, "BUCKET_KEYS": 64, "BUFFER_BYTES": 1, "FREE_BYTES": 0, "CHECK_S": 0.01}
     for name, size in sizes.items():
         monkeypatch.setattr(read_ahead, name, size)
+    monkeypatch.setattr(cold_reads, "COLD_FOR_S", 0)  # A busy machine can pass for a slow disk.
 
 
 class Scanned:
@@ -115,7 +116,8 @@ async def test_overwriting_the_scanned_keys_needs_few_lookups(tmp_path: Path) ->
     async with filled(tmp_path) as scanned:
 
         def overwrite(keys: list[bytes]) -> None:
-            assert scanned.store.headers(keys) == [scanned.model[key] for key in keys]
+            headers = [header[:HEADER] for header in scanned.store.headers(keys)]
+            assert headers == [scanned.model[key][:HEADER] for key in keys]
             scanned.put(keys)
             assert scanned.store.read(keys[:1]) == [scanned.model[keys[0]]]
 

@@ -109,7 +109,7 @@ async def test_token_order_scan_does_not_fill_the_block_cache(tmp_path: Path, mo
     store.write(RecordBatch(records, list(records)))
     await store.close()
     assert await _cached_by_a_scan(tmp_path / "a") < 100_000
-    monkeypatch.setattr(scan, "one_off_read", lambda below: None)
+    monkeypatch.setattr(scan, "one_off_read", lambda below: ReadOptions())
     assert await _cached_by_a_scan(tmp_path / "a") > 1_000_000, "otherwise the measurement is meaningless"
 
 

@@ -230,7 +230,8 @@ class ReadAhead:
     Args:
         engine: returns the open database if it is writable. Raises StorageError.
         cipher: decrypts encrypted records, which stay encrypted in the copy.
-        short: returns whether the store lacks the disk space or the disk speed for a copy.
+        short: returns whether the store is rejecting values for lack of space.
+        is_cold: returns whether reads wait for the disk. Copying then pauses, because it reads on the event loop.
     """
 
     def __init__(
@@ -239,11 +240,13 @@ class ReadAhead:
         engine: Callable[[], Engine],
         cipher: RecordCipher | None,
         short: Callable[[], bool],
+        is_cold: Callable[[], bool],
     ) -> None:
         self._directory = directory
         self._engine = engine
         self._cipher = cipher
         self._short = short
+        self._is_cold = is_cold
         self._verify = verify if cipher is None else cipher.verify
         self._scans: list[_Scan] = []
         self._copy: _SortedCopy | None = None
@@ -341,7 +344,7 @@ class ReadAhead:
             work = 0
             while scan.active and not copy.closed and self._has_room(size):
                 self._progress.clear()
-                if copy.ready or work > PACE * scan.records:
+                if copy.ready or work > PACE * scan.records or self._is_cold():
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(CHECK_S):
                             await self._progress.wait()
