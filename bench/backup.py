@@ -39,7 +39,8 @@ async def measure(title: str, cluster: LocalCluster, client: DHTClient, *argumen
     """Runs a command, prints what it cost, and returns its JSON output."""
     connect = () if "--into" in arguments else ("--connect", cluster.addresses[0])
     command = sys.executable, "-m", "agi.core.dht.cli", *map(str, arguments), *connect, "--json"
-    before, began = await cpu_s(client), time.monotonic()
+    before = await cpu_s(client)
+    began = time.monotonic()
     process = await asyncio.create_subprocess_exec(*command, stdout=-1, stderr=-1)
     out, err = await process.communicate()
     if process.returncode:
@@ -49,7 +50,9 @@ async def measure(title: str, cluster: LocalCluster, client: DHTClient, *argumen
 
 
 async def main(keys: int, nodes: int, directory: Path) -> None:
-    rng, source, backup = random.Random(1), directory / "keys.jsonl", directory / "backup"
+    rng = random.Random(1)
+    source = directory / "keys.jsonl"
+    backup = directory / "backup"
     with source.open("w") as file:
         for number in range(keys):
             file.write(f'{{"key":"key:{number}","value":"{rng.randbytes(50).hex()}"}}\n')

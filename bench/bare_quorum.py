@@ -30,8 +30,15 @@ from typing import Any
 import msgspec
 import uvloop
 
-PUT, GET, REPLICA_PUT, REPLICA_GET, DONE, VALUE = 1, 2, 3, 4, 11, 12
-NODES, KEYS, BATCH = 3, 10_000, 1_000
+PUT = 1
+GET = 2
+REPLICA_PUT = 3
+REPLICA_GET = 4
+DONE = 11
+VALUE = 12
+NODES = 3
+KEYS = 10_000
+BATCH = 1_000
 CONNECT_TRIES = 200
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder().decode
@@ -47,7 +54,8 @@ class Link(asyncio.Protocol):
         self.scheduled = False
 
     def connection_made(self, transport: Any) -> None:
-        self.transport, self.loop = transport, asyncio.get_running_loop()
+        self.transport = transport
+        self.loop = asyncio.get_running_loop()
 
     def send(self, message: tuple[Any, ...]) -> None:
         self.out.append(message)
@@ -57,11 +65,13 @@ class Link(asyncio.Protocol):
 
     def flush(self) -> None:
         self.scheduled = False
-        body, self.out = encode(self.out), []
+        body = encode(self.out)
+        self.out = []
         self.transport.write(struct.pack("<I", len(body)) + body)
 
     def data_received(self, data: bytes) -> None:
-        buffer, at = self.buffer, 0
+        buffer = self.buffer
+        at = 0
         buffer += data
         while len(buffer) - at >= 4:
             size = int.from_bytes(buffer[at : at + 4], "little")
@@ -95,14 +105,16 @@ class Store:
         self.get: Callable[..., Any]
         if kind == "memory":
             data: dict[bytes, bytes] = {}
-            self.put, self.get = data.__setitem__, data.get
+            self.put = data.__setitem__
+            self.get = data.get
         else:
             from rocksdict import Options, Rdict
 
             options = Options(raw_mode=True)
             options.create_if_missing(True)
             self.database = Rdict(str(directory), options)
-            self.put, self.get = self.database.put, self.database.get
+            self.put = self.database.put
+            self.get = self.database.get
 
     def write(self, key: bytes, value: bytes, then: Callable[[], None]) -> None:
         if not self.fsync:
@@ -117,7 +129,8 @@ class Store:
         from rocksdict import WriteBatch
 
         while self.group:
-            mine, self.group = self.group, []
+            mine = self.group
+            self.group = []
             batch = WriteBatch(raw_mode=True)
             for key, value, _ in mine:
                 batch.put(key, value)
@@ -153,7 +166,8 @@ class Node:
             kind = message[1]
             if kind == PUT:
                 self.sequence += 1
-                number, version = self.sequence, time.time_ns()
+                number = self.sequence
+                version = time.time_ns()
                 self.pending[number] = [link, message[0], 0]
                 record = version.to_bytes(8, "big") + message[3]
                 store.write(message[2], record, partial(self.acknowledged, number))
@@ -228,7 +242,8 @@ async def measure(ports: list[int], seconds: float) -> dict[str, dict[str, float
             "p99_ms": round(latencies[int(len(latencies) * 0.99)] * 1e3, 3),
         }
     for name, kind, rest in (("batch_put", PUT, (value,)), ("batch_get", GET, ())):
-        count, start = 0, time.perf_counter()
+        count = 0
+        start = time.perf_counter()
         while time.perf_counter() - start < seconds / 2:
             await asyncio.gather(*(call(b"key:%d" % number, kind, *rest) for number in range(BATCH)))
             count += BATCH
@@ -257,7 +272,8 @@ def main() -> None:
         me, *ports = map(int, options.node[:-1])
         uvloop.run(serve(me, ports, options.store, Path(options.node[-1])))
         return
-    ports, directory = free_ports(), tempfile.mkdtemp(prefix="bare-quorum-")
+    ports = free_ports()
+    directory = tempfile.mkdtemp(prefix="bare-quorum-")
     command = [sys.executable, __file__, "--store", options.store, "--node"]
     nodes = [subprocess.Popen([*command, str(number), *map(str, ports), directory]) for number in range(NODES)]
     try:

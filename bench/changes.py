@@ -84,10 +84,13 @@ class Callers:
             self._latencies.append(time.perf_counter() - start)
 
     def cut(self) -> dict[str, Any]:
-        latencies, self._latencies = sorted(self._latencies), []
-        errors, self._errors = dict(self._errors), Counter()
+        latencies = sorted(self._latencies)
+        self._latencies = []
+        errors = dict(self._errors)
+        self._errors = Counter()
         now = time.perf_counter()
-        seconds, self._since = now - self._since, now
+        seconds = now - self._since
+        self._since = now
         return {
             "seconds": round(seconds, 2),
             "calls_per_s": round(len(latencies) / seconds),

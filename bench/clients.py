@@ -33,7 +33,8 @@ from agi.core.dht import system
 PROCESSES = 4
 KEYS = [f"key:{number}" for number in range(10_000)]
 VALUE = bytes(100)
-WARM_S, WAIT_S = 0.5, 120.0
+WARM_S = 0.5
+WAIT_S = 120.0
 OURS = "ours-group"
 STORES = {"etcd": ("etcd", "etcd-rust"), "Redis Cluster": ("redis-cluster-glide-always", "redis-cluster-always")}
 """The other stores, each with a peer for every client library."""
@@ -91,10 +92,12 @@ def measure(running: Running, load: Load) -> Rate:
         counts = [pool.submit(_process, running.connect, load, number, barrier) for number in range(PROCESSES)]
         try:
             barrier.wait(WAIT_S)
-            before, began = cost(running.pids), time.monotonic()
+            before = cost(running.pids)
+            began = time.monotonic()
             barrier.wait(WAIT_S)
             barrier.wait(WAIT_S)
-            took_s, cpu_s = time.monotonic() - began, cost(running.pids).cpu_s - before.cpu_s
+            took_s = time.monotonic() - began
+            cpu_s = cost(running.pids).cpu_s - before.cpu_s
             barrier.wait(WAIT_S)
         finally:
             calls = sum(count.result(WAIT_S) for count in counts)  # It raises a client's error.
@@ -103,13 +106,15 @@ def measure(running: Running, load: Load) -> Rate:
 
 async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tuple[str, int], Rate]:
     """Returns the medians by peer and number of clients."""
-    peers, rates = {peer.facts.name: peer for peer in PEERS}, defaultdict(list)
+    peers = {peer.facts.name: peer for peer in PEERS}
+    rates = defaultdict(list)
     for name in names * rounds:
         if why := missing(peers[name].facts):
             raise PeerFailed(why)
         with tempfile.TemporaryDirectory() as directory:
             async with peers[name].running(Path(directory)) as running:
-                assert running.calls is not None and running.calls.put_many is not None
+                assert running.calls is not None
+                assert running.calls.put_many is not None
                 for first in range(0, len(KEYS), 1000):
                     await running.calls.put_many(dict.fromkeys(KEYS[first : first + 1000], VALUE))
                 for load in loads:
@@ -126,10 +131,12 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2.0)
     pages.add_option(parser)
     options = parser.parse_args()
-    names, counts = options.peers.split(","), [int(count) for count in options.clients.split(",")]
+    names = options.peers.split(",")
+    counts = [int(count) for count in options.clients.split(",")]
     loads = [Load(count, options.reads, options.seconds) for count in counts]
     rates = asyncio.run(compare(names, loads, options.rounds))
-    head, titles = [f"{count} separate clients" for count in counts], {p.facts.name: p.facts.title for p in PEERS}
+    head = [f"{count} separate clients" for count in counts]
+    titles = {p.facts.name: p.facts.title for p in PEERS}
     rows = [[titles[name], *(" / ".join(map(pages.rounded, rates[name, count])) for count in counts)] for name in names]
     table = pages.table(["operations per second / server CPU us per call", *head], rows)
     print(provenance(), table, sep="\n")

@@ -49,7 +49,8 @@ from lab.chaos.nodes import ChaosNodes
 
 CALLERS = (1, 32, 256)
 VALUE = b"x" * 100
-CUT_OFF_S, CALM_S = 6.0, 4.0
+CUT_OFF_S = 6.0
+CALM_S = 4.0
 FORM_S = 60.0
 CALL_TIMEOUT_S = 2.0
 FORM_CALLERS = 24
@@ -191,7 +192,8 @@ def forms(client: DHTClient) -> dict[str, Call]:
             raise
 
     async def by_value(number: int) -> None:
-        key, before = f"value:{number}", values.get(number)
+        key = f"value:{number}"
+        before = values.get(number)
         after = b"%d" % (int(before or b"0") + 1)
         try:
             await client.compare_and_set(key, before, after)
@@ -321,7 +323,8 @@ def show(found: dict[str, Any]) -> None:
     )
     for name, by_callers in found["speed"].items():
         for callers, row in by_callers.items():
-            share, times = row["per_s"] / plain[callers]["per_s"], row["p50_ms"] / plain[callers]["p50_ms"]
+            share = row["per_s"] / plain[callers]["per_s"]
+            times = row["p50_ms"] / plain[callers]["p50_ms"]
             print(
                 f"{name:>16}  {callers:>7}  {row['per_s']:>9,.0f}  {share:>6.2f}  {row['p50_ms']:>7.2f}"
                 f"  {row['p99_ms']:>7.2f}  {times:>10.2f}  {row['cpu_us']:>7,.0f}"
@@ -343,7 +346,8 @@ def show(found: dict[str, Any]) -> None:
         return
     print("\none node of three cut off, longest wait in s:")
     for name, row in isolated["forms"].items():
-        waits, errors = row["longest_wait_s"], row["errors"] or "no errors"
+        waits = row["longest_wait_s"]
+        errors = row["errors"] or "no errors"
         print(
             f"{name:>20}  p50 {waits['p50']}  p90 {waits['p90']}  p99 {waits['p99']}  longest {waits['max']}  "
             f"before {row['longest_wait_before_s']}  {errors}"
@@ -351,7 +355,8 @@ def show(found: dict[str, Any]) -> None:
 
 
 def publish(found: dict[str, Any], root: Path) -> None:
-    speeds, etcd = found["speed"], found["etcd"]
+    speeds = found["speed"]
+    etcd = found["etcd"]
     if isinstance(etcd, str):
         raise SystemExit(f"the documentation needs the results of etcd, which is {etcd}")
 

@@ -84,9 +84,11 @@ async def measure(nodes: int, count: int, sim: Simulation) -> dict[str, float]:
     for name in scenario.nodes:
         cluster.disks[name].faults = DiskFaults(sync_s=(0.0, 0.0))
         cluster.boot(name)
-    if (finding := await cluster.wait_converged()) is not None:
+    finding = await cluster.wait_converged()
+    if finding is not None:
         raise SystemExit(f"the cluster did not form: {finding}")
-    host, found = cluster.client_host("caller"), {}
+    host = cluster.client_host("caller")
+    found = {}
 
     async def call() -> None:
         async with cluster.client(host, sim.stream("caller")) as client:

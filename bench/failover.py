@@ -33,8 +33,11 @@ Setup = tuple[list[Call], Callable[[], Awaitable[object]]]
 """A reader and two writers for each client, and what makes the node fail."""
 
 FAULTS = {"is killed": signal.SIGKILL, "hangs": signal.SIGSTOP, "restarts": signal.SIGTERM}
-CLIENTS, THINK_S, BEFORE_S = 2, 0.005, 1.0
-ETCD_ATTEMPT_S, ETCD_CALL_S = 0.25, 10.0
+CLIENTS = 2
+THINK_S = 0.005
+BEFORE_S = 1.0
+ETCD_ATTEMPT_S = 0.25
+ETCD_CALL_S = 10.0
 
 
 @contextlib.asynccontextmanager
@@ -98,7 +101,9 @@ async def etcd(fault: int) -> AsyncIterator[Setup]:
 
 def _etcd_calls(number: int, client: Any) -> list[Call]:
     """Each key has one writer, and the increment is conditional on its version, so all can be retried."""
-    key, counter, tx = b"key:%d" % number, b"counter:%d" % number, client.transactions
+    key = b"key:%d" % number
+    counter = b"counter:%d" % number
+    tx = client.transactions
     return [
         lambda _: client.get(key),
         lambda step: client.put(key, b"%d" % step),
@@ -110,13 +115,17 @@ async def measure(
     system: contextlib.AbstractAsyncContextManager[Setup], seconds: float
 ) -> tuple[int, int, float, float]:
     """Returns the number of calls, how many have failed, and the longest time without success of a read and a write."""
-    made, failed, pauses = 0, 0, [0.0, 0.0]
+    made = 0
+    failed = 0
+    pauses = [0.0, 0.0]
 
     async def keep_calling(call: Call, is_write: bool, until: float) -> None:
         nonlocal made, failed
-        succeeded_at, steps = time.monotonic(), itertools.count()
+        succeeded_at = time.monotonic()
+        steps = itertools.count()
         while time.monotonic() < until:
-            made, before = made + 1, succeeded_at
+            made = made + 1
+            before = succeeded_at
             try:
                 await call(next(steps))
                 succeeded_at = time.monotonic()
@@ -138,9 +147,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=4.0, help="how long to go on after the fault")
     pages.add_option(parser)
-    options, rows = parser.parse_args(), []
+    options = parser.parse_args()
+    rows = []
     for name, fault in FAULTS.items():
-        rows.append(row := [name])
+        row = [name]
+        rows.append(row)
         for system in (ours, etcd):
             rounds = [asyncio.run(measure(system(fault), options.seconds)) for _ in range(options.rounds)]
             made, failed, reads, writes = zip(*rounds, strict=True)
@@ -153,7 +164,8 @@ def main() -> None:
         f"etcd {version}: failed calls",
         "longest read, write",
     )
-    print(table := pages.table(head, rows))
+    table = pages.table(head, rows)
+    print(table)
     print(provenance())
     if options.docs:
         for block in ("failover-headline", "failover"):

@@ -105,7 +105,8 @@ def run(benchmark: Benchmark, root: Path, *, smoke: bool) -> str:
 
 def run_all(benchmarks: Mapping[str, Benchmark], root: Path, *, smoke: bool) -> int:
     """Runs the benchmarks, prints a summary and returns the exit code."""
-    lines, failed = [], []
+    lines = []
+    failed = []
     for name, benchmark in benchmarks.items():
         print(f"\n=== {name}", flush=True)
         began = time.monotonic()
@@ -132,7 +133,8 @@ def main() -> int:
         shutil.copytree(pages.ROOT / "docs", root / "docs")
         shutil.copy(pages.ROOT / "README.md", root)
     print(provenance(), f"Writing to {root}.", flush=True)
-    if (busy := asyncio.run(busy_share())) > BUSY_SHARE_MAX:
+    busy = asyncio.run(busy_share())
+    if busy > BUSY_SHARE_MAX:
         print(f"Warning: the processors are {busy:.0%} busy, so do not publish these figures.", flush=True)
     return run_all({name: BENCHMARKS[name] for name in names}, root, smoke=options.smoke)
 

@@ -67,7 +67,8 @@ def move_tree(fs: Any, source: str, target: str) -> None:
 
 
 def small_files(root: str, scale: float) -> Iterator[Step]:
-    count, data = max(2, int(500 * scale)), BLOCK[:20_000]
+    count = max(2, int(500 * scale))
+    data = BLOCK[:20_000]
     single, piped = ([f"{root}/{name}/{n:06}" for n in range(count)] for name in ("single", "piped"))
     yield Step(f"write {count:,} files of 20 KB, one by one", lambda fs: [write(fs, name, data) for name in single])
     yield Step("read them one by one", lambda fs: sum(read(fs, name) for name in single), count * len(data))
@@ -93,7 +94,8 @@ def listings(root: str, scale: float) -> Iterator[Step]:
 
 
 def medium_files(root: str, scale: float) -> Iterator[Step]:
-    count, size = max(2, int(100 * scale)), 10**6
+    count = max(2, int(100 * scale))
+    size = 10**6
     files = {f"{root}/{n}": BLOCK[n : n + size] for n in range(count)}
     yield Step(f"write {count:,} files of 1 MB", lambda fs: fs.pipe(files))
     yield Step("read them", lambda fs: sum(map(len, fs.cat(list(files)).values())), count * size)
@@ -102,7 +104,9 @@ def medium_files(root: str, scale: float) -> Iterator[Step]:
 
 
 def large_file(root: str, scale: float) -> Iterator[Step]:
-    blocks, count, path = max(1, int(16 * scale)), max(1, int(200 * scale)), f"{root}/large"
+    blocks = max(1, int(16 * scale))
+    count = max(1, int(200 * scale))
+    path = f"{root}/large"
     size = blocks * len(BLOCK)
     starts = [random.Random(n).randrange(size - MIB) for n in range(count)]
 
@@ -137,9 +141,11 @@ def appends(root: str, scale: float) -> Iterator[Step]:
 def measure(store: Store, step: Step) -> tuple[float, float]:
     """Returns the elapsed time and the CPU time of a step, in milliseconds."""
     store.fs.invalidate_cache()
-    cpu_s, began = cost(store.pids).cpu_s + time.process_time(), time.monotonic()
+    cpu_s = cost(store.pids).cpu_s + time.process_time()
+    began = time.monotonic()
     result = step.call(store.fs)
-    elapsed_s, cpu_s = time.monotonic() - began, time.process_time() + cost(store.pids).cpu_s - cpu_s
+    elapsed_s = time.monotonic() - began
+    cpu_s = time.process_time() + cost(store.pids).cpu_s - cpu_s
     if step.expected not in (None, result):
         raise RuntimeError(f"{step.title!r} must return {step.expected}; got {result} from {store.fs.protocol}")
     return 1000 * elapsed_s, 1000 * cpu_s
@@ -173,7 +179,8 @@ def main() -> None:
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True)))
         server = stack.enter_context(minio.running(directory, program))
-        stack.callback((fs := DHTFileSystem(directory / "store")).disconnect)
+        fs = DHTFileSystem(directory / "store")
+        stack.callback(fs.disconnect)
         fs.exists(minio.BUCKET)  # This starts the node.
         ours = Store(fs, (json.loads((directory / "store" / "dht.open").read_text())["pid"],))
         theirs = Store(fsspec.filesystem("s3", **server.options), server.pids)

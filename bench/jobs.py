@@ -34,7 +34,8 @@ from bench.queues import JOB, PROCESSES, WARM_S, redis_server
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
 
-RESULT_TIMEOUT_S, BATCH_WORKERS = 60, 32
+RESULT_TIMEOUT_S = 60
+BATCH_WORKERS = 32
 Call = Callable[[], object]
 
 
@@ -90,7 +91,8 @@ def caller_of(kind: str, address: str) -> Iterator[Call]:
 
 def cpu_s() -> float:
     """Returns the CPU time of this process and all its descendants."""
-    ticks, left = 0, [str(os.getpid())]
+    ticks = 0
+    left = [str(os.getpid())]
     while left:
         process = Path("/proc", left.pop())
         ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:15]))
@@ -105,23 +107,27 @@ def measure(kind: str, address: str, callers: int, seconds: float) -> dict[str, 
     def repeat(call: Call) -> None:
         while not is_over.is_set():
             began = time.monotonic()
-            if (result := call()) != JOB:
+            result = call()
+            if result != JOB:
                 raise RuntimeError(f"a job must return its body; got {result!r:.40}")
             latencies.append(time.monotonic() - began)
 
     with ExitStack() as stack:
         for _ in range(min(callers, PROCESSES) if kind == "rq" else 1):  # A worker of RQ runs one job at a time.
             command = [sys.executable, "-m", "bench.jobs", "--as", kind, address, str(callers)]
-            stack.callback((worker := stack.enter_context(subprocess.Popen(command))).kill)
+            worker = stack.enter_context(subprocess.Popen(command))
+            stack.callback(worker.kill)
         call = stack.enter_context(caller_of(kind, address))
         call()
         pool = stack.enter_context(ThreadPoolExecutor(callers))
         stack.callback(is_over.set)
         running = [pool.submit(repeat, call) for _ in range(callers)]
         is_over.wait(2 * WARM_S)
-        first, before = len(latencies), cpu_s()
+        first = len(latencies)
+        before = cpu_s()
         is_over.wait(seconds)
-        measured, spent_s = latencies[first:], cpu_s() - before
+        measured = latencies[first:]
+        spent_s = cpu_s() - before
         is_over.set()
         for each in running:
             each.result()
@@ -141,10 +147,12 @@ def measure_batch(kind: str, address: str, count: int) -> dict[str, float]:
             stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
         with caller_of(kind, address) as call:
             call()
-        began, before = time.monotonic(), cpu_s()
+        began = time.monotonic()
+        before = cpu_s()
         if gather(kind, address, count) != [JOB] * count:
             raise RuntimeError("every job must return its body")
-        seconds, spent_s = time.monotonic() - began, cpu_s() - before
+        seconds = time.monotonic() - began
+        spent_s = cpu_s() - before
     return {"jobs per second": round(count / seconds), "CPU ms per job": round(1000 * spent_s / count, 2)}
 
 

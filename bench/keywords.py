@@ -42,9 +42,14 @@ from agi.core.dht.protocol.formats.vectors import KEYWORD_WEIGHT
 from agi.core.dht.search.analysis import ENGLISH_STOP_WORDS
 from agi.core.dht.search.manager import IndexState
 
-MODEL, TOKENS, DIMS = "Xenova/all-MiniLM-L6-v2", 256, 384
+MODEL = "Xenova/all-MiniLM-L6-v2"
+TOKENS = 256
+DIMS = 384
 CACHE = Path(__file__).parents[1] / "dist/embeddings"
-K, BATCH, SINGLE_PUTS, QUERIES = 10, 500, 200, 100
+K = 10
+BATCH = 500
+SINGLE_PUTS = 200
+QUERIES = 100
 WEIGHTS = (0.3, 0.4, 0.5, 0.6, 0.7, 0.8)
 
 
@@ -140,7 +145,8 @@ def tantivy_index(folder: Path) -> Iterator[Store]:
         index.reload()
 
     def search(text: str) -> Sequence[object]:
-        searcher, query = index.searcher(), index.parse_query(" ".join(words(text)), ["x"])
+        searcher = index.searcher()
+        query = index.parse_query(" ".join(words(text)), ["x"])
         return [searcher.doc(at) for _, at in searcher.search(query, K, count=False).hits]
 
     schema = tantivy.SchemaBuilder()
@@ -164,7 +170,8 @@ def one_node(folder: Path) -> Iterator[Store]:
         return (await core_of(unwrap(client)).live().query("n0", "indexes"))["indexes"]
 
     def slowest_read_ms() -> float:
-        took, searching = [0.0], threading.Thread(target=lambda: [items.search(text=text) for text in asked])
+        took = [0.0]
+        searching = threading.Thread(target=lambda: [items.search(text=text) for text in asked])
         with SyncDHTClient.open(cluster.addresses[0]) as other:
             searching.start()
             while searching.is_alive():
@@ -182,7 +189,9 @@ def one_node(folder: Path) -> Iterator[Store]:
         items.put_many({str(row): NewItem(text=text) for row, text in enumerate(texts, first)})
 
     with ExitStack() as stack:
-        runner, cluster, asked = stack.enter_context(asyncio.Runner()), LocalCluster(1, folder), list[str]()
+        runner = stack.enter_context(asyncio.Runner())
+        cluster = LocalCluster(1, folder)
+        asked = list[str]()
         runner.run(cluster.__aenter__())
         stack.callback(lambda: runner.run(cluster.stop()))
         client = stack.enter_context(SyncDHTClient.open(cluster.addresses[0], timeout=60))
@@ -191,9 +200,11 @@ def one_node(folder: Path) -> Iterator[Store]:
 
 
 def costs(data: dict[str, Any], count: int) -> str:
-    rng, sentences = random.Random(1), [each for text in data["documents"].values() for each in text.split(". ")]
+    rng = random.Random(1)
+    sentences = [each for text in data["documents"].values() for each in text.split(". ")]
     texts = [f"{'. '.join(rng.choices(sentences, k=5))} id_{number}" for number in range(count + SINGLE_PUTS)]
-    queries, rows = [query["text"] for query in data["test"][:QUERIES]], []
+    queries = [query["text"] for query in data["test"][:QUERIES]]
+    rows = []
 
     def cpu_ms(steps: Iterator[object], units: int) -> str:
         before = cpu_s()

@@ -70,7 +70,8 @@ class Redis:
 
     def read_into(self, key: str, buffer: memoryview, offset: int) -> None:
         for at in range(0, len(buffer), PIECE_BYTES):
-            part, skip = buffer[at : at + PIECE_BYTES], offset % PIECE_BYTES
+            part = buffer[at : at + PIECE_BYTES]
+            skip = offset % PIECE_BYTES
             part[:] = self._client.getrange(f"{key}:{offset - skip + at}", skip, skip + len(part) - 1)
 
 
@@ -120,7 +121,9 @@ def metered(server: int) -> Iterator[list[Cost]]:
         return (time.process_time() + (time.clock_gettime((~server << 3) | 2) if server else 0)) * 1000
 
     Path("/proc/self/clear_refs").write_text("5")  # Resets the peak.
-    result, resident, began = list[Cost](), memory_mib("VmRSS"), cpu_ms()
+    result = list[Cost]()
+    resident = memory_mib("VmRSS")
+    began = cpu_ms()
     yield result
     result.append(Cost(cpu_ms() - began, memory_mib("VmHWM") - resident))
 

@@ -98,7 +98,8 @@ def reference(program: Path, store: str, seconds: float, figures: LimitResults) 
 async def compare(
     storage: str, bare: Path | None, rounds: int, seconds: float
 ) -> tuple[LimitResults, LimitResults | None]:
-    mine, theirs = LimitResults(), LimitResults() if bare is not None else None
+    mine = LimitResults()
+    theirs = LimitResults() if bare is not None else None
     with tempfile.TemporaryDirectory(prefix="dht-bench-") as directory:
         client = DHTClient(unix=False, timeout=10)  # TCP, like the reference.
         async with LocalCluster(3, Path(directory), storage=storage) as cluster, client:
@@ -122,9 +123,11 @@ def show(storage: str, mine: LimitResults, theirs: LimitResults | None) -> None:
     head = f"{'callers':>10}  {'cluster: ops/s (spread)':>34}  {'reference':>34}  {'ratio':>12}"
     print(f"{head}  p50/p99 ms  CPU us/op nodes+client")
     for name, _, _ in SECTIONS:
-        ratio, other = "not measured", ""
+        ratio = "not measured"
+        other = ""
         if theirs is not None:
-            ratio, other = f"{median(mine.ops[name]) / median(theirs.ops[name]):.2f}", spread(theirs.ops[name])
+            ratio = f"{median(mine.ops[name]) / median(theirs.ops[name]):.2f}"
+            other = spread(theirs.ops[name])
         cost = mine.details[name]
         of = {key: median(row[key] for row in cost) for key in cost[0]}
         print(
@@ -147,7 +150,8 @@ def main() -> None:
     options = parser.parse_args()
     if options.bare is not None and not options.bare.is_file():
         parser.error(f"{options.bare} is not a file")
-    print(measured := provenance())
+    measured = provenance()
+    print(measured)
     load = f"{LOAD.keys} keys of {LOAD.value_bytes} bytes"
     print(f"3 nodes, N=3, QUORUM, {load}, TCP, {options.rounds} rounds of {options.seconds:g} s")
     everything: dict[str, Any] = {"provenance": measured, "command": sys.argv}

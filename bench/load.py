@@ -31,13 +31,17 @@ from agi.core.dht.runtime.tasks import until_sigterm
 
 STAGES = (100_000, 300_000, 1_000_000, 3_000_000)
 CHOSEN = ("ours-group", "redis-cluster-glide-everysec", "etcd")
-CALLERS, BATCH_KEYS, VALUE_BYTES = 4, 1000, 100
-REST_S, REST_SHARE = 2.0, 0.04
+CALLERS = 4
+BATCH_KEYS = 1000
+VALUE_BYTES = 100
+REST_S = 2.0
+REST_SHARE = 0.04
 """Servers count as idle once they average less than this fraction of a core each, for this long."""
 REST_MAX_S = 300.0
 LOAD_MAX_S = 3600.0
 START_TIMEOUT_S = 120.0
-TRIES, PAUSE_S = 20, 0.5
+TRIES = 20
+PAUSE_S = 0.5
 """An overloaded server may refuse a batch."""
 
 
@@ -79,7 +83,8 @@ async def measure(peer: Peer, stages: tuple[int, ...], say: Callable[[str], None
             assert running.calls is not None
             first = 0
             for keys in stages:
-                before, began = cost(running.pids).cpu_s + _own_cpu_s(), time.monotonic()
+                before = cost(running.pids).cpu_s + _own_cpu_s()
+                began = time.monotonic()
                 async with asyncio.timeout(LOAD_MAX_S):
                     await _load(running.calls, range(first, keys))
                 seconds = time.monotonic() - began

@@ -61,7 +61,8 @@ def cpu_s(node: int | None) -> float:
 def cpu_per_call(call: Callable[[str], object], keys: list[str], node: int | None) -> str:
     rounds = []
     for number in range(ROUNDS):
-        some, began = keys[number::ROUNDS], cpu_s(node)
+        some = keys[number::ROUNDS]
+        began = cpu_s(node)
         for key in some:
             call(key)
         rounds.append((cpu_s(node) - began) / len(some))
@@ -74,9 +75,11 @@ def reads(store: Any, keys: list[str], node: int | None) -> str:
 
 
 def measure(open_store: Callable[[Path], Any], top: Path, calls: int) -> dict[str, str]:
-    first, again = [], []
+    first = []
+    again = []
     for number in range(ROUNDS):
-        directory, began = top / str(number), time.perf_counter()
+        directory = top / str(number)
+        began = time.perf_counter()
         with closing(open_store(directory)) as store:
             store.put("key", VALUE)
             first.append(time.perf_counter() - began)

@@ -72,7 +72,8 @@ def _system() -> str:
 
 def _sync_ms() -> float:
     """Measures the latency of fdatasync in the directory where the servers store their data."""
-    block, times = bytes(4096), []
+    block = bytes(4096)
+    times = []
     with tempfile.TemporaryFile(prefix="peers-") as file:
         for _ in range(SYNCS):
             file.write(block)

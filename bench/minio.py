@@ -28,7 +28,9 @@ class Minio(NamedTuple):
 def running(directory: Path, program: str = "minio") -> Iterator[Minio]:
     """Starts a server in an existing directory. Neither it nor its clients contact any other host."""
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
-    (port,), key, secret = free_ports(1), "tester", secrets.token_hex(16)
+    (port,) = free_ports(1)
+    key = "tester"
+    secret = secrets.token_hex(16)
     environment = {"MINIO_ROOT_USER": key, "MINIO_ROOT_PASSWORD": secret}
     environment |= dict.fromkeys(("MINIO_UPDATE", "MINIO_BROWSER", "MINIO_CALLHOME_ENABLE"), "off")
     arguments = "server", "--quiet", "--address", f"{HOST}:{port}", "--certs-dir", "certs", "data"

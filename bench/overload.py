@@ -43,9 +43,11 @@ RAISE_BY = 1.3
 RATES_MAX = 24
 WITHIN = 0.03
 """The rate stops rising after a step that adds a smaller share than this."""
-CALM_SHARE, CALM_S = 0.5, 6.0
+CALM_SHARE = 0.5
+CALM_S = 6.0
 RECOVERY_S = 15.0
-TOLERANCE, STEADY = 2.0, 8
+TOLERANCE = 2.0
+STEADY = 8
 """The cluster has recovered after STEADY calm slices in a row. These have no error, and a median p99 of at most
 TOLERANCE times the normal one. Single slices may be slow at any time, because a disk sometimes takes long to sync."""
 
@@ -98,7 +100,8 @@ class Generator:
 
     async def run(self, keys_per_s: float, seconds: float) -> Offer:
         """Offers this rate for this long. Calls in flight continue afterwards."""
-        offer, given_up = Offer(), 0.0
+        offer = Offer()
+        given_up = 0.0
         while True:
             elapsed = time.perf_counter() - offer.began
             if elapsed >= seconds:
@@ -122,7 +125,8 @@ class Generator:
             await asyncio.wait(self._tasks)
 
     async def _call(self, offer: Offer) -> None:
-        rng, load = self._rng, self._load
+        rng = self._rng
+        load = self._load
         start = time.perf_counter()
         try:
             if self.batch == 1:
@@ -148,7 +152,8 @@ class Generator:
 
 def summary(slices: list[Second], seconds: float) -> dict[str, Any]:
     """Sums up the slices during the load, without the first second. Latencies include later calls."""
-    first, last = int(1 / SLICE_S), int(seconds / SLICE_S)
+    first = int(1 / SLICE_S)
+    last = int(seconds / SLICE_S)
     during = slices[first:last]
     latencies = sorted(latency for each in slices[first:] for latency in each.latencies)
     refusals = sorted(latency for each in slices[first:] for latency in each.refusals)
@@ -207,7 +212,8 @@ async def run(options: argparse.Namespace) -> dict[str, Any]:
                 pids = [int(node.announced["pid"]) for node in cluster.nodes if node is not None]
                 await preload(client, load)
                 generator = Generator(client, load, options.keys_per_call)
-                rate, best = options.first_rate, 0.0
+                rate = options.first_rate
+                best = 0.0
                 steps = []
                 for _ in range(RATES_MAX):
                     step = await measured(generator, "step", rate, STEP_S)

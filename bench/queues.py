@@ -38,8 +38,10 @@ from agi.core.dht.local import LocalCluster
 JOB = b"x" * 100
 WAITING = 60_000
 PROCESSES = 4
-START_TIMEOUT_S, WARM_S = 60.0, 1.5
-MEASURED, REST_S = 2000, 10.0
+START_TIMEOUT_S = 60.0
+WARM_S = 1.5
+MEASURED = 2000
+REST_S = 10.0
 
 
 # --- in the processes of workers
@@ -59,7 +61,8 @@ async def redis_workers(address: str, count: int) -> None:
     from redis.asyncio import Redis
 
     async def work(number: int) -> None:
-        server, own = Redis(port=int(address)), f"own:{os.getpid()}:{number}"
+        server = Redis(port=int(address))
+        own = f"own:{os.getpid()}:{number}"
         while True:
             job = await server.blmove("jobs", own, 0, "LEFT", "RIGHT")
             await server.lrem(own, 1, job)
@@ -102,7 +105,8 @@ async def rate(done: Callable[[], Awaitable[int]], seconds: float) -> float:
         while await done() == before:  # noqa: ASYNC110  # Other processes do the work.
             await asyncio.sleep(0.1)
     await asyncio.sleep(WARM_S)
-    first, began = await done(), time.monotonic()
+    first = await done()
+    began = time.monotonic()
     await asyncio.sleep(seconds)
     last = await done()
     if last == 0:
@@ -139,7 +143,8 @@ async def cpu_ms(waiting: int) -> float:
             await asyncio.sleep(REST_S)
             at_rest = (_cpu_s(nodes) - at_rest) / REST_S
             done = 0
-            half, end = asyncio.Event(), asyncio.Event()
+            half = asyncio.Event()
+            end = asyncio.Event()
 
             async def count(_: bytes) -> None:
                 nonlocal done
@@ -149,7 +154,8 @@ async def cpu_ms(waiting: int) -> float:
 
             working = asyncio.create_task(queue.work(count))
             await half.wait()
-            before, began = _cpu_s(nodes), time.monotonic()
+            before = _cpu_s(nodes)
+            began = time.monotonic()
             await end.wait()
             found = _cpu_s(nodes) - before - at_rest * (time.monotonic() - began)
             working.cancel()

@@ -30,7 +30,8 @@ from bench.peers.processes import HOST, free_ports
 from agi.core.dht import SyncDHTClient
 
 STEPS = "connect", "first_barrier", "all_gather", "broadcast", "counter", "lock", "repeated_barrier"
-BROADCAST_BYTES, WAIT_S = 10_000_000, 120
+BROADCAST_BYTES = 10_000_000
+WAIT_S = 120
 GATHERED = bytes(100)
 
 
@@ -45,7 +46,10 @@ class Job:
     gathered: Any
 
     def __init__(self, rank: int, size: int, ports: list[int]) -> None:
-        self.rank, self.size, self.ports, self._step = rank, size, ports, 0
+        self.rank = rank
+        self.size = size
+        self.ports = ports
+        self._step = 0
 
     def first_barrier(self) -> None:
         self._step += 1
@@ -76,7 +80,10 @@ class Job:
 class Ours(Job):
     def connect(self) -> None:
         self._client = client = SyncDHTClient.open(unix=False)
-        self.put, self.get, self.incr, self.wait = client.put, client.get, client.incr, client.wait_for
+        self.put = client.put
+        self.get = client.get
+        self.incr = client.incr
+        self.wait = client.wait_for
 
     def first_barrier(self) -> None:
         self._client.barrier("step", rank=self.rank, size=self.size)
@@ -93,7 +100,8 @@ class Etcd(Job):
     parts = 10  # It limits the size of a request.
 
     def connect(self) -> None:
-        asyncio.set_event_loop(loop := asyncio.new_event_loop())
+        loop = asyncio.new_event_loop()
+        asyncio.set_event_loop(loop)
         self._run = run = loop.run_until_complete
         self._client = client = sys.modules["aetcd"].Client(HOST, self.ports[self.rank % 3])
         self.put = lambda key, value: run(client.put(key.encode(), value, prev_kv=True)).prev_kv
@@ -105,7 +113,8 @@ class Etcd(Job):
 
     def lock(self) -> None:
         lock = self._client.lock(b"lock", ttl=60)
-        assert self._run(lock.acquire(timeout=WAIT_S)) and self._run(lock.release())
+        assert self._run(lock.acquire(timeout=WAIT_S))
+        assert self._run(lock.release())
 
 
 class TCPStore(Job):
@@ -113,13 +122,16 @@ class TCPStore(Job):
 
     def connect(self) -> None:
         store = sys.modules["torch.distributed"].TCPStore(HOST, self.ports[0], timeout=timedelta(seconds=WAIT_S))
-        self.put, self.get = store.set, store.get
-        self.incr, self.wait = lambda key: store.add(key, 1), lambda key: store.wait([key])
+        self.put = store.set
+        self.get = store.get
+        self.incr = lambda key: store.add(key, 1)
+        self.wait = lambda key: store.wait([key])
         self.gathered = lambda: store.multi_get([f"rank:{each}" for each in range(self.size)])
 
     def lock(self) -> None:
         """It has no lock, so the ranks take tickets."""
-        if (ticket := self.incr("tickets")) > 1:
+        ticket = self.incr("tickets")
+        if ticket > 1:
             self.wait(f"turn:{ticket}")
         self.put(f"turn:{ticket + 1}", b"1")
 
@@ -178,11 +190,14 @@ def _rank(job: Job, variables: dict[str, str], together: Barrier) -> None:
 
 def measure(kind: type[Job], size: int) -> list[float]:
     """Returns the milliseconds per rank of each step, and of all."""
-    context, ports, costs = multiprocessing.get_context("fork"), free_ports(6), []
+    context = multiprocessing.get_context("fork")
+    ports = free_ports(6)
+    costs = []
     together = context.Barrier(size + 1, timeout=WAIT_S)
     with _servers(kind, ports) as variables, contextlib.ExitStack() as stack:
         for rank in range(size):
-            (process := context.Process(target=_rank, args=(kind(rank, size, ports), variables, together))).start()
+            process = context.Process(target=_rank, args=(kind(rank, size, ports), variables, together))
+            process.start()
             stack.callback(process.join)
             stack.callback(process.kill)
         together.wait()
@@ -199,14 +214,16 @@ def main() -> None:
     parser.add_argument("--ranks", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=3)
     pages.add_option(parser)
-    options, columns = parser.parse_args(), []
+    options = parser.parse_args()
+    columns = []
     for kind, library in ((Ours, "agi.core.dht"), (Etcd, "aetcd"), (TCPStore, "torch.distributed")):
         importlib.import_module(library)  # In this order, because a larger process makes its forks slower.
         rounds = [measure(kind, options.ranks) for _ in range(options.rounds)]
         columns.append([f"{statistics.median(step):.1f}" for step in zip(*rounds, strict=True)])
     names = [*(step.replace("_", " ") for step in STEPS), "total"]
     head = f"CPU ms per rank, {options.ranks} ranks", "this store, TLS", "etcd", "TCPStore"
-    print(table := pages.table(head, zip(names, *columns, strict=True)))
+    table = pages.table(head, zip(names, *columns, strict=True))
+    print(table)
     print(provenance())
     if options.docs:
         pages.write(options.docs, "ranks", table)

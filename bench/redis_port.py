@@ -40,7 +40,8 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.redis.engine.trees import BATCH_NODES, GRACE_S, as_large, new_nodes
 from agi.core.dht.redis.model.values import Scores, dump
 
-IDLE_S, LONGEST_S = 3.0, 600.0
+IDLE_S = 3.0
+LONGEST_S = 600.0
 COMMANDS = 256
 BULLMQ = """
 const { Queue, Worker } = require("bullmq"), [port, jobs] = process.argv.slice(1).map(Number);
@@ -80,7 +81,8 @@ def run_celery(port: int, jobs: int) -> None:
     from celery import Celery
     from celery.contrib.testing.worker import start_worker
 
-    app, done = Celery(broker=url_of(port), backend=url_of(port)), []
+    app = Celery(broker=url_of(port), backend=url_of(port))
+    done = []
 
     @app.task(name=f"job{port}")
     def job(number: int) -> None:
@@ -96,7 +98,8 @@ def run_dramatiq(port: int, jobs: int) -> None:
     import dramatiq
     from dramatiq.brokers.redis import RedisBroker
 
-    broker, done = RedisBroker(url=url_of(port)), []
+    broker = RedisBroker(url=url_of(port))
+    done = []
 
     @dramatiq.actor(broker=broker)
     def job(number: int) -> None:
@@ -148,13 +151,16 @@ class Meter:
     """Measures the CPU time of a server's processes, above what they use when idle."""
 
     def __init__(self, port: int, pids: list[int]) -> None:
-        self.port, self._pids, self._idle = port, pids, 0.0
+        self.port = port
+        self._pids = pids
+        self._idle = 0.0
         redis.Redis(port=port, retry=Retry(ConstantBackoff(0.1), 300)).eval("return redis.call('set', 'warm', 1)", 0)
         time.sleep(IDLE_S)  # noqa: TID251  # Other processes do the work.
         self._idle = self.ms_each(partial(threading.Event().wait, IDLE_S), 1) / 1000 / IDLE_S
 
     def ms_each(self, work: Callable[[], object], count: int) -> float:
-        began, before = time.monotonic(), sum(map(cpu_seconds, self._pids))
+        began = time.monotonic()
+        before = sum(map(cpu_seconds, self._pids))
         work()
         used = sum(map(cpu_seconds, self._pids)) - before
         return 1000 * (used - self._idle * (time.monotonic() - began)) / count
@@ -224,7 +230,8 @@ def store(native: SyncDHTClient, key: str, small: Any) -> None:
 
 def command_costs(meter: Meter, native: SyncDHTClient, size: int) -> dict[str, float]:
     """Returns the cost of commands on random members. COMMANDS is large enough to include several flushes."""
-    client, rng = redis.Redis(port=meter.port, socket_timeout=LONGEST_S), random.Random(size)
+    client = redis.Redis(port=meter.port, socket_timeout=LONGEST_S)
+    rng = random.Random(size)
     members = [b"%016x" % rng.getrandbits(64) for _ in range(size)]
     new = [b"%016x" % rng.getrandbits(64) for _ in range(COMMANDS)]
     store(native, "h", dict(zip(members, members, strict=True)))

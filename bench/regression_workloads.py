@@ -115,7 +115,8 @@ def lock(clients: Clients, count: int) -> None:
 @workload(60)
 def transaction(clients: Clients, count: int) -> None:
     def swap(tx: SyncTransaction) -> None:
-        left, right = tx.get("left"), tx.get("right")
+        left = tx.get("left")
+        right = tx.get("right")
         tx.put("left", right or VALUE)
         tx.put("right", left or VALUE)
 
@@ -125,7 +126,8 @@ def transaction(clients: Clients, count: int) -> None:
 
 @workload(100)
 def job(clients: Clients, count: int) -> None:
-    queue, done = clients.blocking.queue("jobs"), list[object]()
+    queue = clients.blocking.queue("jobs")
+    done = list[object]()
     for _ in range(count):
         queue.add(VALUE)
     queue.work(done.append, idle=0)
@@ -134,14 +136,16 @@ def job(clients: Clients, count: int) -> None:
 
 @workload(16)
 def large_value_mib(clients: Clients, count: int) -> None:
-    value, (key,) = random.Random(0).randbytes(count << 20), fresh(1)
+    value = random.Random(0).randbytes(count << 20)
+    (key,) = fresh(1)
     clients.blocking.put_large(key, value)
     assert clients.blocking.get_large(key) == value
 
 
 @workload(200)
 def vector_search(clients: Clients, count: int) -> None:
-    rng, collection = random.Random(0), clients.blocking.collection("notes:", dims=64)
+    rng = random.Random(0)
+    collection = clients.blocking.collection("notes:", dims=64)
     for number in range(count // 2):
         collection.put(str(number), [rng.random() for _ in range(64)], VALUE)
         assert collection.search([rng.random() for _ in range(64)], k=5)

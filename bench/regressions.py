@@ -44,9 +44,11 @@ def started(checkout: Path) -> Iterator[Measure]:
     ) as process:
 
         def measure(name: str) -> float:
-            assert process.stdin is not None and process.stdout is not None
+            assert process.stdin is not None
+            assert process.stdout is not None
             print(name, file=process.stdin, flush=True)
-            if not (line := process.stdout.readline()):
+            line = process.stdout.readline()
+            if not line:
                 raise SystemExit(f"the workload {name!r} failed in {checkout}")
             return float(line)
 

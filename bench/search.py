@@ -40,7 +40,10 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.protocol.formats.vectors import Definition
 from agi.core.dht.search.faiss_index import FaissVectors, has_faiss
 
-K, DIMS, BATCH, QUERIES = 10, 384, 500, 200
+K = 10
+DIMS = 384
+BATCH = 500
+QUERIES = 200
 GROUPS = 400
 """A filter on one group selects 1 / GROUPS of the items."""
 LARGE = 100_000
@@ -63,7 +66,8 @@ class Data:
     def of(cls, count: int) -> Data:
         """Generates vectors distributed like text embeddings: clustered, with a low intrinsic dimension."""
         rng = np.random.default_rng(7)
-        directions, centres = rng.normal(size=(40, DIMS)), rng.normal(size=(60, 40))
+        directions = rng.normal(size=(40, DIMS))
+        centres = rng.normal(size=(60, 40))
         places = centres[rng.integers(60, size=count + QUERIES)] + 0.7 * rng.normal(size=(count + QUERIES, 40))
         vectors = places @ directions + 0.5 * rng.normal(size=(count + QUERIES, DIMS))
         vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
@@ -82,19 +86,22 @@ class Data:
 
 def measured(name: str, data: Data, put: Put | None, search: Search, *servers: int) -> str:
     """Returns a store's row. Without `put`, the store has the items already."""
-    count, put_us = len(data.vectors), ""
+    count = len(data.vectors)
+    put_us = ""
     if put is not None:
         before = _cpu_s(servers)
         for at in range(0, count, BATCH):
             put(at, min(at + BATCH, count))
         put_us = f"{(_cpu_s(servers) - before) / count * 1e6:.0f}"
     search(data.queries[0], None)
-    before, began = _cpu_s(servers), time.perf_counter()
+    before = _cpu_s(servers)
+    began = time.perf_counter()
     for query in data.queries:
         search(query, None)
     took_ms = (time.perf_counter() - began) / QUERIES * 1e3
     cpu_ms = (_cpu_s(servers) - before) / QUERIES * 1e3
-    recall, filtered = data.recall(search, lambda number: None), data.recall(search, lambda number: number % GROUPS)
+    recall = data.recall(search, lambda number: None)
+    filtered = data.recall(search, lambda number: number % GROUPS)
     return f"| {name} | {put_us} | {cpu_ms:.1f} | {took_ms:.1f} | {recall:.3f} | {filtered:.3f} |"
 
 
@@ -115,7 +122,8 @@ def _cpu_s(servers: tuple[int, ...]) -> float:
 
 def this_store(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     with asyncio.Runner() as runner:
-        cluster, client = LocalCluster(3, directory), DHTClient()
+        cluster = LocalCluster(3, directory)
+        client = DHTClient()
         runner.run(cluster.__aenter__())
         try:
             runner.run(client.connect(cluster.addresses))
@@ -206,7 +214,8 @@ def redis(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
 def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     import psycopg
 
-    program, port = _program(servers, "postgres"), _free_port()
+    program = _program(servers, "postgres")
+    port = _free_port()
     user = "nobody" if os.getuid() == 0 else None  # It refuses to run as root.
     if user:
         shutil.chown(directory, user)
@@ -283,12 +292,16 @@ STORES = {"this": this_store, "chroma": chroma, "redis": redis, "postgres": post
 
 def large_collection() -> list[str]:
     """Returns a table of what a large collection costs one node. Each search compares against all vectors."""
-    rng, held, me = np.random.default_rng(7), FaissVectors(Definition(DIMS)), os.getpid()
-    directions, before = rng.normal(size=(40, DIMS)).astype(np.float32), _memory_bytes(me)
+    rng = np.random.default_rng(7)
+    held = FaissVectors(Definition(DIMS))
+    me = os.getpid()
+    directions = rng.normal(size=(40, DIMS)).astype(np.float32)
+    before = _memory_bytes(me)
     for at in range(0, LARGE, BATCH):
         places = rng.normal(size=(BATCH, 40)).astype(np.float32)
         held.put(range(at, at + BATCH), places @ directions + 0.5 * rng.normal(size=(BATCH, DIMS)).astype(np.float32))
-    query, own = rng.normal(size=40).astype(np.float32) @ directions, LARGE * DIMS * 4
+    query = rng.normal(size=40).astype(np.float32) @ directions
+    own = LARGE * DIMS * 4
 
     def searched_ms(search: Callable[..., object], *servers: int) -> float:
         began = _cpu_s(servers)
@@ -296,7 +309,8 @@ def large_collection() -> list[str]:
             search(query, K, LARGE, None)
         return (_cpu_s(servers) - began) / QUERIES * 1e3
 
-    exact_ms, exact = searched_ms(super(FaissVectors, held).search), (_memory_bytes(me) - before) / own
+    exact_ms = searched_ms(super(FaissVectors, held).search)
+    exact = (_memory_bytes(me) - before) / own
     if not has_faiss():
         raise ImportError("there is no faiss")
 
@@ -308,8 +322,10 @@ def large_collection() -> list[str]:
     _until(begin)
     searched_ms(held.search)  # Meanwhile the process gets all vectors.
     (process,) = map(int, Path(f"/proc/{me}/task/{me}/children").read_text().split())
-    node_ms, both_ms = searched_ms(held.search), searched_ms(held.search, process)
-    node, beside = (_memory_bytes(me) - before) / own, _memory_bytes(process) / 1e6
+    node_ms = searched_ms(held.search)
+    both_ms = searched_ms(held.search, process)
+    node = (_memory_bytes(me) - before) / own
+    beside = _memory_bytes(process) / 1e6
     return [
         f"| with {LARGE:,} items of {DIMS} dimensions per node | numpy alone | with faiss |",
         "|---|---|---|",
@@ -357,7 +373,8 @@ def main() -> None:
         with tempfile.TemporaryDirectory() as directory:
             search_start.fill(given.start_dir or Path(directory), data.vectors, data.queries, data.groups)
             show(search_start.table(given.start_dir or Path(directory)))
-    data, lines = Data.of(given.items), [HEAD]
+    data = Data.of(given.items)
+    lines = [HEAD]
     for name in filter(None, given.stores.split(",")):
         with tempfile.TemporaryDirectory() as directory:
             try:

@@ -23,7 +23,11 @@ from agi.core.dht.search import faiss_index
 from agi.core.dht.search.filters import Filter
 from agi.core.dht.search.index import Index
 
-K, BATCH, GROUPS, ROUNDS, WARM_UP = 10, 500, 1000, 21, 100
+K = 10
+BATCH = 500
+GROUPS = 1000
+ROUNDS = 21
+WARM_UP = 100
 HEAD = "| filter | numpy alone: repeated | first use | with faiss: repeated | first use |\n|---|---|---|---|---|"
 FILTERS: dict[str, Callable[[int], dict[str, Any] | bytes]] = {
     "none": lambda n: {},
@@ -41,7 +45,8 @@ FILTERS: dict[str, Callable[[int], dict[str, Any] | bytes]] = {
 
 
 async def table(vectors: Any, queries: Any) -> list[str]:
-    index, pids = await _filled(vectors), [os.getpid()]
+    index = await _filled(vectors)
+    pids = [os.getpid()]
 
     async def search_ms(query: Any, wanted: dict[str, Any] | bytes) -> float:
         end, where = (wanted, None) if isinstance(wanted, bytes) else (b"", wanted)
@@ -52,7 +57,8 @@ async def table(vectors: Any, queries: Any) -> list[str]:
         return (sum(map(process_cpu_s, pids)) - began) * 1e3
 
     async def measure(numbers: range) -> dict[str, str]:
-        first, repeated = defaultdict(list), defaultdict(list)
+        first = defaultdict(list)
+        repeated = defaultdict(list)
         for n in numbers:
             for name, of in FILTERS.items():
                 first[name].append(await search_ms(queries[n], of(n)))
@@ -76,12 +82,16 @@ def _children() -> list[int]:
 
 
 async def _filled(vectors: Any) -> Index:
-    rng, dims = np.random.default_rng(7), vectors.shape[1]
-    index, groups, times = Index(Definition(dims)), rng.integers(GROUPS, size=len(vectors)), rng.random(len(vectors))
+    rng = np.random.default_rng(7)
+    dims = vectors.shape[1]
+    index = Index(Definition(dims))
+    groups = rng.integers(GROUPS, size=len(vectors))
+    times = rng.random(len(vectors))
     for at in range(0, len(vectors), BATCH):
         records = {}
         for n in range(at, min(at + BATCH, len(vectors))):
-            key, fields = b"n:%03d:%d" % (groups[n], n), {"group": groups[n], "time": times[n], "title": f"{times[n]}"}
+            key = b"n:%03d:%d" % (groups[n], n)
+            fields = {"group": groups[n], "time": times[n], "title": f"{times[n]}"}
             records[key] = pack(key, pack_item(fields, vectors[n].tobytes(), dims, b""), 1 << 16, 1)
         index.take(records)
     await index.sort_keys()

@@ -19,7 +19,11 @@ from typing import Any
 
 import numpy as np
 
-K, BATCH, WARM_UP, QUERIES, ROUNDS = 10, 1000, 100, 60, 4
+K = 10
+BATCH = 1000
+WARM_UP = 100
+QUERIES = 60
+ROUNDS = 4
 FILTERS = None, {"group": 7}, {"group": {"$lt": 80}}, {"group": {"$lt": 200}}
 STORES = {"local": "this store in local mode", "read-only": "the same with `read_only=True`", "chroma": "Chroma"}
 HEAD = (
@@ -46,7 +50,8 @@ def fill(directory: Path, vectors: Any, queries: Any, groups: Any) -> None:
         with _chroma_client(directory) as chroma:
             held = chroma.get_or_create_collection("notes", metadata={"hnsw:space": "cosine"})
             for some in batches[held.count() // BATCH :]:
-                texts, metadatas = [f"text {n}" for n in some], [_fields(n, groups) for n in some]
+                texts = [f"text {n}" for n in some]
+                metadatas = [_fields(n, groups) for n in some]
                 held.add([*map(str, some)], vectors[some.start : some.stop], metadatas, texts)
 
 
@@ -89,7 +94,8 @@ def _opened(store: str, directory: Path) -> Iterator[tuple[Search, list[int]]]:
 
 def _cpu_s(nodes: list[int]) -> float:
     """The CPU time of this process, these nodes, and their descendants."""
-    found, total = [os.getpid(), *nodes], 0.0
+    found = [os.getpid(), *nodes]
+    total = 0.0
     for pid in found:
         for children in Path(f"/proc/{pid}/task").glob("*/children"):
             found += [child for child in map(int, children.read_text().split()) if child not in found]

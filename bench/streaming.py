@@ -52,7 +52,9 @@ class Run:
     """One cluster, its client, and the resources that its processes have used, including those that have exited."""
 
     def __init__(self, cluster: LocalCluster, client: DHTClient, given: argparse.Namespace) -> None:
-        self.cluster, self.client, self.given = cluster, client, given
+        self.cluster = cluster
+        self.client = client
+        self.given = given
         self.rewritten = 0
         """The keys below this number have their second value."""
         self._used: dict[int, tuple[float, int]] = {}
@@ -85,19 +87,22 @@ class Run:
     @contextlib.asynccontextmanager
     async def step(self, name: str, keys: int) -> AsyncIterator[None]:
         await self.idle()
-        (cpu_s, read), began = self.used(), time.perf_counter()
+        (cpu_s, read) = self.used()
+        began = time.perf_counter()
         latencies: list[float] = []
         errors: list[DHTError] = []
         async with asyncio.TaskGroup() as group:
             callers = [group.create_task(self._call(seed, latencies, errors)) for seed in range(self.given.callers)]
             yield
-            own_wall_s, own_cpu_s = time.perf_counter() - began, self.used()[0] - cpu_s
+            own_wall_s = time.perf_counter() - began
+            own_cpu_s = self.used()[0] - cpu_s
             await self.client.wait_healthy(WAIT_S)
             wall_s = time.perf_counter() - began
             for caller in callers:
                 caller.cancel()
         await self.idle()
-        cpu_s, read = self.used()[0] - cpu_s, self.used()[1] - read
+        cpu_s = self.used()[0] - cpu_s
+        read = self.used()[1] - read
         line = f"{name:8} {wall_s:6.1f} s ({own_wall_s:5.1f}) {cpu_s:7.2f} s of CPU"
         if keys:
             line += f" {cpu_s * 1e6 / keys:6.1f} us/key ({own_cpu_s * 1e6 / keys:5.1f}) {read / 1e6:6.0f} MB read"
@@ -110,7 +115,8 @@ class Run:
     async def _call(self, seed: int, latencies: list[float], errors: list[DHTError]) -> None:
         rng = random.Random(seed)
         while True:
-            number, began = rng.randrange(self.given.keys), time.perf_counter()
+            number = rng.randrange(self.given.keys)
+            began = time.perf_counter()
             try:
                 if rng.random() < 0.5:
                     await self.client.get(key(number))
@@ -179,7 +185,10 @@ async def running(
 
 
 async def change(run: Run, per_node: dict[int, dict[str, str]]) -> None:
-    cluster, client, keys, steps = run.cluster, run.client, run.given.keys, run.given.steps
+    cluster = run.cluster
+    client = run.client
+    keys = run.given.keys
+    steps = run.given.steps
     if run.given.callers:
         async with run.step("steady", 0):
             await asyncio.sleep(STEADY_S)
@@ -210,7 +219,9 @@ async def change(run: Run, per_node: dict[int, dict[str, str]]) -> None:
 
 
 async def read_and_delete(run: Run) -> None:
-    client, keys, steps = run.client, run.given.keys, run.given.steps
+    client = run.client
+    keys = run.given.keys
+    steps = run.given.steps
     run.given = argparse.Namespace(**vars(run.given) | {"callers": 0})  # They would bring deleted keys back.
     if "scan" in steps:
         async with run.step("scan", keys):

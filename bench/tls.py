@@ -69,7 +69,8 @@ async def compare(rounds: int, seconds: float) -> dict[str, dict[str, float]]:
 def judging_us() -> dict[str, float]:
     """Returns the CPU time in us of the permission check for one message."""
     agent = Permissions((b"skill:", b"agent:ann:"), (b"agent:ann:",), (b"agent:ann:",))
-    one, many = [b"agent:ann:1"], [b"agent:ann:%d" % number for number in range(1000)]
+    one = [b"agent:ann:1"]
+    many = [b"agent:ann:%d" % number for number in range(1000)]
     cases: dict[str, tuple[Permissions, Message]] = {
         "writer, 1 key": (BUILT_IN["writer"], ReplicaPut(1, 1, "", 1, 1, one, one)),
         "own role, 1 key": (agent, ReplicaPut(1, 1, "", 1, 1, one, one)),

@@ -21,7 +21,8 @@ from agi.core.dht.local import LocalCluster
 
 
 def objective(trial: optuna.Trial) -> float:
-    x, y = trial.suggest_float("x", -10, 10), trial.suggest_int("y", 0, 10)
+    x = trial.suggest_float("x", -10, 10)
+    y = trial.suggest_int("y", 0, 10)
     trial.set_user_attr("note", "measured")
     return x**2 + y
 

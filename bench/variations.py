@@ -103,7 +103,8 @@ async def cluster(
     """Starts a cluster. With a `role` it uses TLS, and the role "agent" is restricted to the benchmark's keys."""
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        settings, certs = {}, directory / "certs"
+        settings = {}
+        certs = directory / "certs"
         if encrypted:
             await _command("key-file", directory / "key")
             settings["storage.key_file"] = str(directory / "key")
@@ -111,7 +112,8 @@ async def cluster(
             settings["security.certs"] = str(certs)
         admin = certs / "admin.pem" if role else None
         running = await stack.enter_async_context(LocalCluster(nodes, directory, settings=settings, identity=admin))
-        place, options = ",".join(running.addresses), dict[str, Any](unix=False)
+        place = ",".join(running.addresses)
+        options = dict[str, Any](unix=False)
         if role == "agent":
             permissions = "--read", "bench:", "--write", "bench:"
             await _command("access", "set", role, *permissions, "--connect", place, "--identity", admin)

@@ -42,7 +42,8 @@ async def watch(clients: int, puts: int, addresses: list[str]) -> None:
                     number, sent = map(float, (event.value or b"").split()[:2])
                     told.append((int(number), time.monotonic() - sent))
 
-    ready, turns = asyncio.Semaphore(0), asyncio.Semaphore(1)
+    ready = asyncio.Semaphore(0)
+    turns = asyncio.Semaphore(1)
     async with asyncio.TaskGroup() as group:
         for _ in range(clients):
             group.create_task(one())
@@ -78,7 +79,8 @@ async def main(watchers: int, processes: int, puts: int) -> None:
                 assert program.stdout is not None
                 assert await program.stdout.readline() == b"ready\n"
             nodes = [cluster.node(i).process.pid for i in range(3)]
-            before, began = [cpu_s(pid) for pid in nodes], time.monotonic()
+            before = [cpu_s(pid) for pid in nodes]
+            began = time.monotonic()
             for number in range(puts):
                 sent = time.monotonic()
                 await client.put(f"{PREFIX}{number % 7}", b"%d %.9f " % (number, sent) + b"x" * 100)
@@ -94,8 +96,10 @@ async def main(watchers: int, processes: int, puts: int) -> None:
     half, late = (last[int(puts * part)] * 1e3 for part in (0.5, 0.99))
     print(f"{each * processes} watchers, {puts} puts in {time.monotonic() - began:.0f} s")
     print(f"The last watcher had a change after {half:.1f} ms (median), {late:.1f} ms (p99)")
-    at_nodes, at_clients = sum(spent), sum(report["cpu_s"] for report in reports)
-    node_us, client_us = at_nodes / events * 1e6, at_clients / events * 1e6
+    at_nodes = sum(spent)
+    at_clients = sum(report["cpu_s"] for report in reports)
+    node_us = at_nodes / events * 1e6
+    client_us = at_clients / events * 1e6
     print(f"CPU time of an event: {node_us:.0f} us at the nodes, {client_us:.0f} us at its client")
 
 

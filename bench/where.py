@@ -42,7 +42,8 @@ WORKLOADS = (
     ("get of 1,000", "batch_get", 1),
 )
 LOAD = Load(keys=10_000, value_bytes=100, batch=1000)
-LOOP, OTHER = "event loop", "everything else"
+LOOP = "event loop"
+OTHER = "everything else"
 PARTS = {
     "sockets and frames": ("transport/native", "transport/base", "transport/handshake", "transport/memory"),
     "encoding and decoding": ("transport/codec", "protocol/wire/", "proto/"),

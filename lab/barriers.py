@@ -30,7 +30,9 @@ class Job:
     """One run of a job. Its ranks arrive at random times, time out and retry, and forget their state between steps."""
 
     def __init__(self, cluster: SimCluster, name: str, size: int) -> None:
-        self._sim, self._name, self._size = cluster.sim, name, size
+        self._sim = cluster.sim
+        self._name = name
+        self._size = size
         self._rng = cluster.sim.stream(name)
         self._arrived: defaultdict[int, list[float]] = defaultdict(list)
         self._gathers = [self._rng.random() < 0.8 for _ in range(STEPS)]
@@ -45,7 +47,8 @@ class Job:
     async def _rank(self, rank: int, client: DHTClient) -> None:
         for step in range(STEPS):
             await asyncio.sleep(self._rng.choice([0, 0, 0.01, 1]) * self._rng.random())
-            (arrived := self._arrived[step]).append(self._sim.now)
+            arrived = self._arrived[step]
+            arrived.append(self._sim.now)
             await self._meet(client, rank, step)
             assert len(arrived) == self._size, f"rank {rank} passed step {step} with {len(arrived)} of {self._size}"
             assert self._sim.now < max(arrived) + LATENESS_S, f"rank {rank} passed step {step} late"
@@ -86,7 +89,8 @@ async def requeued_jobs(sim: Simulation) -> None:
 
     async def check_keys(client: DHTClient) -> None:
         entries = [each async for each in client.iterate_entries("")]
-        assert 0 < len(entries) <= 2 * 8 and all(each.expires_at for each in entries), entries
+        assert 0 < len(entries) <= 2 * 8, entries
+        assert all(each.expires_at for each in entries), entries
 
     await in_new_process(cluster, "checker", check_keys)
 
@@ -100,11 +104,15 @@ class Cost(NamedTuple):
 
 
 async def cost(sim: Simulation, size: int, nodes: int = 16) -> Cost:
-    cluster, together = await healthy_cluster(sim, nodes), asyncio.Barrier(size + 1)
-    links, received, feed = Counter[str](), [0], FrameReader.feed
+    cluster = await healthy_cluster(sim, nodes)
+    together = asyncio.Barrier(size + 1)
+    links = Counter[str]()
+    received = [0]
+    feed = FrameReader.feed
 
     def counting(reader: FrameReader, data: Any) -> Any:
-        received[-1] += len(messages := feed(reader, data))
+        messages = feed(reader, data)
+        received[-1] += len(messages)
         return messages
 
     async def rank(number: int, client: DHTClient) -> None:

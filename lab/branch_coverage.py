@@ -43,7 +43,8 @@ def main() -> int:
 
 
 def _table(report: Path) -> list[str]:
-    covered, total = Counter[str](), Counter[str]()
+    covered = Counter[str]()
+    total = Counter[str]()
     for name, details in json.loads(report.read_text(encoding="utf-8"))["files"].items():
         package = Path(name).resolve().relative_to(SOURCE.resolve()).parts[0]
         covered[package] += details["summary"]["covered_branches"]

@@ -64,7 +64,9 @@ def guarded(
         except SimulationError as error:
             report.findings.append(Finding("program", "".join(traceback.format_exception(error))))
         else:
-            report.hash, report.time_s, report.steps = run.hash, run.time_s, run.steps
+            report.hash = run.hash
+            report.time_s = run.time_s
+            report.steps = run.steps
             return report
     free_clients()  # The exception kept them alive until now.
     return report
@@ -110,7 +112,8 @@ def settle(cluster: SimCluster) -> None:
 
 def count_faults(report: Report, cluster: SimCluster, driver: FaultDriver) -> None:
     """Adds the faults of a simulation to its report."""
-    network, trace = cluster.network, cluster.sim.trace
+    network = cluster.network
+    trace = cluster.sim.trace
     disks = [*cluster.disks.values(), *cluster.wiped]
     report.counts.update(
         {
@@ -143,7 +146,9 @@ class ProgramsRun:
     converge_s: ClassVar[float] = CONVERGE_S
 
     def __init__(self, sim: Simulation, scenario: Scenario, report: Report) -> None:
-        self.sim, self.scenario, self.report = sim, scenario, report
+        self.sim = sim
+        self.scenario = scenario
+        self.report = report
         self.cluster = SimCluster(sim, scenario)
         self.driver = planned_faults(self.cluster, scenario)
         self.programs: dict[Host, Callable[[Host], Coroutine[Any, Any, None]]] = {}
@@ -183,7 +188,9 @@ class ProgramsRun:
         host.boot(partial(self.programs[host], host))
 
     async def run(self) -> None:
-        scenario, cluster, findings = self.scenario, self.cluster, self.report.findings
+        scenario = self.scenario
+        cluster = self.cluster
+        findings = self.report.findings
         plan_boots(cluster, scenario)
         if not scenario.faults_from_start:
             await asyncio.sleep(max(scenario.start_s.values()))

@@ -43,7 +43,8 @@ async def healthy_cluster(sim: Simulation, count: int, settings: Mapping[str, ob
     """Starts the nodes of `healthy_scenario` with the keepalive of real links, and waits until they have formed a
     cluster."""
     cluster = SimCluster(sim, healthy_scenario(sim.seed, count, settings))
-    cluster.ping_interval_s, cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
+    cluster.ping_interval_s = PING_INTERVAL_S
+    cluster.idle_timeout_s = IDLE_TIMEOUT_S
     stuck = await cluster.wait_converged(FORM_S)
     assert stuck is None, stuck
     return cluster

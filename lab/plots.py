@@ -24,7 +24,8 @@ COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 INK = "#777e87"
 """The colour of text and axes. Plots have no background, and this grey is legible on both white and dark pages."""
 MARKERS = ("o", "s", "^", "D", "v", "P")
-WIDTH_IN, HEIGHT_IN = 4.6, 4.2
+WIDTH_IN = 4.6
+HEIGHT_IN = 4.2
 """The size of one panel."""
 POINTS_MARKED_MAX = 12
 """A line with more points has no markers."""

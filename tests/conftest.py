@@ -29,6 +29,10 @@ LOAD_TESTS = {
 }
 """The files whose long tests keep real nodes under as much load as the machine can generate."""
 
+pytest.register_assert_rewrite(
+    *(f"{path.parent.name}.{path.stem}" for path in Path(__file__).parent.rglob("*_support.py"))
+)
+
 if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 

@@ -35,7 +35,9 @@ class Measurement(NamedTuple):
 
 def choose_fast(measured):
     """Returns the ids of the tests that fit the budget, given the `Measurement` of each."""
-    chosen, covered, left_s = set(), 0, BUDGET_S
+    chosen = set()
+    covered = 0
+    left_s = BUDGET_S
 
     def choose(name):
         nonlocal covered, left_s
@@ -75,12 +77,14 @@ class LineTracer:
     """Notes which lines of the source run."""
 
     def __init__(self, root):
-        self._first_bit, self._bits = {}, 0
+        self._first_bit = {}
+        self._bits = 0
         for path in sorted([*root.glob("src/**/*.py"), *root.glob("lab/**/*.py")]):
             self._first_bit[str(path)] = self._bits
             self._bits += path.read_bytes().count(b"\n") + 2
         self._ran = bytearray(self._bits // 8 + 1)
-        monitoring, tool = sys.monitoring, sys.monitoring.PROFILER_ID
+        monitoring = sys.monitoring
+        tool = sys.monitoring.PROFILER_ID
         monitoring.use_tool_id(tool, __name__)
         monitoring.register_callback(tool, monitoring.events.PY_START, self._enter)
         monitoring.register_callback(tool, monitoring.events.LINE, self._note)
@@ -98,7 +102,8 @@ class LineTracer:
 
     def take(self):
         """Returns a bitmap of the lines that have run since the last call."""
-        ran, self._ran = self._ran, bytearray(len(self._ran))
+        ran = self._ran
+        self._ran = bytearray(len(self._ran))
         sys.monitoring.restart_events()
         return ran
 

@@ -21,7 +21,8 @@ from agi.core.dht.runtime.tasks import until_sigterm
 from lab.plots import PlotsUnavailable
 from lab.plots import check as check_plots
 
-KEYS_MAX, QUICK_KEYS_MAX = 1_000_000, 100_000
+KEYS_MAX = 1_000_000
+QUICK_KEYS_MAX = 100_000
 QUICK_BUDGET_S = 4.5 * 60
 """Stopping and the report take the rest of 5 minutes."""
 FULL_BUDGET_S = 8 * 3600.0

@@ -17,12 +17,14 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.latency import quantile_ms
 
-GET, PUT = "get", "put"
+GET = "get"
+PUT = "put"
 WARM_SHARE = 0.25
 """The warm-up takes this share of a measurement's time."""
 REFUSED_PAUSE_S = 0.01
 """Backoff after a refused call. Refusals can be immediate, so a caller would otherwise spin."""
-USE_TIMES, USE_KEYS = 4, 1000
+USE_TIMES = 4
+USE_KEYS = 1000
 GRACE_S = 60.0
 """Timeout for the calls still in flight at the end."""
 
@@ -57,11 +59,13 @@ async def measure(client: DHTClient, cell: Cell, kind: str, seconds: float, seed
     latencies: list[float] = []
     refused: Counter[str] = Counter()
     gc.collect()  # A measurement must not pay for the garbage of the one before it.
-    before, own_before = cpu_s(await client.stats()), _own_cpu_s()
+    before = cpu_s(await client.stats())
+    own_before = _own_cpu_s()
     start = time.perf_counter()
     await _run(client, cell, kind, seconds, seed + 1, latencies, refused)
     elapsed = time.perf_counter() - start
-    own, after = _own_cpu_s() - own_before, cpu_s(await client.stats())
+    own = _own_cpu_s() - own_before
+    after = cpu_s(await client.stats())
     latencies.sort()
     count = len(latencies)
     return Sample(
@@ -86,13 +90,17 @@ async def _use(client: DHTClient, cell: Cell) -> None:
 async def _run(
     client: DHTClient, cell: Cell, kind: str, seconds: float, seed: int, latencies: list[float], refused: Counter[str]
 ) -> None:
-    data, clock = cell.data, time.perf_counter
+    data = cell.data
+    clock = time.perf_counter
     pool = random.Random(seed).randbytes(POOL_BYTES + data.value_bytes)
     until = clock() + seconds
 
     async def caller(number: int) -> None:
         rng = random.Random(f"{seed}.{number}")
-        randrange, size, key_of, keys = rng.randrange, data.value_bytes, cell.key, cell.keys
+        randrange = rng.randrange
+        size = data.value_bytes
+        key_of = cell.key
+        keys = cell.keys
         while (began := clock()) < until:
             key = key_of(randrange(keys))
             try:

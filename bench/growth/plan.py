@@ -160,7 +160,8 @@ def scope(*, quick: bool, keys_max: int) -> Scope:
 
 def sites(scope: Scope, dimensions: Iterable[str]) -> list[Site]:
     """Returns the clusters that these dimensions need. Raises ValueError for an unknown dimension."""
-    base, wanted = scope.base, set(dimensions)
+    base = scope.base
+    wanted = set(dimensions)
     if unknown := wanted - DIMENSIONS.keys():
         raise ValueError(f"unknown: {', '.join(sorted(unknown))}; there are {', '.join(DIMENSIONS)}")
     data = Data(base.value_bytes, base.keys)

@@ -131,7 +131,8 @@ def _points(sites: list[Site]) -> dict[str, list[Point]]:
     for site in sites:
         held = sum(data.keys for data in site.data)
         for cell in site.cells:
-            size, keys = cell.data.value_bytes, cell.data.keys
+            size = cell.data.value_bytes
+            keys = cell.data.keys
             points[cell.dimension].append(Point(cell.x, site.nodes, site.factor, size, cell.callers, keys, held))
     return {name: sorted(found, key=lambda point: point.x) for name, found in points.items() if found}
 

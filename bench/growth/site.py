@@ -36,9 +36,11 @@ IDLE_CPU_SHARE = 0.04
 POLL_S = 0.01
 LOG_TAIL_BYTES = 3000
 FILL_CALLERS = 4
-FILL_KEYS, FILL_BYTES = 2500, 1 << 20
+FILL_KEYS = 2500
+FILL_BYTES = 1 << 20
 """Limits a batch that fills the cluster. More keys bring no gain."""
-FILL_PAUSE_S, FILL_TIMEOUT_S = 0.05, 120.0
+FILL_PAUSE_S = 0.05
+FILL_TIMEOUT_S = 120.0
 """The backoff between attempts at a refused batch, and the overall timeout."""
 POOL_BYTES = 1 << 20
 SETTINGS = {

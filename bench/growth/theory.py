@@ -23,12 +23,14 @@ from typing import TypeAlias
 from bench.growth.plan import KEY_BYTES, KEYS_MIN, RECORD_HEADER_BYTES, Base
 
 Work: TypeAlias = Callable[[int, Base], float]
-TOLERANCE, TAIL_TOLERANCE = 1.3, 2.0
+TOLERANCE = 1.3
+TAIL_TOLERANCE = 2.0
 """The allowed rise of the strain: for costs, and for p99s and starts, which scatter more."""
 
 BOUNDED_BYTES = (64 + 24) << 20
 """The default caches and write buffers of RocksDB (docs/limits.md)."""
-ENTRY_BYTES, TREE_BYTES = 210, 2
+ENTRY_BYTES = 210
+TREE_BYTES = 2
 """The memory of a cached record besides its bytes, and of a key in the Merkle trees."""
 
 
@@ -141,7 +143,8 @@ def fit(works: Sequence[float], figures: Sequence[float]) -> Fit:
     u = [1 / figure for figure in figures]
     v = [work / figure for work, figure in zip(works, figures, strict=True)]
     uu, vv, uv = (sum(a * b for a, b in zip(p, q, strict=True)) for p, q in ((u, u), (v, v), (u, v)))
-    su, sv = sum(u), sum(v)
+    su = sum(u)
+    sv = sum(v)
     determinant = uu * vv - uv * uv
     if determinant > 1e-12 * uu * vv:
         both = Fit((su * vv - sv * uv) / determinant, (sv * uu - su * uv) / determinant)
@@ -156,7 +159,8 @@ def slope(xs: Sequence[float], figures: Sequence[float]) -> float:
     quadratic."""
     logs = [math.log(x) for x in xs]
     values = [math.log(figure) for figure in figures]
-    middle, level = fmean(logs), fmean(values)
+    middle = fmean(logs)
+    level = fmean(values)
     width = sum((x - middle) ** 2 for x in logs)
     if not width:
         raise ValueError("a slope needs two different points")
@@ -207,7 +211,9 @@ def judge(
     middles = [median(figures) for _, figures in usable]
     found = fit([rule.work(x, base) for x in xs], [y / more for y, more in zip(middles, extra, strict=True)])
     fitted = [found.at(rule.work(x, base)) * more for x, more in zip(xs, extra, strict=True)]
-    worst, where, faster = 1.0, (xs[0], xs[0]), False
+    worst = 1.0
+    where = (xs[0], xs[0])
+    faster = False
     for later in range(1, len(xs)):
         for sooner in range(later):
             expected = fitted[later] / fitted[sooner]
@@ -215,7 +221,8 @@ def judge(
             least = min(usable[later][1]) / max(usable[sooner][1]) / expected
             faster |= strain > rule.tolerance and least > 1
             if strain > worst:
-                worst, where = strain, (xs[sooner], xs[later])
+                worst = strain
+                where = (xs[sooner], xs[later])
     return Verdict(
         rule.figure,
         middles[-1] / middles[0],

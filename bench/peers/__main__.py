@@ -25,15 +25,20 @@ QUICK_BUDGET_S = 6.5 * 60
 FULL_BUDGET_S = 6 * 3600.0
 DOCS_BUDGET_S = 5 * 60.0
 """This benchmark's share of `make figures`."""
-QUICK_TURN_S, FULL_TURN_S = 40.0, 900.0
+QUICK_TURN_S = 40.0
+FULL_TURN_S = 900.0
 QUICK_SKIPS = (
     *(peer.facts.name for peer in PEERS if peer.facts.name.endswith(("-always", "-fsync"))),
     "etcd-rust",
     "dragon",
 )
 """Peers that a quick run leaves out unless asked: second variants, and those that poll with too many processes."""
-QUICK_ROUNDS, QUICK_SECONDS, QUICK_KEYS = 3, 0.4, BATCH_KEYS
-FULL_ROUNDS, FULL_SECONDS, FULL_KEYS = 5, 1.5, 10_000
+QUICK_ROUNDS = 3
+QUICK_SECONDS = 0.4
+QUICK_KEYS = BATCH_KEYS
+FULL_ROUNDS = 5
+FULL_SECONDS = 1.5
+FULL_KEYS = 10_000
 
 
 def main() -> None:

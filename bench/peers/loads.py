@@ -27,7 +27,9 @@ from agi.core.dht.cli.loadgen import WORKLOADS as READ_SHARES
 from agi.core.dht.protocol.latency import quantile
 
 BATCH_KEYS = 1000
-SMALL, MEDIUM, LARGE = 100, 1024, 65_536
+SMALL = 100
+MEDIUM = 1024
+LARGE = 65_536
 """Bytes of a value."""
 FILL_CALL_BYTES_MAX = 256 << 10
 """Maximum size of one call that preloads data. It is below every peer's message size limit."""
@@ -90,7 +92,8 @@ async def fill(calls: Calls, facts: Facts, plan: Plan) -> None:
             for size in sorted({cell.value_bytes for cell in plan.cells}):
                 if size > facts.value_bytes_max:
                     continue
-                names, value = plan.names(size), _value(size)
+                names = plan.names(size)
+                value = _value(size)
                 if size == SMALL and any(cell.workload == "scan" for cell in plan.cells) and calls.scan is not None:
                     names = [*names, *(f"scan.{number:06d}" for number in range(BATCH_KEYS))]
                 step = max(1, min(BATCH_KEYS, FILL_CALL_BYTES_MAX // size))
@@ -115,7 +118,9 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
     counts = [0] * cell.callers
 
     async def call(number: int, step: Step, until: float) -> None:
-        clock, add, failures = time.perf_counter, latencies.append, 0
+        clock = time.perf_counter
+        add = latencies.append
+        failures = 0
         began = clock()
         while failures < ERRORS_MAX:  # At least one call runs, on slow machines too.
             try:
@@ -134,7 +139,8 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
         async with asyncio.timeout(plan.seconds + CELL_GRACE_S):
             await asyncio.gather(*(prepare() for prepare, _ in pairs))
             gc.collect()  # A peer must not pay for the garbage of the one before it.
-            before, cpu_before = cost(pids), _cpu_s()
+            before = cost(pids)
+            cpu_before = _cpu_s()
             start = time.perf_counter()
             async with asyncio.TaskGroup() as group:
                 for number, (_, step) in enumerate(pairs):
@@ -142,7 +148,8 @@ async def measure(calls: Calls, pids: tuple[int, ...], plan: Plan, cell: Cell, s
     except TimeoutError:
         raise PeerFailed(f"{cell.name}: calls did not end within {CELL_GRACE_S:g} s more") from None
     elapsed = time.perf_counter() - start
-    cpu_after, after = _cpu_s(), cost(pids)
+    cpu_after = _cpu_s()
+    after = cost(pids)
     operations = sum(counts)
     if not operations or errors.total() > ERROR_SHARE_MAX * len(latencies):
         raise PeerFailed(f"{cell.name}: {errors.total():,} of {len(latencies):,} calls failed: {texts}")
@@ -166,15 +173,20 @@ Caller = Callable[[int, random.Random], tuple[Callable[[], Awaitable[None]], Ste
 
 
 def _caller(calls: Calls, plan: Plan, cell: Cell) -> Caller:
-    names, size = plan.names(cell.value_bytes), cell.value_bytes
+    names = plan.names(cell.value_bytes)
+    size = cell.value_bytes
     value = _value(size)
     make = {"cas": _swaps, "lock": _locks, "scan": _scans, "batch_put": _batch_puts, "batch_get": _batch_gets}
     if cell.workload in make:
         return make[cell.workload](calls, cell, names, value)
-    get, put, share = calls.get, calls.put, SHARES[cell.workload]
+    get = calls.get
+    put = calls.put
+    share = SHARES[cell.workload]
 
     def single(_: int, rng: random.Random) -> tuple[Callable[[], Awaitable[None]], Step]:
-        draw, randrange, count = rng.random, rng.randrange, len(names)
+        draw = rng.random
+        randrange = rng.randrange
+        count = len(names)
 
         async def step() -> int:
             name = names[randrange(count)]
@@ -196,8 +208,10 @@ async def _nothing() -> None:
 
 
 def _swaps(calls: Calls, cell: Cell, names: list[str], value: bytes) -> Caller:
-    begin, swap = calls.swap_begin, calls.swap
-    assert begin is not None and swap is not None
+    begin = calls.swap_begin
+    swap = calls.swap
+    assert begin is not None
+    assert swap is not None
 
     def make(number: int, _: random.Random) -> tuple[Callable[[], Awaitable[None]], Step]:
         name = f"cas.{cell.callers}-{number}"

@@ -66,7 +66,8 @@ class Servers:
                 env={**os.environ, **(env or {}), MARK: self.mark},
                 start_new_session=session,  # Ctrl-C must reach only the harness, which stops its servers.
             )
-        self._processes[name], self._commands[name] = process, command
+        self._processes[name] = process
+        self._commands[name] = command
         return process
 
     async def listening(self, name: str, port: int, timeout_s: float = START_TIMEOUT_S) -> None:
@@ -220,10 +221,13 @@ def cost(pids: tuple[int, ...]) -> Cost:
         if entry.name.isdigit() and (fields := _stat(entry)):
             stats[int(entry.name)] = fields
             children[int(fields[1])].append(int(entry.name))
-    cpu_s, pages = 0.0, 0
-    todo, seen = [pid for pid in pids if pid in stats], {own}
+    cpu_s = 0.0
+    pages = 0
+    todo = [pid for pid in pids if pid in stats]
+    seen = {own}
     while todo:
-        if (pid := todo.pop()) in seen:
+        pid = todo.pop()
+        if pid in seen:
             continue
         seen.add(pid)
         # This includes children that have ended, because redis forks to save.

@@ -19,7 +19,8 @@ NONE = "-"
 COST_CELL = f"a/{SMALL}/32"
 MIXED = tuple(f"a/{SMALL}/{callers}" for callers in (1, 32, 256))
 HEADLINE = {"ours-interval": "fsync every 100 ms", "ours-group": "fsync before every acknowledgement"}
-FASTEST, CPU = "### The fastest peer", f"### CPU time per operation, half reads, {SMALL} B"
+FASTEST = "### The fastest peer"
+CPU = f"### CPU time per operation, half reads, {SMALL} B"
 LOAD_PER_CORE_MAX = 0.2
 """Beyond this load a report says that it cannot be trusted."""
 CELLS_NAMED_MAX = 3
@@ -65,7 +66,8 @@ def _head(results: Results) -> str:
 
 def _fastest(results: Results) -> str:
     """Returns the headline: our throughput relative to the fastest replicated peer, and what that peer promises."""
-    rows, named = [], {}
+    rows = []
+    named = {}
     for ours, durability in HEADLINE.items():
         found = [fastest(results, ours, cell) for cell in MIXED] if ours in results.peers else []
         if any(found):
@@ -240,7 +242,8 @@ def _wins(results: Results) -> str:
 
 def _ceiling(results: Results) -> str:
     """Compares etcd's reads with the smallest call of its client's library."""
-    bound, peer = results.peers.get("grpc-aio"), results.peers.get("etcd")
+    bound = results.peers.get("grpc-aio")
+    peer = results.peers.get("etcd")
     cells = [cell for cell in results.cells if bound is not None and bound.cells.get(cell)]
     if bound is None or not cells:
         return ""
@@ -262,7 +265,8 @@ def _bounds(results: Results) -> str:
     """Compares our results with the bare loop's."""
     rows = []
     for store, name in bare.STORES.items():
-        ours, theirs = results.peers.get(name), results.bare.get(store)
+        ours = results.peers.get(name)
+        theirs = results.bare.get(store)
         if ours is None or not theirs:
             continue
         row = [f"{ours.title} / bare loop on {store}"]

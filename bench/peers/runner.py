@@ -20,7 +20,8 @@ from bench.peers.results import Named, Results
 
 START_TIMEOUT_S = 120.0
 """Limits the start of the servers and the client, until they are fully ready."""
-WARM_S, WARM_SEED = 0.3, -1
+WARM_S = 0.3
+WARM_SEED = -1
 TURN_SPREAD = 1.3
 """A turn may take this many times the longest earlier turn of its peer."""
 CELL_FAILURES_MAX = 2
@@ -48,7 +49,8 @@ class Options:
 async def run(peers: Sequence[Peer], options: Options) -> Results:
     """Runs all rounds, or as many as the budget allows. A peer that cannot run is skipped, and the results have the
     reason."""
-    plan, began = options.plan, time.monotonic()
+    plan = options.plan
+    began = time.monotonic()
     results = Results(
         provenance=await asyncio.to_thread(provenance),
         load_per_core=round(await busy_share(), 2),
@@ -69,7 +71,8 @@ async def run(peers: Sequence[Peer], options: Options) -> Results:
     for number in range(options.rounds):
         shift = number * max(1, len(ready) // max(1, options.rounds)) % max(1, len(ready))
         for peer in ready[shift:] + ready[:shift]:
-            name, start = peer.facts.name, time.monotonic()
+            name = peer.facts.name
+            start = time.monotonic()
             left = options.budget_s - (start - began)
             if left < longest.get(name, TURN_MIN_S) * TURN_SPREAD:
                 if not number:

@@ -105,7 +105,8 @@ def _peers(results: Results) -> str:
     for ours in plots.CLASSES:
         rows = [["this store", *["1"] * len(COLUMNS), _cpu(results.peers[ours]), _promise(results.peers[ours])]]
         for name, title in PEERS.items():
-            if (peer := results.peers[name]).against == ours:
+            peer = results.peers[name]
+            if peer.against == ours:
                 cells = [NONE if each is None else f"{each:.2f}" for each in ratios(results, name)]
                 rows.append([title, *cells, _cpu(peer), _promise(peer)])
         head = ["store and client", *COLUMNS.values(), "CPU us, servers + client", "what it promises"]

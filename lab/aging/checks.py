@@ -23,7 +23,8 @@ BOUNDED = {
 }  # fmt: skip
 """The containers that take longer than a run to fill, each with the number of entries that its limit allows."""
 SAMPLES = 48
-RISE, RISE_LEAST = 0.15, 2
+RISE = 0.15
+RISE_LEAST = 2
 """A measure rises if it grows by this share, and by this amount, in each of the last two quarters of a run. One that
 grows in proportion to time gains 67 % per quarter."""
 LEFT_MAX = 2
@@ -34,7 +35,8 @@ _SIMULATED = re.compile(r"\.testing\.|transport\.memory")
 def entries(root: object, owner: str) -> dict[str, float]:
     """Counts the entries of all containers that are reachable through the store's own objects, by attribute."""
     found: dict[str, float] = defaultdict(float)
-    seen, queue = {id(root)}, deque([(root, owner)])
+    seen = {id(root)}
+    queue = deque([(root, owner)])
     while queue:
         item, place = queue.popleft()
         kind = type(item)
@@ -67,7 +69,8 @@ def stored(disk: SimDisk, now_ms: int, *, with_ttl: bool = False) -> dict[str, f
             found[f"records {kind}"] += 1
             found[f"KB {kind}"] += len(record) / 1000
     found.update({f"metadata bytes {name}": len(value) for name, value in image.meta.items()})
-    found["records of promises"], found["records of hints"] = len(image.promises), len(image.hints)
+    found["records of promises"] = len(image.promises)
+    found["records of hints"] = len(image.hints)
     return found
 
 

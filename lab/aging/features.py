@@ -121,7 +121,9 @@ async def submitted_jobs(client: DHTClient, n: int) -> None:
     await queue.schedule("tick", b"0", every=0.1)
     cancelled = await queue.submit(b"0", priority="low", key=f"k{n}")
     await queue.pause()
-    assert await cancelled.cancel() and await cancelled.retry() and await queue.is_paused()
+    assert await cancelled.cancel()
+    assert await cancelled.retry()
+    assert await queue.is_paused()
     await queue.cancel_many([cancelled])
     await queue.resume()
     handles = [await queue.submit(b"70000", priority="high"), *await queue.submit_many([b"1", b"fails"])]
@@ -260,7 +262,9 @@ async def sessions(client: DHTClient, n: int) -> None:
 
 @feature
 async def agents(client: DHTClient, n: int) -> None:
-    states, plans, memories = AgentStates(client), PlanCache(client), MemoryIndex(client)
+    states = AgentStates(client)
+    plans = PlanCache(client)
+    memories = MemoryIndex(client)
     await states.put({"agent_id": f"a{n}"})
     await states.update(f"a{n}", lambda state: state.data.update({"step": 1}))
     await states.delete(f"a{n}")

@@ -51,7 +51,8 @@ async def age(
     nodes: int, seconds: float, load: str, settings: Mapping[str, str], say: Callable[[str], object]
 ) -> list[str]:
     """Runs a load, reports the largest node's measures as it goes, and returns the findings."""
-    numbers, ended = itertools.count(), Counter[str]()
+    numbers = itertools.count()
+    ended = Counter[str]()
     samples: list[dict[str, float]] = []
 
     async def keep_calling(call: Callable[[int], Awaitable[None]]) -> None:
@@ -76,7 +77,8 @@ async def age(
         say("".join(f"{title:>12}" for title in COLUMNS))
         for number in range(1, checks.SAMPLES + 1):
             await asyncio.sleep(began + seconds * number / checks.SAMPLES - time.monotonic())
-            sample, now = await _measure(observer, number), time.monotonic()
+            sample = await _measure(observer, number)
+            now = time.monotonic()
             sample |= {"seconds": now - began, "calls/s": ended["calls"] / (now - last), "failed": ended["failed"]}
             ended.clear()
             samples.append(sample)
@@ -85,7 +87,8 @@ async def age(
         for caller in callers:
             caller.cancel()
     findings = list(checks.rising([{name: sample[name] for name in LEVELLED} for sample in samples]))
-    if (ahead_s := max(sample["ahead s"] for sample in samples)) > AHEAD_MAX_S:
+    ahead_s = max(sample["ahead s"] for sample in samples)
+    if ahead_s > AHEAD_MAX_S:
         findings.append(f"clock: versions were {ahead_s:.1f} s ahead")
     if not any(sample["calls/s"] for sample in samples[-len(samples) // 4 :]):
         findings.append("load: no call succeeded in the last quarter")

@@ -116,8 +116,10 @@ class Held:
 
     @classmethod
     def of(cls, located: Mapping[str, object]) -> Held:
-        version, size = located.get("version", 0), located.get("bytes", 0)
-        assert isinstance(version, int) and isinstance(size, int)
+        version = located.get("version", 0)
+        size = located.get("bytes", 0)
+        assert isinstance(version, int)
+        assert isinstance(size, int)
         return cls(str(located["state"]), version, size)
 
 
@@ -166,7 +168,9 @@ class PromiseChecker:
     def settle(self, write: KeyWrite, outcome: WriteOutcome, now: float, version: int = 0) -> None:
         """Records a write's outcome. `version` is an acknowledged put's version, or 0 if the client did not receive
         it."""
-        write.outcome, write.version, write.ended_s = outcome, version, now
+        write.outcome = outcome
+        write.version = version
+        write.ended_s = now
         if outcome is not WriteOutcome.OK:
             return
         history = self._keys[write.key]
@@ -188,7 +192,8 @@ class PromiseChecker:
             told = ", ".join(f"{name} {held.state} {held.version:x}" for name, held in sorted(replicas.items()))
             self.found(PromiseKind.UNEQUAL, key, told or "no replica is known", now)
         history = self._keys[key]
-        anchor, floor = history.anchor, history.floor
+        anchor = history.anchor
+        floor = history.floor
         self._judge(key, value, version, now, PromiseKind.LOST)
         hidden = value is None and anchor is not None and anchor.digest is not None and history.anchor is not anchor
         if hidden and any(held.state != "absent" and held.version <= floor for held in replicas.values()):
@@ -256,13 +261,15 @@ class PromiseChecker:
     def _judge_value(
         self, key: str, history: _History, write: KeyWrite, version: int, now: float, less: PromiseKind
     ) -> None:
-        anchor, floor = history.anchor, history.floor
+        anchor = history.anchor
+        floor = history.floor
         deleted = anchor is not None and anchor.digest is None
         if write is anchor and version == floor:
             return
         if write.may_come and version > floor:
             self.late += anchor is not None and write.number < anchor.number
-            history.anchor, history.floor = write, version
+            history.anchor = write
+            history.floor = version
             return
         if write is anchor and version > floor:
             if not write.version:  # Acknowledged without a version, in a partially failed batch.

@@ -33,8 +33,12 @@ class BackupTaker:
     def __init__(
         self, directory: Path, client: DHTClient, jobs: JobCounter, auditor: PromiseChecker, journal: RunJournal
     ) -> None:
-        self._backup, self._restored = directory / "backup", directory / "restored"
-        self._client, self._jobs, self._auditor, self._journal = client, jobs, auditor, journal
+        self._backup = directory / "backup"
+        self._restored = directory / "restored"
+        self._client = client
+        self._jobs = jobs
+        self._auditor = auditor
+        self._journal = journal
         self._taken: list[TakenBackup] = []
 
     async def run(self, stop: asyncio.Event) -> None:
@@ -72,11 +76,13 @@ class BackupTaker:
         async with DHTClient.open(self._restored, timeout=30.0) as client:
             money = sum(int(value or 0) for value in (await client.get_many(ACCOUNTS)).values())
             lost = chosen.jobs - (await drain(queue_of(client))).keys()
-        where, now = f"snapshot {chosen.name}", self._journal.now
+        where = f"snapshot {chosen.name}"
+        now = self._journal.now
         if money != MONEY * len(ACCOUNTS):
             self._auditor.found(PromiseKind.TORN, where, f"the total is {money}, not {MONEY * len(ACCOUNTS)}", now)
         if lost:
             self._auditor.found(PromiseKind.LOST, where, f"{len(lost)} of {len(chosen.jobs)} jobs are missing", now)
         figures = self._journal.figures
-        figures["snapshots"], figures["restored_members"] = len(self._taken), chosen.members
+        figures["snapshots"] = len(self._taken)
+        figures["restored_members"] = chosen.members
         figures["restored_jobs"] = len(chosen.jobs)

@@ -62,7 +62,8 @@ class Banker:
         amount = self._rng.randint(1, MONEY)
 
         async def move(tx: Transaction) -> None:
-            has, other = int(await tx.get(source) or 0), int(await tx.get(target) or 0)
+            has = int(await tx.get(source) or 0)
+            other = int(await tx.get(target) or 0)
             moved = min(has, amount)
             tx.put(source, b"%d" % (has - moved))
             tx.put(target, b"%d" % (other + moved))

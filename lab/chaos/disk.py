@@ -97,7 +97,8 @@ class Disk:
     async def free(self) -> None:
         async with self._busy:
             await asyncio.to_thread(self._unload)
-            self.full, self.freed_s = False, asyncio.get_running_loop().time()
+            self.full = False
+            self.freed_s = asyncio.get_running_loop().time()
 
     def was_full_since(self, then_s: float) -> bool:
         """Whether it was full at any time since then, by the loop's clock."""
@@ -191,7 +192,8 @@ async def obstacle(directory: Path) -> str:
         packages = " ".join(sorted({TOOLS[tool] for tool in absent}))
         return f"{', '.join(absent)} not found (apt-get install {packages})"
     disk = Disk(directory / "trial", TRIAL_MB, directory / "trial.ext4")
-    synced, written = disk.folder / "synced", disk.folder / "written"
+    synced = disk.folder / "synced"
+    written = disk.folder / "written"
 
     async def no_processes() -> None:
         """The test disk has no processes to kill."""

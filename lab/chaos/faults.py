@@ -256,7 +256,8 @@ class Faults:
             self._skipped(step, "every node is a member")
             return
         node = absent[step.picks[0] % len(absent)]
-        node.wanted, node.refusals = True, 0
+        node.wanted = True
+        node.refusals = 0
 
         async def joined() -> str:
             return "joined" if await self._state_of(node.name) == "normal" else ""

@@ -30,8 +30,10 @@ from lab.chaos.load import HUNG_S, TIMEOUT_S
 from lab.chaos.report import RunJournal
 from lab.workloads.conditional import ConditionalWork
 
-WORKERS, HOLDERS = 4, 3
-REGISTERS, COUNTERS = 3, 2
+WORKERS = 4
+HOLDERS = 3
+REGISTERS = 3
+COUNTERS = 2
 LOCKS = ("lock-0", "lock-1")
 PERIOD_S = 8.0
 """Workers switch to new registers and counters at this interval. That keeps bringing new keys under consensus, and
@@ -71,7 +73,8 @@ class Worker:
         while not stop.is_set():
             period = int(self._journal.now / PERIOD_S)
             if period != self._period:
-                self._period, self._work = period, self._work_of(period)
+                self._work = self._work_of(period)
+                self._period = period
             try:
                 async with asyncio.timeout(TIMEOUT_S + HUNG_S):
                     await self._work.perform(self._rng.choice(self._clients), TIMEOUT_S)

@@ -77,7 +77,8 @@ class Holders:
         """Starts another holder process."""
         name = f"holder-{self.begun}"
         self.begun += 1
-        history, path = self._directory / f"{name}.jsonl", self._directory / f"{name}.log"
+        history = self._directory / f"{name}.jsonl"
+        path = self._directory / f"{name}.log"
         self.histories.append(history)
         words = [*guard(), sys.executable, *PROGRAM]
         words += ["--name", name, "--nodes", ",".join(self._nodes()), "--locks", ",".join(self._locks)]

@@ -68,8 +68,12 @@ class JobCounter:
         journal: RunJournal,
         rng: random.Random,
     ) -> None:
-        self._directory, self._nodes, self._queue = directory, nodes, queue_of(client)
-        self._auditor, self._journal, self._rng = auditor, journal, rng
+        self._directory = directory
+        self._nodes = nodes
+        self._queue = queue_of(client)
+        self._auditor = auditor
+        self._journal = journal
+        self._rng = rng
         self._added: set[str] = set()
         self._killed = 0
 
@@ -81,10 +85,12 @@ class JobCounter:
             await self._add(stop)
 
     async def _add(self, stop: asyncio.Event) -> None:
-        rng, tally = self._rng, self._journal.tally
+        rng = self._rng
+        tally = self._journal.tally
         while not stop.is_set():
             names = [f"job-{rng.getrandbits(48):x}" for _ in range(rng.choice((1, 1, 3, 100)))]
-            began, delay = self._journal.now, rng.choice((0.0, 0.0, 1.0))
+            began = self._journal.now
+            delay = rng.choice((0.0, 0.0, 1.0))
             try:
                 await self._queue.add_many([name.encode() for name in names], delay=delay, timeout=TIMEOUT_S)
             except DHTError as error:
@@ -130,7 +136,8 @@ class JobCounter:
             text = f"{len(lost)} of {len(self._added)} jobs were never done: {where}"
             self._auditor.found(PromiseKind.LOST, "queue", text, self._journal.now)
         figures = self._journal.figures
-        figures["jobs"], figures["jobs_workers_killed"] = len(self._added), self._killed
+        figures["jobs"] = len(self._added)
+        figures["jobs_workers_killed"] = self._killed
         figures["jobs_done_again"] = sum(count > 1 for count in done.values())
 
 

@@ -53,7 +53,8 @@ class KeyWriter:
 
     async def run(self, stop: asyncio.Event) -> None:
         """Runs until `stop` is set, then finishes the current call."""
-        names, weights = list(OPERATIONS), list(OPERATIONS.values())
+        names = list(OPERATIONS)
+        weights = list(OPERATIONS.values())
         while not stop.is_set():
             operation = self._rng.choices(names, weights)[0]
             client = self._clients[self._rng.randrange(len(self._clients))]

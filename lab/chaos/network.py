@@ -134,7 +134,8 @@ class Network:
             number = len(self._addresses) + 1
             if number > NODES_MAX:
                 raise ConfigError(f"a run supports at most {NODES_MAX} nodes")
-            address, port = f"{SUBNET}.{number}", f"port{number}"
+            address = f"{SUBNET}.{number}"
+            port = f"port{number}"
             await command("ip", "netns", "add", name)
             await command("ip", "link", "add", port, "type", "veth", "peer", "name", "eth0", "netns", name)
             await command("ip", "link", "set", port, "master", "bridge0", "up")

@@ -169,7 +169,8 @@ class ChaosNodes:
     async def gone(self, node: ChaosNode) -> None:
         """Kills the node in any state, and waits until its process is gone. The node must be held."""
         self._signal(node, signal.SIGKILL)
-        if (process := node.process) is not None:
+        process = node.process
+        if process is not None:
             async with asyncio.timeout(STOP_TIMEOUT_S):
                 await process.wait()
 
@@ -207,7 +208,9 @@ class ChaosNodes:
 
     async def _start(self, node: ChaosNode) -> None:
         environment = {name: value for name, value in os.environ.items() if not name.startswith("DHT_")}
-        node.killed, node.announced, node.started_s = False, None, asyncio.get_running_loop().time()
+        node.killed = False
+        node.announced = None
+        node.started_s = asyncio.get_running_loop().time()
         with node.log.open("ab") as log:
             node.process = await asyncio.create_subprocess_exec(
                 *self.command(node),
@@ -238,7 +241,8 @@ class ChaosNodes:
     def _ended(self, node: ChaosNode, code: int) -> None:
         """Records a process's exit, caused by a fault, removal from the cluster (exit code 0), a full disk or a bug."""
         was_announced = node.announced is not None
-        node.process, node.announced = None, None
+        node.process = None
+        node.announced = None
         if node.killed or not node.wanted:
             return
         if code == 0 and was_announced:

@@ -148,7 +148,8 @@ PICKS = 8
 PICK_MAX = 1 << 16
 
 
-EACH_LASTS_S, EACH_PAUSE_S = 1.5, 0.7
+EACH_LASTS_S = 1.5
+EACH_PAUSE_S = 0.7
 """Duration of each fault and of the pause after it, in the plan from `each`. The duration exceeds a lease."""
 EACH = (
     (ChaosFault.HOLDER_KILL, ChaosFault.SKEW, ChaosFault.HOLDER_FREEZE),
@@ -168,7 +169,8 @@ def each(*, without: Collection[ChaosFault] = ()) -> dict[str, list[PlannedFault
     """Returns a plan with every fault once, in a fixed order. A delayed step begins when the previous one ends."""
     plan = {}
     for number, faults in enumerate(EACH):
-        at_s, steps = EACH_PAUSE_S, []
+        at_s = EACH_PAUSE_S
+        steps = []
         for fault in faults:
             if fault in without:
                 continue

@@ -47,7 +47,8 @@ class Tally:
     def end(self, now: float) -> None:
         """Ends the current availability gap, because a call was acknowledged or the load has stopped."""
         if now - self._last_s > self.gap_s:
-            self.gap_s, self.gap_ended_s = now - self._last_s, now
+            self.gap_s = now - self._last_s
+            self.gap_ended_s = now
         self._last_s = now
 
     def count(self, outcome: WriteOutcome) -> int:
@@ -160,7 +161,8 @@ class RunJournal:
 
     def table(self, auditor: PromiseChecker, seed: int, nodes: int) -> str:
         """Returns the human-readable summary."""
-        tally, found = self.tally, auditor.tally()
+        tally = self.tally
+        found = auditor.tally()
         rows = [
             f"seed {seed}, {nodes} nodes",
             "",

@@ -43,8 +43,12 @@ from lab.chaos.load import PREFIX, KeyWriter
 from lab.chaos.nodes import ChaosNodes, violated_invariants
 from lab.chaos.report import RunJournal
 
-SECONDS, NODES, WRITERS, KEYS = 120.0, "3,5", 8, 40
-NODES_MIN, NODES_MAX = 3, 32
+SECONDS = 120.0
+NODES = "3,5"
+WRITERS = 8
+KEYS = 40
+NODES_MIN = 3
+NODES_MAX = 32
 CLIENTS = 2
 THINK_S = 0.02
 STOPPED = 130
@@ -86,7 +90,8 @@ class Chaos:
         return self._reports.with_name(f"{self._reports.name}.{kind}")
 
     async def run(self) -> None:
-        given, journal = self._given, self.journal
+        given = self._given
+        journal = self.journal
         rng = random.Random(f"{given.seed}:run")
         async with AsyncExitStack() as stack:
             stack.callback(journal.close)
@@ -130,7 +135,8 @@ class Chaos:
             return
         await disks.open_platters(self._platters)
         stack.push_async_callback(disks.close_platters, self._platters)
-        power, clocks = await disks.obstacle(self._platters), await asyncio.to_thread(skew.obstacle, self._directory)
+        power = await disks.obstacle(self._platters)
+        clocks = await asyncio.to_thread(skew.obstacle, self._directory)
         self._power = not power
         if power:
             self._lacks(plan.POWER, power)
@@ -151,7 +157,9 @@ class Chaos:
         return Disk(self._directory / f"disk-{name}", disks.SMALL_MB if small else disks.LARGE_MB, image)
 
     async def _clients(self, stack: AsyncExitStack, rng: random.Random) -> None:
-        given, journal, holders = self._given, self.journal, self._holders
+        given = self._given
+        journal = self.journal
+        holders = self._holders
         clients = []
         for _ in range(CLIENTS + 1):
             client = DHTClient(unix=False)

@@ -17,7 +17,8 @@ def main() -> int:
     parser.add_argument("--faults", nargs="+", choices=FAULTS, default=FAULTS)
     parser.add_argument("--nodes", nargs="+", type=int, default=(3, 8))
     parser.add_argument("--seed", type=int, default=1)
-    given, cells = parser.parse_args(), list[Cell]()
+    given = parser.parse_args()
+    cells = list[Cell]()
     print(" " * 22, *(f"{fault:12}" for fault in given.faults))
     with ProcessPoolExecutor() as pool:
         for nodes, row in itertools.product(given.nodes, given.rows):

@@ -41,7 +41,8 @@ class Caller:
     _opened: Any = None
 
     async def call(self, now: float) -> None:
-        client, (kind, _, variant) = self.client, self.row.partition("-")
+        client = self.client
+        (kind, _, variant) = self.row.partition("-")
         is_shared = variant in ("hot", "shared") or kind in ("get", "watch")
         key = self.key_of("all" if is_shared else self.name, "lock:" if kind == "lock" else "")
         queue = f"jobs{zlib.crc32(self.name.encode()) % QUEUES}"

@@ -13,14 +13,17 @@ from agi.core.dht.errors import OutcomeUnknown, Unavailable, VersionConflict
 from agi.core.dht.testing import SimCluster
 from lab.healthy import in_new_process
 
-EPISODES, EPISODE_S = 4, 3.0
+EPISODES = 4
+EPISODE_S = 3.0
 
 
 async def _under_faults(
     cluster: SimCluster, calls: Sequence[Callable[[DHTClient], Awaitable[None]]], at_once: int
 ) -> None:
     """Repeats each call in a process of its own, most often around the faults, of which `at_once` overlap."""
-    sim, rng, nodes = cluster.sim, cluster.sim.stream("faults"), cluster.scenario.nodes
+    sim = cluster.sim
+    rng = cluster.sim.stream("faults")
+    nodes = cluster.scenario.nodes
     first = sim.now + 1
     todo = iter(calls)
 
@@ -29,12 +32,15 @@ async def _under_faults(
         await asyncio.sleep(first - sim.now)
         while sim.now < first + EPISODES * EPISODE_S:
             await call(client)
-            if (into_s := (sim.now - first) % EPISODE_S) > 0.1:
+            into_s = (sim.now - first) % EPISODE_S
+            if into_s > 0.1:
                 await asyncio.sleep(min(rng.random() * 0.3, EPISODE_S - into_s))
 
     async def fail(name: str, delay_s: float) -> None:
         await asyncio.sleep(delay_s)
-        host, fault, lasts_s = sim.hosts[name], rng.randrange(4), rng.uniform(0.5, 1.9)
+        host = sim.hosts[name]
+        fault = rng.randrange(4)
+        lasts_s = rng.uniform(0.5, 1.9)
         others = nodes if fault == 2 else [f"c{number}" for number in range(0, len(calls), 2)]
         pairs = [(name, other) for other in others if other != name]
         (host.pause if fault == 0 else host.kill if fault == 1 else lambda: cluster.network.block(pairs))()
@@ -51,7 +57,8 @@ async def _under_faults(
 
 async def count_exactly_once(cluster: SimCluster, at_once: int) -> Counter[str]:
     """Increments one counter. Returns the outcomes, and how many increments were `lost` or applied in `excess`."""
-    seen, numbers = Counter[str](), list[int]()
+    seen = Counter[str]()
+    numbers = list[int]()
 
     async def increment(client: DHTClient) -> None:
         try:
@@ -70,7 +77,9 @@ async def count_exactly_once(cluster: SimCluster, at_once: int) -> Counter[str]:
 
 async def count_comebacks(cluster: SimCluster, at_once: int) -> Counter[str]:
     """Puts unique values in one key. Counts those that a reader sees again after it has seen another (V2)."""
-    seen, numbers, back = Counter[str](), itertools.count(), set[bytes | None]()
+    seen = Counter[str]()
+    numbers = itertools.count()
+    back = set[bytes | None]()
     histories: dict[DHTClient, list[bytes | None]] = {}
 
     async def put(client: DHTClient) -> None:
@@ -83,7 +92,8 @@ async def count_comebacks(cluster: SimCluster, at_once: int) -> Counter[str]:
     async def read(client: DHTClient) -> None:
         history = histories.setdefault(client, [None])
         with contextlib.suppress(Unavailable):
-            if (value := await client.get("shared")) != history[-1]:
+            value = await client.get("shared")
+            if value != history[-1]:
                 back.update({value}.intersection(history))
                 history.append(value)
 

@@ -21,9 +21,12 @@ from agi.core.dht.testing.simulation import Simulation
 from lab.failover.calls import CONTENDED, COUNTERS, ITEMS, QUEUES, Caller, padded
 from lab.healthy import healthy_cluster, in_new_process
 
-VICTIM, AFTER_S, GIVE_UP_S = "n1", 7.0, 40.0
+VICTIM = "n1"
+AFTER_S = 7.0
+GIVE_UP_S = 40.0
 FAULTS = ("killed", "hung", "vanished", "restarted", "client-cut", "peer-cut")
-PAUSE_S, CONTENDED_PAUSE_S = 1.3, 3.0
+PAUSE_S = 1.3
+CONTENDED_PAUSE_S = 3.0
 SLOW_SYNC_S = 0.35
 SLOW_SYNCS = 8
 """An update reads and writes in two phases each, and a phase may wait for the sync in progress before its own."""
@@ -46,7 +49,8 @@ class Cell:
 
 
 async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
-    host, nodes = cluster.sim.hosts[victim], set(cluster.scenario.nodes)
+    host = cluster.sim.hosts[victim]
+    nodes = set(cluster.scenario.nodes)
     if fault == "killed":
         host.kill(power_loss=False)
     elif fault == "vanished":
@@ -66,10 +70,14 @@ async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
 
 class _Run:
     def __init__(self, cluster: SimCluster, row: str) -> None:
-        self._cluster, self._sim, self._row = cluster, cluster.sim, row
-        self._rng, self._ring = cluster.sim.stream("load"), cluster.running[VICTIM].ring
+        self._cluster = cluster
+        self._sim = cluster.sim
+        self._row = row
+        self._rng = cluster.sim.stream("load")
+        self._ring = cluster.running[VICTIM].ring
         self._key_of = cache(self._find_key)
-        self._cell, self._at = Cell(row), 0.0
+        self._cell = Cell(row)
+        self._at = 0.0
 
     def _find_key(self, name: str, prefix: str) -> str:
         def is_victims(key: bytes) -> bool:
@@ -83,12 +91,15 @@ class _Run:
         return next(key for number in itertools.count() if is_victims((prefix + (key := f"{name}.{number}")).encode()))
 
     async def run(self, fault: str) -> Cell:
-        start, sim, cell = partial(in_new_process, self._cluster), self._sim, self._cell
+        start = partial(in_new_process, self._cluster)
+        sim = self._sim
+        cell = self._cell
         if self._row.endswith("slow"):  # As docs/client.md advises.
             start = partial(start, timeout=10)
         await asyncio.sleep(3)
         await start("prepare", self._prepare)
-        self._at, half = sim.now + 2.5 + self._rng.random(), 2 if self._row == "chunked" else 12
+        self._at = sim.now + 2.5 + self._rng.random()
+        half = 2 if self._row == "chunked" else 12
         background = start("background", self._serve)
         times = [self._at - self._rng.uniform(0.003, 0.012) for _ in range(half)]
         times += [self._at + 0.05 + AFTER_S * number / half for number in range(half)]
@@ -118,7 +129,9 @@ class _Run:
             self._cell.pause_s = max(self._cell.pause_s, self._sim.now - began)
 
     async def _old(self, name: str, client: DHTClient) -> None:
-        sim, at, caller = self._sim, self._at, Caller(self._row, name, client, self._key_of)
+        sim = self._sim
+        at = self._at
+        caller = Caller(self._row, name, client, self._key_of)
         is_large = self._row in ("chunked", "put-1MB")
         for _ in range(2 if self._row == "chunked" else 6):
             await self._measure(caller, sim.now)

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from agi.core.dht.types import VALUE_BYTES_MAX
 
-MBIT, GBIT = 1e6 / 8, 1e9 / 8
+MBIT = 1e6 / 8
+GBIT = 1e9 / 8
 REPLICAS = 3
 BATCH_KEYS = 4
 LOCAL_TRIP_S = 0.0014

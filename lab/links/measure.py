@@ -191,7 +191,8 @@ class _Run:
         value = self._value
 
         def changed(old: bytes | None) -> bytes:
-            assert old is not None and len(old) == len(value)
+            assert old is not None
+            assert len(old) == len(value)
             return b"%4d%4d" % (caller, step) + old[8:]
 
         async def change_two_keys(tx: Transaction) -> None:

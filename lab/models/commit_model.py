@@ -159,12 +159,14 @@ class Model:
             cached.cache_clear()  # A mutant may have changed the rules since the last run.
         host = Host((Copy(0, 0, _encode(State())),) * len(self.keys))
         start = World((host,) * 3, tuple(self.written), faults)
-        seen, queue = {start}, deque([start])
+        seen = {start}
+        queue = deque([start])
         while queue:
             world = queue.popleft()
             steps = (self._rounds, self._starts, self._deliveries, self._direct_reads, self._faults)
             for after in {after for step in steps for after in step(world)}:
-                if (after := self._canonical(after)) not in seen:
+                after = self._canonical(after)
+                if after not in seen:
                     seen.add(after)
                     queue.append(after)
         return len(seen)
@@ -191,7 +193,8 @@ class Model:
 
     def _simplify(self, knowledge: Knowledge, record: bytes, is_proven: bool) -> tuple[Knowledge, bytes, bytes]:
         """As `LinkResolver.drop_unneeded_links`. Also returns what the proposer knows afterwards."""
-        known, state = _thaw(knowledge), _decode(record)
+        known = _thaw(knowledge)
+        state = _decode(record)
         if state.link is not None and is_proven:
             known.add(state.link.name, [*map(_key, self.keys)])
         after = known.prune_state(state)
@@ -246,7 +249,8 @@ class Model:
     def _operations(self, world: World, key: int, base: bytes) -> Iterator[tuple[World, bytes]]:
         """Yields each record that a round may propose."""
         yield world, base
-        state, inquiry = _decode(base), world.inquiry
+        state = _decode(base)
+        inquiry = world.inquiry
         if key == 0 and WRITER in world.unstarted and state.link is None:
             yield _started(world, WRITER), _applied(PUT, WRITER, base)
         if inquiry is not None and inquiry.key == key and not inquiry.waiting:
@@ -264,7 +268,8 @@ class Model:
         waiting = tuple(other for other in inquiry.waiting if other != key)
         if not waiting and not inquiry.is_second_pass:
             again = linked.keys_to_probe_again({_key(other): trace for other, trace in traces.items()})
-            waiting, inquiry = tuple(sorted(map(int, again))), inquiry._replace(is_second_pass=True)
+            waiting = tuple(sorted(map(int, again)))
+            inquiry = inquiry._replace(is_second_pass=True)
         if not waiting and linked.has_committed(traces.values()):
             yield world._replace(inquiry=None, known=self._learned(world.known, inquiry.name))
         else:
@@ -277,7 +282,8 @@ class Model:
             if name == WRITER or len(before.hosts) == 1:
                 continue
             for chosen in product(quorums(before), repeat=len(self.keys)):
-                world, bases = before, []
+                world = before
+                bases = []
                 for key, quorum in enumerate(chosen):
                     world, *base = self._prepare(world, key, quorum, is_coordinator=True)
                     bases.append(base)
@@ -304,7 +310,8 @@ class Model:
             return
         before = before._replace(faults=before.faults - 1)
         for key, source, (index, target) in product(self.keys, before.hosts, enumerate(before.hosts)):
-            new, old = source.copies[key], target.copies[key]
+            new = source.copies[key]
+            old = target.copies[key]
             if new.ballot > old.ballot and new.ballot >= old.promise:  # Repair counts as an acceptance (R2).
                 yield _with_copy(before, index, key, Copy(new.ballot, new.ballot, new.record))
         for quorum in quorums(before):

@@ -130,19 +130,24 @@ class ReferenceQueue:
         self.changed_at = now
 
     def enqueued(self, name: str, delay_s: float, now: float) -> None:
-        if (job := self.waiting.get(name)) is not None:
-            job.ready, job.placed = now + delay_s, math.inf if delay_s else now
+        job = self.waiting.get(name)
+        if job is not None:
+            job.ready = now + delay_s
+            job.placed = math.inf if delay_s else now
 
     def cancelling(self, name: str, now: float) -> None:
         self.changed_at = now
-        if (job := self.waiting.get(name)) is not None:
+        job = self.waiting.get(name)
+        if job is not None:
             if job.earliest <= now and self._allowed_at(now) <= now + SLACK_S:  # It may use up a start of the rate.
                 self._last_possible_start = now + SLACK_S
             job.ready = math.inf
 
     def cancelled(self, name: str, now: float) -> None:
-        if (job := self.waiting.get(name)) is not None:
-            job.ready, job.cancelled = math.inf, now
+        job = self.waiting.get(name)
+        if job is not None:
+            job.ready = math.inf
+            job.cancelled = now
 
     def changing(self, now: float, **changes: float) -> None:
         rules = replace(self._rules[-1][0], **changes)  # type: ignore[arg-type]  # A bool is a float.
@@ -175,16 +180,20 @@ class ReferenceQueue:
         for other in self.waiting.values():
             if other.lane == job.lane and other.ready < now - SLACK_S and other.name not in self.schedules:
                 other.placed = min(other.placed, now + SLACK_S)
-        self._last_start, self._interval_s = now, min(rules.interval_s for rules in self._possible_rules(now))
-        self._last_possible_start, self._overdue_since = max(now, self._last_possible_start), math.inf
+        self._interval_s = min(rules.interval_s for rules in self._possible_rules(now))
+        self._last_start = now
+        self._last_possible_start = max(now, self._last_possible_start)
+        self._overdue_since = math.inf
         self.changed_at = now
-        self.running.append(run := Running(job, worker))
+        run = Running(job, worker)
+        self.running.append(run)
         return run
 
     def _tick(self, key: str, now: float) -> Waiting:
         name, _, tick = key.partition("@")
         schedule = self.schedules[name]
-        if (is_repeat := int(tick) in schedule.ticks) and key not in self.waiting:
+        is_repeat = int(tick) in schedule.ticks
+        if is_repeat and key not in self.waiting:
             raise Violation("ticks", f"the tick {key} made two jobs")
         if not schedule.overlap and any(
             run.job.name.startswith(f"{name}@") and run.counts > now for run in self.running
@@ -208,7 +217,8 @@ class ReferenceQueue:
         if self._is_recovering or job.is_recovered:
             return
         for other in self.waiting.values():
-            rank, own_rank = RANKS[other.lane], RANKS[job.lane]
+            rank = RANKS[other.lane]
+            own_rank = RANKS[job.lane]
             if other.ready < now - SLACK_S and (rank < own_rank or (rank == own_rank and other.placed < job.earliest)):
                 # Both may have been chosen together, so this is wrong only if the other is still waiting later.
                 self._overtaken.append((other, job, now))
@@ -216,8 +226,10 @@ class ReferenceQueue:
     def end(self, run: Running, now: float, *, retry_s: float | None = None, may_count_s: float = 0.0) -> None:
         """Notes that an attempt has ended, or certainly does within `may_count_s`. The job is retried `retry_s` after
         that, if it is not None."""
-        run.counts, run.may_count = min(run.counts, now), now + may_count_s
-        self.changed_at, job = now, run.job
+        run.counts = min(run.counts, now)
+        run.may_count = now + may_count_s
+        self.changed_at = now
+        job = run.job
         if retry_s is not None:
             self.waiting[job.name] = Waiting(job.name, job.lane, now, run.may_count + retry_s, is_timed=True)
         elif (name := job.name.partition("@")[0]) in self.schedules and not self.schedules[name].overlap:
@@ -232,7 +244,8 @@ class ReferenceQueue:
             if run.counts > now:  # The crash uses up an attempt of a job that ran alone.
                 ready = math.inf if is_alone and run.is_last_attempt else until
                 self.waiting[run.job.name] = replace(run.job, ready=ready, is_timed=True, is_recovered=True)
-            run.counts, run.may_count = min(run.counts, now), until
+            run.counts = min(run.counts, now)
+            run.may_count = until
 
     def polled_nothing(self, worker: str, began: float, now: float) -> None:
         """Checks that a worker that asked for a job without waiting was right to get none."""
@@ -274,7 +287,8 @@ class ReferenceQueue:
             if self.waiting.get(other.name) is other and other.ready < math.inf and not self._is_recovering:
                 kind = "order" if RANKS[other.lane] == RANKS[started.lane] else "priority"
                 raise Violation(kind, f"{started.name} started before {other.name}")
-        if (job := self.next_job(now)) is None or not any(self._has_room(worker, now) for worker in self.capacity):
+        job = self.next_job(now)
+        if job is None or not any(self._has_room(worker, now) for worker in self.capacity):
             self._overdue_since = math.inf
             return
         self._overdue_since = min(self._overdue_since, now)

@@ -21,7 +21,8 @@ def main() -> int:
     simulation.add_argument("--timeout", type=float, dest="timeout_s", help="replaces the clients' default timeouts")
     simulation.add_argument("--lockstep", action="store_true", dest="in_lockstep", help="begin every step together")
     options = vars(parser.parse_args())
-    ranks, steps = options.pop("ranks"), options.pop("steps")
+    ranks = options.pop("ranks")
+    steps = options.pop("steps")
     if options.pop("real"):
         if options:
             parser.error("--real takes no options of the simulation")
@@ -35,7 +36,8 @@ def main() -> int:
 
         seed = options.pop("seed", 1)
         report = simulate(Burst(ranks, steps=steps, **options), seed)
-        errors, wrong = report.errors, report.wrong
+        errors = report.errors
+        wrong = report.wrong
         commonest = ", ".join(f"{kind} {count / ranks:.1f}" for kind, count in report.messages.most_common(8))
         summary = (
             f"{ranks} ranks in {report.seconds:.1f} s, each with {report.handshakes / ranks:.1f} handshakes "

@@ -44,7 +44,8 @@ async def lock(rank: Rank) -> None:
 
 
 async def list_prefix(rank: Rank) -> None:
-    await rank.client.put(key := f"rank:{rank.number}", b"here")
+    key = f"rank:{rank.number}"
+    await rank.client.put(key, b"here")
     assert key in [each async for each in rank.client.iterate_keys("rank:")]
 
 

@@ -25,7 +25,8 @@ async def _rank(number: int, ranks: int, steps: Sequence[str]) -> Counter[tuple[
 def run_processes(ranks: int, steps: Sequence[str]) -> tuple[Counter[tuple[str, str]], list[str]]:
     """Returns the ranks' errors, and the totals that are wrong."""
     context = multiprocessing.get_context("fork")
-    start, outcomes = context.Barrier(ranks + 1), context.Queue()
+    start = context.Barrier(ranks + 1)
+    outcomes = context.Queue()
 
     def process(number: int) -> None:
         start.wait(RUN_S_MAX)

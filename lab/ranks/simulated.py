@@ -75,7 +75,9 @@ def _count_messages(cluster: SimCluster, counts: Counter[str]) -> None:
 
 
 async def run_burst(cluster: SimCluster, burst: Burst) -> BurstReport:
-    report, lockstep, addresses = BurstReport(), asyncio.Barrier(burst.ranks), list(cluster.scenario.addresses)
+    report = BurstReport()
+    lockstep = asyncio.Barrier(burst.ranks)
+    addresses = list(cluster.scenario.addresses)
 
     async def rank(host: Host, number: int) -> None:
         async with default_client(cluster, host, burst.timeout_s) as client:
@@ -94,7 +96,8 @@ async def run_burst(cluster: SimCluster, burst: Burst) -> BurstReport:
     for name in cluster.scenario.nodes:
         cluster.sim.hosts[name].limit_cpu(CpuCosts(slowdown=burst.slowdown))
     _count_messages(cluster, report.messages)
-    began, hosts = cluster.sim.now, [new_process(cluster, f"rank{number}") for number in range(burst.ranks)]
+    began = cluster.sim.now
+    hosts = [new_process(cluster, f"rank{number}") for number in range(burst.ranks)]
     await asyncio.gather(*(host.spawn(rank(host, number)) for number, host in enumerate(hosts)))
     report.seconds = cluster.sim.now - began
     report.handshakes = sum(cluster.network.dialed[host.name] for host in hosts)

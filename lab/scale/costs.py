@@ -20,7 +20,9 @@ from agi.core.dht.testing import quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import Simulation
 from lab.healthy import client_on, healthy_cluster
 
-WARM_UP, REPEATS, PAUSE_S = 3, 20, 0.05
+WARM_UP = 3
+REPEATS = 20
+PAUSE_S = 0.05
 COUNTED = (
     "Replica",
     "Get",
@@ -79,7 +81,8 @@ def cost_of(operation: str, nodes: int, kinds: Counter[str] | None = None) -> Co
 
     async def main(sim: Simulation) -> Cost:
         cluster = await healthy_cluster(sim, nodes)
-        usual, found = cluster.network.policy, list[Cost]()
+        usual = cluster.network.policy
+        found = list[Cost]()
         assert usual is not None
 
         def count(source: str, target: str, message: Message) -> list[float]:
@@ -91,13 +94,15 @@ def cost_of(operation: str, nodes: int, kinds: Counter[str] | None = None) -> Co
                 await client.queue("jobs").work(_echo)
 
         async def call() -> None:
-            client, before = await client_on(cluster, caller), 0
+            client = await client_on(cluster, caller)
+            before = 0
             if "limit" in operation:
                 await client.queue("jobs").set_limits(running=8)
             await asyncio.sleep(0.2)
             for number in range(WARM_UP + REPEATS):
                 if number == WARM_UP:
-                    cluster.network.policy, before = count, sum(disk.syncs for disk in cluster.disks.values())
+                    cluster.network.policy = count
+                    before = sum(disk.syncs for disk in cluster.disks.values())
                 await OPERATIONS[operation](client)
                 await asyncio.sleep(PAUSE_S)
             cluster.network.policy = usual
@@ -106,7 +111,8 @@ def cost_of(operation: str, nodes: int, kinds: Counter[str] | None = None) -> Co
             found.append(Cost(round(messages / REPEATS), round(syncs / REPEATS)))
             await client.close()
 
-        caller, worker = cluster.client_host("caller"), cluster.client_host("worker")
+        caller = cluster.client_host("caller")
+        worker = cluster.client_host("worker")
         if "job" in operation:
             worker.boot(work)
         caller.boot(call)

@@ -166,7 +166,8 @@ class MemberNet:
         self._tell_links(self._link_down)
 
     def heal(self) -> None:
-        cut, self._group = self._group, {}
+        cut = self._group
+        self._group = {}
         if cut:
             self._group = cut
             self._tell_links(self._link_up)

@@ -34,9 +34,12 @@ from lab.healthy import client_on, healthy_scenario
 from lab.scale.costs import OPERATIONS
 
 SIZES = (9, 18, 36)
-CONSTANT, LINEAR = 0, 1
+CONSTANT = 0
+LINEAR = 1
 ORDERS = ("constant", "linear", "quadratic")
-REPEATS, PAUSE_S, IDLE_S = 3, 0.02, 5.0
+REPEATS = 3
+PAUSE_S = 0.02
+IDLE_S = 5.0
 BACKGROUND = ("Ping", "Pong", "Tree", "Probe", "Gossip", "Hello", "Topology", "State")
 """The prefixes of the names of the messages that no call causes."""
 KEYS = [f"many/{number}" for number in range(1000)]
@@ -148,7 +151,8 @@ async def _finish(o: Objects) -> None:
 
 async def _result(o: Objects) -> None:
     handle = await o.queue.submit(b"job")
-    await (job := await _take(o)).report(1)
+    job = await _take(o)
+    await job.report(1)
     await handle.status()
     await asyncio.gather(handle.result(), job.done())
 
@@ -173,7 +177,8 @@ async def _work(o: Objects, idle: float | None = None) -> None:
         if idle is None:
             queue.stop()
 
-    await (queue := o.client.queue(o.queue.name)).add(b"job")
+    queue = o.client.queue(o.queue.name)
+    await queue.add(b"job")
     assert await queue.work(run, idle=idle)
 
 
@@ -301,15 +306,21 @@ class Meter:
     """Counts the work of a cluster of `size` nodes, row by row."""
 
     def __init__(self, cluster: SimCluster, size: int) -> None:
-        self._cluster, self._size = cluster, size
+        self._cluster = cluster
+        self._size = size
         self.costs: dict[str, Cost] = {}
 
     @contextlib.contextmanager
     def row(self, name: str) -> Iterator[None]:
         """Measures a block. Of several with one name, the lowest counts are kept, which omit any periodic work."""
-        network, sizes, contacted, ranges = self._cluster.network, list[int](), set[str](), [0]
-        usual, ignored = network.policy, BACKGROUND if name in CALLS else ()
-        scans, traffic = list[Scan](), Counter[str]()
+        network = self._cluster.network
+        sizes = list[int]()
+        contacted = set[str]()
+        ranges = [0]
+        usual = network.policy
+        ignored = BACKGROUND if name in CALLS else ()
+        scans = list[Scan]()
+        traffic = Counter[str]()
         assert usual is not None
 
         def count(source: str, target: str, message: Message) -> Sequence[float]:
@@ -364,10 +375,13 @@ async def make_calls(client: DHTClient, calls: dict[str, Call], meter: Meter) ->
 
 async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
     scenario = healthy_scenario(sim.seed, size + 1, {})
-    joiner, founders = scenario.nodes[-1], scenario.peers["n1"][:-1]
+    joiner = scenario.nodes[-1]
+    founders = scenario.peers["n1"][:-1]
     cluster = SimCluster(sim, replace(scenario, joiners=(joiner,), peers=dict.fromkeys(scenario.nodes, founders)))
-    cluster.ping_interval_s, cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
-    meter, host = Meter(cluster, size), cluster.client_host("caller")
+    cluster.ping_interval_s = PING_INTERVAL_S
+    cluster.idle_timeout_s = IDLE_TIMEOUT_S
+    meter = Meter(cluster, size)
+    host = cluster.client_host("caller")
 
     async def call() -> None:
         with meter.row("connect close"):
@@ -389,7 +403,8 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
                 await client.remove(joiner)
 
     with meter.row("forming, per node"):
-        assert (stuck := await cluster.wait_converged()) is None, stuck
+        stuck = await cluster.wait_converged()
+        assert stuck is None, stuck
     await asyncio.sleep(IDLE_S)
     with meter.row("idling, per node"):
         await asyncio.sleep(IDLE_S)
@@ -401,7 +416,8 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
         await asyncio.sleep(IDLE_S)
     with meter.row("joining, per node"):
         cluster.come_back(joiner)
-        assert (stuck := await cluster.wait_converged()) is None, stuck
+        stuck = await cluster.wait_converged()
+        assert stuck is None, stuck
     host.boot(operate)
     await host.wait_end()
     return meter.costs

@@ -16,9 +16,14 @@ from agi.core.dht.protocol.swim.suspicion import bounds
 from agi.core.dht.types import MemberStatus
 from lab.scale.detector import MemberNet
 
-WARM_S, PEACE_S, DETECT_S_MAX, NEWS_S_MAX = 5.0, 30.0, 120.0, 60.0
+WARM_S = 5.0
+PEACE_S = 30.0
+DETECT_S_MAX = 120.0
+NEWS_S_MAX = 60.0
 """In virtual seconds: the warm-up, the steady-state measurement, and the timeouts for detection and for gossip."""
-DEATHS_MIN, DEATHS_MAX, DEATHS_MEMBERS = 5, 20, 10_000
+DEATHS_MIN = 5
+DEATHS_MAX = 20
+DEATHS_MEMBERS = 10_000
 """The number of members killed, one at a time, is DEATHS_MEMBERS / size, clamped to the minimum and maximum."""
 LEAVES = 3
 CURVE = 40
@@ -30,7 +35,9 @@ STALLS_MEMBERS_MAX = 100
 """All stall durations are tested up to this size. Above it only the last is, because each takes minutes."""
 RUN_S = (0.1, 1.0)
 """Minimum and maximum time that a member runs between stalls."""
-STALLED_S_MIN, STALLED_S_MAX, STALLED_MEMBER_S = 15.0, 300.0, 30_000
+STALLED_S_MIN = 15.0
+STALLED_S_MAX = 300.0
+STALLED_MEMBER_S = 30_000
 """The measurement lasts STALLED_MEMBER_S / size virtual seconds, clamped to the minimum and maximum."""
 
 
@@ -109,13 +116,17 @@ class _Watch:
         self.net: MemberNet | None = None
         """The network whose false deaths are counted."""
         self.deaths: set[tuple[str, int]] = set()
-        self._member, self._status = "", MemberStatus.DEAD
+        self._member = ""
+        self._status = MemberStatus.DEAD
         self._since = 0.0
         self._heard: dict[str, float] = {}
 
     def expect(self, now: float, member: str, status: MemberStatus) -> None:
         """From now on, measures when members learn of this status of this member."""
-        self._member, self._status, self._since, self._heard = member, status, now, {}
+        self._member = member
+        self._status = status
+        self._since = now
+        self._heard = {}
 
     @property
     def count(self) -> int:
@@ -144,9 +155,11 @@ def measure_detection(members: int, pace: Pace, seed: int) -> Detection:
     watch = _Watch()
     net = MemberNet(members, seed=seed, pace=pace, watch=watch)
     net.run(WARM_S)
-    messages, size = net.messages, net.bytes
+    messages = net.messages
+    size = net.bytes
     net.run(PEACE_S)
-    messages_s, bytes_s = (net.messages - messages) / PEACE_S, (net.bytes - size) / PEACE_S
+    messages_s = (net.messages - messages) / PEACE_S
+    bytes_s = (net.bytes - size) / PEACE_S
     others = members - 1
 
     def all_heard(member: str, status: MemberStatus, within_s: float) -> list[float]:
@@ -160,7 +173,9 @@ def measure_detection(members: int, pace: Pace, seed: int) -> Detection:
     death_messages = death_bytes = 0.0
     for number in range(min(DEATHS_MAX, max(DEATHS_MIN, DEATHS_MEMBERS // members))):
         victim = net.names[(1 + number) % members]
-        messages, size, began = net.messages, net.bytes, net.now
+        messages = net.messages
+        size = net.bytes
+        began = net.now
         deaths.append(all_heard(victim, MemberStatus.DEAD, DETECT_S_MAX))
         took_s = net.now - began
         death_messages += net.messages - messages - messages_s * took_s
@@ -171,7 +186,8 @@ def measure_detection(members: int, pace: Pace, seed: int) -> Detection:
         leaver = net.names[number % members]
         leaves.append(all_heard(leaver, MemberStatus.LEFT, NEWS_S_MAX)[-1])
         all_heard(leaver, MemberStatus.ALIVE, NEWS_S_MAX)
-    known, heard = sorted(chain.from_iterable(deaths)), sorted(chain.from_iterable(news))
+    known = sorted(chain.from_iterable(deaths))
+    heard = sorted(chain.from_iterable(news))
     return Detection(
         deaths=len(deaths),
         expected_s=expected_s(members, pace),
@@ -223,7 +239,9 @@ def measure_stalls(members: int, pace: Pace, seed: int, still_s: tuple[float, fl
     for name in stalled:
         net.at(draws[name].uniform(0, still_s[1]), pause, name)
     seconds = min(STALLED_S_MAX, max(STALLED_S_MIN, STALLED_MEMBER_S / members))
-    watch.net, messages, size = net, net.messages, net.bytes
+    watch.net = net
+    messages = net.messages
+    size = net.bytes
     net.run(seconds)
     own = set(stalled)
     return Stalls(

@@ -33,7 +33,11 @@ KINDS = (
     *(keys.put, keys.put_many, keys.delete, keys.update, keys.transact, keys.get, keys.get_many, keys.scan),
     *(features.incr, features.lock, features.transfer, features.large, jobs.hold_permit),
 )
-CALLERS, THINK_S, SERVE_S, WAIT_S, KEYS_PER_NODE = 4, 0.02, 2.0, 120.0, 40
+CALLERS = 4
+THINK_S = 0.02
+SERVE_S = 2.0
+WAIT_S = 120.0
+KEYS_PER_NODE = 40
 
 
 class RackLoss:
@@ -42,16 +46,21 @@ class RackLoss:
     def __init__(self, sim: Simulation, nodes: int, racks: int, say: Callable[[str], object]) -> None:
         scenario = healthy_scenario(sim.seed, nodes, {})
         labels = {name: f"r{number % racks}" for number, name in enumerate(scenario.nodes)}
-        self.sim, self.say, self.cluster = sim, say, SimCluster(sim, replace(scenario, racks=labels))
-        self.cluster.ping_interval_s, self.cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
+        self.sim = sim
+        self.say = say
+        self.cluster = SimCluster(sim, replace(scenario, racks=labels))
+        self.cluster.ping_interval_s = PING_INTERVAL_S
+        self.cluster.idle_timeout_s = IDLE_TIMEOUT_S
         self.rack = [name for name, label in labels.items() if label == "r0"]
-        self.host, self.findings = self.cluster.client_host("caller"), self.cluster.findings
+        self.host = self.cluster.client_host("caller")
+        self.findings = self.cluster.findings
         self.world = World(lambda: sim.now, lambda check, text: self.findings.append(Finding(check, text)), 180, 10)
         self.world.timeout = 5.0
         self.stored = {f"stored/{number}": b"%d" % number for number in range(KEYS_PER_NODE * nodes)}
 
     async def run(self) -> list[Finding]:
-        if (stuck := await self.cluster.wait_converged(WAIT_S)) is not None:
+        stuck = await self.cluster.wait_converged(WAIT_S)
+        if stuck is not None:
             return [stuck]
         self._report(f"formed {len(self.cluster.running)} nodes")
         self.host.boot(self._use)
@@ -82,7 +91,9 @@ class RackLoss:
 
     async def _serve(self, phase: str, client: DHTClient, step: Awaitable[object], *, strict: bool) -> None:
         """Makes calls until a step has finished."""
-        self.world.strict, outcomes, task = strict, list[bool](), asyncio.ensure_future(step)
+        self.world.strict = strict
+        outcomes = list[bool]()
+        task = asyncio.ensure_future(step)
 
         async def call(number: int) -> None:
             rng = self.sim.stream(f"{phase}/{number}")
@@ -109,7 +120,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m lab.scale.rack_loss", description=__doc__.split("\n")[0])
     for name, default in (("--nodes", 256), ("--racks", 16), ("--seed", 1)):
         parser.add_argument(name, type=int, default=default)
-    given, say = parser.parse_args(), partial(print, flush=True)
+    given = parser.parse_args()
+    say = partial(print, flush=True)
     if given.racks < 3 or given.nodes < 5:
         parser.error(f"--racks must be at least 3, and --nodes at least 5; got {given.racks} and {given.nodes}")
     findings = run_rack_loss(given.nodes, given.racks, given.seed, say)

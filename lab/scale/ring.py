@@ -24,9 +24,12 @@ from agi.core.dht.ring import TOKENS, Ring
 from agi.core.dht.ring.topology import JOINING, Member, Topology, unpack
 from agi.core.dht.ring.transition import JointRing, JointSet
 
-KEYS, ROUNDS = 100_000, 3
+KEYS = 100_000
+ROUNDS = 3
 """The number of keys that are looked up in a round, and the number of rounds. The best round counts."""
-JOINS_MIN, JOINS_MAX, JOINS_MEMBERS = 3, 10, 1_000
+JOINS_MIN = 3
+JOINS_MAX = 10
+JOINS_MEMBERS = 1_000
 """The number of separate joins measured is JOINS_MEMBERS / size, clamped to the minimum and maximum."""
 
 T = TypeVar("T")
@@ -98,7 +101,8 @@ def measure_ring(members: int, shape: Shape) -> RingResults:
         _, fill_s = _timed(lambda: sum(1 for _ in ring.partitions()))
         keys = [b"key:%d" % number for number in range(KEYS)]
         lookup_s = min(_timed(lambda: [ring.replicas(key) for key in keys])[1] for _ in range(ROUNDS))
-        primary, held = ring.ownership(1).values(), ring.ownership(shape.factor).values()
+        primary = ring.ownership(1).values()
+        held = ring.ownership(shape.factor).values()
         joins = [_join(topology, number) for number in range(_joins(members))]
         return RingResults(
             points=ring.vnode_count,
@@ -137,7 +141,8 @@ class _Join:
 def _join(topology: Topology, number: int) -> _Join:
     newcomer = _member(f"join{number:05d}", 1 << 20 | number, JOINING)
     transition = topology.next([*topology.members, newcomer], f"{newcomer.node_id} joins", 0)
-    sent, final = transition.packed, transition.finished(0).packed
+    sent = transition.packed
+    final = transition.finished(0).packed
     (joint, _), adopt_s = _timed(lambda: _adopt(sent, topology.members[0].node_id))
     assert isinstance(joint, JointRing)
     _, final_s = _timed(lambda: _adopt(final, topology.members[0].node_id))
@@ -166,7 +171,8 @@ def _adopt(data: bytes, me: str) -> tuple[Ring | JointRing, list[tuple[int, int]
     """Adopts a topology as a node does (membership/epochs.py, node/node.py), without the store and the links. Returns
     the ring, and the token ranges that the node gains."""
     topology = unpack(data)
-    assert topology.digest and topology.placement
+    assert topology.digest
+    assert topology.placement
     ring = topology.ring()
     assert isinstance(ring, Ring) or ring.moving
     gained = [
@@ -203,7 +209,8 @@ def _timed(action: Callable[[], T]) -> tuple[T, float]:
 @contextmanager
 def _collecting() -> Iterator[None]:
     """Collects garbage as a server does, since that is part of the cost of making many objects."""
-    thresholds, enabled = gc.get_threshold(), gc.isenabled()
+    thresholds = gc.get_threshold()
+    enabled = gc.isenabled()
     gc.enable()
     gc.collect()
     gc.freeze()
@@ -224,7 +231,9 @@ _SHARED = (type, ModuleType, FunctionType, BuiltinFunctionType)
 def deep_bytes(root: object) -> int:
     """Memory of all objects that can be reached from this one, as requested from the allocator. Each object counts
     once."""
-    total, left, seen = 0, [root], {id(root)}
+    total = 0
+    left = [root]
+    seen = {id(root)}
     while left:
         found = left.pop()
         total += sys.getsizeof(found)

@@ -36,7 +36,8 @@ from lab.scale.ring import RingResults, Shape, measure_ring
 from lab.workers import in_processes
 
 SIZES = (10, 100, 1000, 5000)
-MEMBERS_MIN, MEMBERS_MAX = 3, 20_000
+MEMBERS_MIN = 3
+MEMBERS_MAX = 20_000
 
 
 @dataclass(frozen=True, slots=True)

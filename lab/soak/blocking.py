@@ -46,7 +46,9 @@ class Awaited:
     """
 
     def __init__(self, target: Any, threads: Threads, *, inline: bool = False) -> None:
-        self._target, self._threads, self._inline = target, threads, inline
+        self._target = target
+        self._threads = threads
+        self._inline = inline
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._target, name)

@@ -41,19 +41,25 @@ def _native_errors() -> Iterator[None]:
 
 
 async def get(port: redis.Redis, caller: Caller) -> None:
-    key, began = caller.key(), caller.world.now()
+    key = caller.key()
+    began = caller.world.now()
     caller.world.check_read("GET", {key: _bytes(await port.get(key))}, [key], began)
     caller.world.check_exists("EXISTS", [key] * await port.exists(key), [key], began)
 
 
 async def mget(port: redis.Redis, caller: Caller) -> None:
-    keys, began = caller.keys(), caller.world.now()
+    keys = caller.keys()
+    began = caller.world.now()
     caller.world.check_read("MGET", dict(zip(keys, map(_bytes, await port.mget(keys)), strict=True)), keys, began)
 
 
 async def put(port: redis.Redis, caller: Caller) -> None:
-    world, key, value, began = caller.world, caller.key(writes=True), caller.value(), caller.world.now()
-    ttl_ms, swap = caller.rng.choice((None, None, 300)), caller.rng.random() < 0.3
+    world = caller.world
+    key = caller.key(writes=True)
+    value = caller.value()
+    began = caller.world.now()
+    ttl_ms = caller.rng.choice((None, None, 300))
+    swap = caller.rng.random() < 0.3
     with caller.writing({key: value}, "SET", expires=bool(ttl_ms), atomic=True), _native_errors():
         previous = await port.set(key, value, px=ttl_ms, get=swap)
     if swap:
@@ -74,7 +80,9 @@ async def delete(port: redis.Redis, caller: Caller) -> None:
 
 async def pipeline(port: redis.Redis, caller: Caller) -> None:
     """Reads, writes and deletes in one round trip: a few in MULTI, or many without it."""
-    rng, atomic, began = caller.rng, bool(caller.rng.getrandbits(1)), caller.world.now()
+    rng = caller.rng
+    atomic = bool(caller.rng.getrandbits(1))
+    began = caller.world.now()
     by, count = ("MULTI", 5) if atomic else ("pipeline", 200)
     items = {key: caller.value() if rng.random() < 0.6 else None for key in caller.keys(writes=True)[:count]}
     reads = caller.keys()[:count]
@@ -92,7 +100,9 @@ async def pipeline(port: redis.Redis, caller: Caller) -> None:
 
 
 async def scan(port: redis.Redis, caller: Caller) -> None:
-    world, prefix, began = caller.world, caller.prefix(), caller.world.now()
+    world = caller.world
+    prefix = caller.prefix()
+    began = caller.world.now()
     keys = sorted({key.decode() async for key in port.scan_iter(match=f"{prefix}*", count=1000)})
     world.check_exists("SCAN", keys, world.check_listing("SCAN", keys, prefix, math.inf, reverse=False), began)
 

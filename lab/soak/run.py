@@ -23,7 +23,8 @@ from lab.swarm import features, mix
 from lab.swarm.caller import TRANSIENT, Caller, Kind
 from lab.swarm.model import World
 
-TIMEOUT_S, WATCHDOG_S = 10.0, 150.0
+TIMEOUT_S = 10.0
+WATCHDOG_S = 150.0
 PHASE_S = 3.0
 STALL_S = 30.0
 """Writes count as stalled once the probe has failed for this long."""
@@ -46,7 +47,9 @@ class Soak:
     """
 
     def __init__(self, directory: Path, nodes: int, seconds: float, keys: int, seed: int) -> None:
-        self.folder, self.nodes, self.seconds = directory, nodes, seconds
+        self.folder = directory
+        self.nodes = nodes
+        self.seconds = seconds
         self.rng = random.Random(seed)
         self.findings: Counter[str] = Counter()
         self.succeeded: defaultdict[str, Counter[str]] = defaultdict(Counter)
@@ -55,9 +58,12 @@ class Soak:
         # The span also sets the page size of iterations, so a tiny one would make them outlast the watchdog.
         self._spans = (keys // 100 + 3, keys // 100 + 3, keys // 20 + 3, keys // 3 + 3)
         self.world = world = World(lambda: time.monotonic() - began, self.find, keys, self._spans[0])
-        world.timeout, world.watchdog_s = TIMEOUT_S, WATCHDOG_S
-        world.sizes, world.large_sizes = (0,) * 30 + (40, 300, 300, 9000), (10, 1_500_000, 3_500_000)
-        self._phase, self._until = 0, 0.0
+        world.timeout = TIMEOUT_S
+        world.watchdog_s = WATCHDOG_S
+        world.sizes = (0,) * 30 + (40, 300, 300, 9000)
+        world.large_sizes = (10, 1_500_000, 3_500_000)
+        self._phase = 0
+        self._until = 0.0
 
     def find(self, check: str, text: str) -> None:
         self.findings[check] += 1
@@ -83,7 +89,8 @@ class Soak:
 
     @contextlib.asynccontextmanager
     async def _cluster(self) -> AsyncIterator[tuple[str, list[int]]]:
-        cluster, indexes = LocalCluster(self.nodes, self.folder, settings={"redis.port": "0"}), range(self.nodes)
+        cluster = LocalCluster(self.nodes, self.folder, settings={"redis.port": "0"})
+        indexes = range(self.nodes)
         try:
             async with cluster:
                 nodes = [cluster.node(i) for i in indexes]
@@ -119,7 +126,8 @@ class Soak:
         for line in log.read_text(errors="replace").splitlines():
             try:
                 entry = json.loads(line)
-                level, event = entry["level"], entry["event"]
+                level = entry["level"]
+                event = entry["event"]
             except (ValueError, TypeError, KeyError):
                 level = event = ""
             if level == "warning":
@@ -194,16 +202,19 @@ class Soak:
     async def _make_calls(self, interface: str, caller: Caller, kinds: Sequence[Kind]) -> None:
         """Makes each kind of call once, however short the run, and then a random subset of them in each phase."""
         _interface.set(interface)
-        rng, succeeded = caller.rng, self.succeeded[interface]
+        rng = caller.rng
+        succeeded = self.succeeded[interface]
         for kind in rng.sample(kinds, len(kinds)):
             if not self._stalled and await caller.call(kind):
                 succeeded[kind.__name__] += 1
         while self._running:
-            phase, subset = self._phase, rng.sample(kinds, min(len(kinds), rng.choice((2, 4, 12))))
+            phase = self._phase
+            subset = rng.sample(kinds, min(len(kinds), rng.choice((2, 4, 12))))
             while self._running and phase == self._phase:
                 # A thread cannot be cancelled, so it could take a lock or a job that the caller never gives back.
                 cancel_after = rng.expovariate(50) if interface != "blocking" and rng.random() < 0.03 else None
-                if await caller.call(kind := rng.choice(subset), cancel_after):
+                kind = rng.choice(subset)
+                if await caller.call(kind, cancel_after):
                     succeeded[kind.__name__] += 1
                 await asyncio.sleep(rng.random() * 0.005)
 

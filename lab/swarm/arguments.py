@@ -59,8 +59,12 @@ BAD_OPERATIONS: tuple[dict[str, Any], ...] = (
 
 async def invalid(caller: Caller) -> None:
     """Makes calls that must be refused. The model has no record of their values, so reading one is a finding."""
-    client, rng, timeout = caller.client, caller.rng, caller.timeout
-    key, value, queue = caller.key(writes=True), caller.value(), client.queue("jobs")
+    client = caller.client
+    rng = caller.rng
+    timeout = caller.timeout
+    key = caller.key(writes=True)
+    value = caller.value()
+    queue = client.queue("jobs")
     wrong: Any = rng.choice((-1, "1", math.nan))
     items = await client.collection("v:", dims=3, timeout=timeout)
 
@@ -105,13 +109,17 @@ async def malformed(caller: Caller) -> None:
 
 async def count_privately(caller: Caller) -> None:
     """Takes a private key through the limits of a counter. A refused increment must change nothing."""
-    client, rng, timeout, key = caller.client, caller.rng, caller.timeout, caller.fresh()
+    client = caller.client
+    rng = caller.rng
+    timeout = caller.timeout
+    key = caller.fresh()
     start = rng.choice((b"-5", b"%d" % (COUNTER_MAX - 1), b"007", b"text"))
     number = int(start) if start[:1] in b"-9" else None
     await client.put(key, start, ttl_seconds=86_400, timeout=timeout)
     expires = True
     for _ in range(3):
-        ttl, expected = rng.choice((None, 0, 86_400)), None if number in (None, COUNTER_MAX) else (number or 0) + 1
+        ttl = rng.choice((None, 0, 86_400))
+        expected = None if number in (None, COUNTER_MAX) else (number or 0) + 1
         try:
             got = number = await client.incr(key, ttl_seconds=ttl, timeout=timeout)
             expires = expires if ttl is None else bool(ttl)
@@ -119,7 +127,8 @@ async def count_privately(caller: Caller) -> None:
             got = None
         if got != expected:
             caller.world.find("model", f"incr after {start!r} must return {expected}; got {got}")
-    entry, value = await client.get_entry(key, timeout=timeout), start if number is None else b"%d" % number
+    entry = await client.get_entry(key, timeout=timeout)
+    value = start if number is None else b"%d" % number
     if entry is None or (entry.value, entry.expires_at is not None) != (value, expires):
         caller.world.find("model", f"a counter must be {value!r}, {expires=}; got {entry}")
 
@@ -133,7 +142,8 @@ def _field(rng: random.Random, depth: int = 2) -> Any:
 
 async def typed_fields(caller: Caller) -> None:
     """Stores metadata of all types in a private collection, reads it back, and finds it with filters."""
-    rng, timeout = caller.rng, caller.timeout
+    rng = caller.rng
+    timeout = caller.timeout
     items = await caller.client.collection(caller.fresh(), dims=2, timeout=timeout)
     stored = {str(number): {"f": _field(rng), "n": number} for number in range(4)}
     forms: tuple[Callable[[dict[str, Any]], dict[str, Any]], ...] = (

@@ -10,7 +10,9 @@ from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.cpu import CpuCosts
 
-SHARE, CLIENTS, TIMEOUT_S = 0.08, 40, 20.0
+SHARE = 0.08
+CLIENTS = 40
+TIMEOUT_S = 20.0
 KEY = "burst"
 
 
@@ -18,12 +20,15 @@ class ClientBurst:
     """In some seeds, more clients than a key's history has entries connect together and increment that key."""
 
     def __init__(self, cluster: SimCluster, find: Callable[[str, str], None]) -> None:
-        self._cluster, self._find, self._rng = cluster, find, cluster.sim.stream("burst")
+        self._cluster = cluster
+        self._find = find
+        self._rng = cluster.sim.stream("burst")
         self._host = cluster.client_host("burst") if self._rng.random() < SHARE else None
 
     async def run(self, *, strict: bool) -> bool:
         """Returns whether the seed has a burst. With `strict`, every client must succeed."""
-        cluster, host = self._cluster, self._host
+        cluster = self._cluster
+        host = self._host
         if host is None:
             return False
 

@@ -53,8 +53,11 @@ class Caller:
         restricted: bool = False,
         open_as: Callable[[Principal], Awaitable[DHTClient]] | None = None,
     ) -> None:
-        self.world, self.client, self.rng = world, client, rng
-        self.open_client, self.open_as = open_client, open_as
+        self.world = world
+        self.client = client
+        self.rng = rng
+        self.open_client = open_client
+        self.open_as = open_as
         self.restricted = restricted
         self.timeout = world.timeout
         self.last_error: Exception | None = None
@@ -63,7 +66,8 @@ class Caller:
     async def call(self, kind: Kind, cancel_after: float | None = None) -> bool:
         """Makes one call, which must return or raise an error that the circumstances explain. Returns whether it
         succeeded."""
-        world, name = self.world, kind.__name__
+        world = self.world
+        name = kind.__name__
         world.counts[name] += 1
         self._may_be_denied = False
         try:
@@ -117,7 +121,8 @@ class Caller:
 
     def keys(self, *, writes: bool = False) -> list[str]:
         """Returns adjacent or scattered shared keys."""
-        pool, count = self._pool(writes=writes), self.rng.randint(1, self.world.span)
+        pool = self._pool(writes=writes)
+        count = self.rng.randint(1, self.world.span)
         first = int(len(pool) * self.rng.random() ** 2)
         return pool[first : first + count] if self.rng.getrandbits(1) else self.rng.sample(pool, min(count, len(pool)))
 

@@ -75,7 +75,8 @@ class DamagedStore(SimStore, TableFiles):
     def __init__(self, damage: Damage) -> None:
         super().__init__(damage.disk)
         self._damage = damage
-        self.tables, self.damaged = self, damage.noted
+        self.tables = self
+        self.damaged = damage.noted
 
     def _token_of(self, key: bytes) -> int:
         return int.from_bytes(self._disk._token(key))
@@ -113,7 +114,8 @@ class DamagedStore(SimStore, TableFiles):
         return self.read(keys)
 
     def write(self, batch: RecordBatch) -> None:
-        damage, on_purge = self._damage, self._disk.on_purge
+        damage = self._damage
+        on_purge = self._disk.on_purge
         if not damage.records.keys().isdisjoint(batch.purges):  # No watermark has to allow giving up such a record.
             self._disk.on_purge = None
         try:
@@ -147,12 +149,14 @@ class DamagedStore(SimStore, TableFiles):
     async def read_tokens(
         self, first: int, last: int, limit: int, after: bytes | None, bytes_max: int, *, values: bool
     ) -> Page:
-        page, rotten = self._raw(first, last, limit, after, Flaw.ROTTEN), self._damage.records
+        page = self._raw(first, last, limit, after, Flaw.ROTTEN)
+        rotten = self._damage.records
         return Page([(key, record + b"?" * (key in rotten)) for key, record in page.items], page.complete)
 
     async def load_hints(self, start: bytes, limit: int) -> HintPage:
         """Pages through the hints in their stored form, in which those of damaged keys are damaged too."""
-        stored, page = self._image().hints, HintPage([], [], b"")
+        stored = self._image().hints
+        page = HintPage([], [], b"")
         names = sorted(name for name in stored if name >= start)
         for name in names[:limit]:
             hint = stored[name]
@@ -178,7 +182,8 @@ class DamagedStore(SimStore, TableFiles):
     async def rewrite(self, hooks: RewriteHooks) -> None:
         for table in list(self.damaged):
             await hooks.pace(0)
-            if (block := self._damage.blocks.get(table)) is not None:
+            block = self._damage.blocks.get(table)
+            if block is not None:
                 known = block.keys
                 if not block.is_indexed:
                     known = {key async for keys in hooks.keys_elsewhere(block.first, block.last) for key in keys}

@@ -38,9 +38,13 @@ async def check_incr(caller: Caller, increment: Callable[[], Awaitable[int]]) ->
 
 
 async def lock(caller: Caller) -> None:
-    world, client, timeout = caller.world, caller.client, caller.timeout
+    world = caller.world
+    client = caller.client
+    timeout = caller.timeout
     name = f"lock {caller.rng.randrange(2)}"
-    key, value, last_token = f"fenced:{name}", caller.value(), world.tokens[name]
+    key = f"fenced:{name}"
+    value = caller.value()
+    last_token = world.tokens[name]
     if caller.rng.random() < 0.2:
         await client.lock_status(name, timeout=timeout)
     if caller.rng.random() < 0.7:
@@ -56,7 +60,8 @@ async def lock(caller: Caller) -> None:
     async with lease:
         if lease.token <= last_token:
             world.find("model", f"{name} granted token {lease.token} after {last_token}")
-        world.tokens[name], began = max(world.tokens[name], lease.token), world.now()
+        world.tokens[name] = max(world.tokens[name], lease.token)
+        began = world.now()
         world.check_read("fenced get", {key: await client.get(key, fence=lease, timeout=timeout)}, [key], began)
         lease.check()
         with caller.writing({key: value}, "fenced write", atomic=True):
@@ -71,7 +76,8 @@ async def transfer(caller: Caller) -> None:
     rng = caller.rng
     own = list(filter(caller.may_write, ACCOUNTS))
     deltas = dict(zip(rng.sample(own, 2), (1, -1), strict=True)) if rng.random() < 0.7 else {}
-    order, one_by_one = rng.sample(ACCOUNTS, len(ACCOUNTS)), rng.getrandbits(1)
+    order = rng.sample(ACCOUNTS, len(ACCOUNTS))
+    one_by_one = rng.getrandbits(1)
 
     async def change(tx: Transaction) -> int:
         found = {key: await tx.get(key) for key in order} if one_by_one else await tx.get_many(order)
@@ -102,8 +108,12 @@ async def transfer_burst(caller: Caller) -> None:
 
 
 async def large(caller: Caller) -> None:
-    world, client, timeout = caller.world, caller.client, caller.timeout
-    key, began, choice = caller.rng.choice(LARGE_KEYS), world.now(), caller.rng.random()
+    world = caller.world
+    client = caller.client
+    timeout = caller.timeout
+    key = caller.rng.choice(LARGE_KEYS)
+    began = world.now()
+    choice = caller.rng.random()
     if choice < 0.2:
         value = world.value(caller.rng.choice(world.large_sizes))
         with caller.writing({key: value}, "put_large"):
@@ -144,13 +154,16 @@ async def _read_stream(caller: Caller, key: str) -> bytes | None:
     if reader is None:
         return None
     third = reader.size // 3
-    await reader.read_into(middle := bytearray(third), third)
-    await reader.write_to(rest := io.BytesIO(), 2 * third)
+    middle = bytearray(third)
+    await reader.read_into(middle, third)
+    rest = io.BytesIO()
+    await reader.write_to(rest, 2 * third)
     return await reader.read(0, third) + middle + rest.getvalue()
 
 
 async def read_immutable(caller: Caller) -> None:
-    world, key = caller.world, f"{ONCE}{caller.rng.randrange(8)}"
+    world = caller.world
+    key = f"{ONCE}{caller.rng.randrange(8)}"
     began = world.now()
     found = await caller.client.get(key, timeout=caller.timeout)
     world.check_read("get of an immutable key", {key: found}, [key], began)
@@ -180,10 +193,12 @@ def _ran(caller: Caller, body: bytes) -> None:
 
 
 async def add_jobs(caller: Caller) -> None:
-    world, queue = caller.world, _queue(caller)
+    world = caller.world
+    queue = _queue(caller)
     if len(world.jobs_added - world.jobs_done) > 40 + world.span // 4:
         return  # The backlog has to be drained at the end.
-    count, delay = caller.rng.choice((1, 1, 2, 5, 20)), caller.rng.choice((0.0, 0.0, 0.3))
+    count = caller.rng.choice((1, 1, 2, 5, 20))
+    delay = caller.rng.choice((0.0, 0.0, 0.3))
     bodies = [caller.value() for _ in range(count)]
     world.jobs_tried.update(map(label, bodies))
 
@@ -205,7 +220,8 @@ async def take_jobs(caller: Caller) -> None:
     queue = _queue(caller)
     async with caller.patience():
         for _ in range(8):
-            if (job := await queue.take(timeout=0.2)) is None:
+            job = await queue.take(timeout=0.2)
+            if job is None:
                 return
             try:
                 if caller.rng.random() < 0.3:
@@ -221,7 +237,8 @@ async def take_jobs(caller: Caller) -> None:
 async def work(caller: Caller) -> None:
     async def run(body: bytes) -> None:
         await asyncio.sleep(caller.rng.random() * 0.02)
-        if (job := queue.current_job()).body != body:
+        job = queue.current_job()
+        if job.body != body:
             caller.world.find("model", f"job {label(body)!r} has the current job {label(job.body)!r}")
         if caller.rng.random() < 0.2:
             raise ValueError("this attempt fails on purpose")
@@ -254,13 +271,15 @@ async def manage_queue(caller: Caller) -> None:
 
 async def drain_queue(caller: Caller, patience_s: float) -> None:
     """Runs the remaining jobs, and checks that every acknowledged one has run or was dead-lettered."""
-    world, queue = caller.world, _queue(caller)
+    world = caller.world
+    queue = _queue(caller)
     deadline = world.now() + patience_s
     with contextlib.suppress(errors.Unavailable, errors.OutcomeUnknown):
         await admin.repair(queue._adding, older_than_s=0)  # No producer is left, so no chunk is about to be referenced.
     while world.jobs_added - world.jobs_done and world.now() < deadline:
         with contextlib.suppress(errors.Unavailable, errors.OutcomeUnknown, errors.JobLost):
-            if (job := await queue.take(timeout=1.0)) is None:
+            job = await queue.take(timeout=1.0)
+            if job is None:
                 world.jobs_done.update([label(each.body) async for each in queue.dead()])
                 continue
             _ran(caller, job.body)
@@ -275,11 +294,14 @@ async def drain_queue(caller: Caller, patience_s: float) -> None:
 
 
 async def search(caller: Caller) -> None:
-    world, rng, timeout = caller.world, caller.rng, caller.timeout
+    world = caller.world
+    rng = caller.rng
+    timeout = caller.timeout
     items = await caller.client.collection("v:", dims=3, timeout=timeout)
     values = {key: world.value() for key in rng.sample(ITEMS, rng.choice((1, 1, 2, 5)))}
     new = {key: NewItem([rng.uniform(0.1, 1) for _ in range(3)], value, {"n": 1}) for key, value in values.items()}
-    (first, item), choice = next(iter(new.items())), rng.random()
+    (first, item) = next(iter(new.items()))
+    choice = rng.random()
 
     async def change(tx: Transaction) -> None:
         for key, each in new.items():
@@ -301,7 +323,8 @@ async def search(caller: Caller) -> None:
         began = world.now()
         stored = await items.get_many(new, timeout=timeout) | {first: await items.get(first, timeout=timeout)}
         world.check_read("get items", {key: each.value for key, each in stored.items() if each}, new, began)
-    began, k = world.now(), rng.choice((2, len(ITEMS)))
+    began = world.now()
+    k = rng.choice((2, len(ITEMS)))
     where = rng.choice((None, {"n": 1}, {"$or": [{"n": {"$gt": 0}}, {"m": None}]}))
     find = items.list_items if rng.random() < 0.3 else partial(items.search, [1, 1, 1])
     hits = await find(k, where=where, timeout=timeout)
@@ -311,14 +334,17 @@ async def search(caller: Caller) -> None:
 
 async def manage_collection(caller: Caller) -> None:
     """Takes a private collection through its whole life, so the result of each step is known."""
-    client, timeout, prefix = caller.client, caller.timeout, caller.fresh()
+    client = caller.client
+    timeout = caller.timeout
+    prefix = caller.fresh()
     items = await client.collection(prefix, dims=1, language="simple", timeout=timeout)
     await items.put_many({str(n): NewItem([1], fields={"n": n}) for n in range(3)}, timeout=timeout)
     await items.update_fields("0", {"tags": ["a"]}, remove=["n"], timeout=timeout)
     await items.delete_where({"n": {"$gte": 2}}, timeout=timeout)
     counts = [await items.count(where=where, timeout=timeout) for where in (None, {"tags": {"$contains": "a"}})]
     await items.index_texts(lambda item: f"word{item.key}", timeout=timeout)
-    if (found := [hit.key for hit in await items.search(text="word1 word2", timeout=timeout)]) != ["1"]:
+    found = [hit.key for hit in await items.search(text="word1 word2", timeout=timeout)]
+    if found != ["1"]:
         caller.world.find("model", f"a keyword search must find item 1; got {found}")
     await client.drop_collection(prefix, timeout=timeout)
     with contextlib.suppress(errors.NotFound):
@@ -357,10 +383,13 @@ async def snapshot(caller: Caller) -> None:
 
 async def change_members(caller: Caller) -> None:
     """Changes a weight or lets a node leave, where the run allows it. Calls that can lose data must be refused."""
-    client, rng, timeout = caller.client, caller.rng, 60.0
+    client = caller.client
+    rng = caller.rng
+    timeout = 60.0
     caller.may_be_denied()
     members = [member["node_id"] for member in (await client.topology())["members"]]
-    node, choice = rng.choice(members), rng.random() if caller.world.reshapes else 1.0
+    node = rng.choice(members)
+    choice = rng.random() if caller.world.reshapes else 1.0
     with contextlib.suppress(errors.ChangeRefused, errors.InvalidRequest):  # Other callers change the members too.
         await client.plan("weight", node, weight=2.0)
         if choice < 0.4:

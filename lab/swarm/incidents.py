@@ -24,7 +24,8 @@ from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import address_of
 from lab.swarm.damage import Damage, Flaw
 
-STOP_S, HEAL_S = 60.0, 120.0
+STOP_S = 60.0
+HEAL_S = 120.0
 """A node must have stopped, and damage must have healed, within these times."""
 AHEAD_MS = 1500
 MISTAKES: tuple[dict[str, Any], ...] = (
@@ -70,8 +71,12 @@ class Incidents:
     def __init__(
         self, cluster: SimCluster, plan: IncidentPlan, find: Callable[[str, str], None], counts: Counter[str]
     ) -> None:
-        self.cluster, self.plan, self.find, self.counts = cluster, plan, find, counts
-        self.sim, self.rng = cluster.sim, cluster.sim.stream("incidents")
+        self.cluster = cluster
+        self.plan = plan
+        self.find = find
+        self.counts = counts
+        self.sim = cluster.sim
+        self.rng = cluster.sim.stream("incidents")
         self.victim = self.rng.choice(cluster.scenario.nodes)
         self.damage = Damage(cluster.disks[self.victim])
         if plan.damage:
@@ -89,7 +94,8 @@ class Incidents:
             await asyncio.sleep(self.rng.expovariate(1.5))
             if self.cluster.settling:
                 break
-            kind, name = self.rng.choice(kinds), self.rng.choice(self.cluster.scenario.nodes)
+            kind = self.rng.choice(kinds)
+            name = self.rng.choice(self.cluster.scenario.nodes)
             if kind == "restart":
                 await self._restart(name)
             elif kind == "cutoff":
@@ -100,7 +106,8 @@ class Incidents:
                 self.sim.trace.record("damage", self.victim)
                 self.damage.spread(self.rng)
                 self.counts["damages"] += 1
-                choice, node = self.rng.random(), self.cluster.running.get(self.victim)
+                choice = self.rng.random()
+                node = self.cluster.running.get(self.victim)
                 if choice < 0.2:  # The start then meets the damage.
                     await self._restart(self.victim)
                 elif choice < 0.35 and node is not None:  # As after a snapshot that could not be copied.
@@ -110,13 +117,15 @@ class Incidents:
 
     async def _lose_rack(self, operator: Host) -> None:
         """Cuts a rack's power for good, and removes its nodes in one change, which must lose no data."""
-        cluster, racks = self.cluster, self.cluster.scenario.racks
+        cluster = self.cluster
+        racks = self.cluster.scenario.racks
         rack = [name for name in racks if racks[name] == racks[self.victim]]
         await asyncio.sleep(self.rng.uniform(0.0, cluster.scenario.plan.safety_s))
         cluster.gone.update(rack)
         for name in rack:
             self.sim.hosts[name].kill(power_loss=True)
-        deadline, error = self.sim.now + HEAL_S, None
+        deadline = self.sim.now + HEAL_S
+        error = None
         while (newest := cluster.newest()) is None or newest.by_id.keys() & rack:
             if self.sim.now > deadline:
                 self.find("rack", f"{rack} are still members after {HEAL_S:g} s: {error}")
@@ -144,7 +153,8 @@ class Incidents:
 
     async def _run_low_on_space(self, name: str) -> None:
         """Lets a store accept only deletions for a while."""
-        if (node := self.cluster.running.get(name)) is not None:
+        node = self.cluster.running.get(name)
+        if node is not None:
             self.counts["disks low on space"] += 1
             node.store.shortage = StorageFull(f"the disk of {name} is nearly full")
             await asyncio.sleep(self.rng.uniform(0.1, 1.0))
@@ -160,7 +170,8 @@ class Incidents:
 
     async def _stop(self, name: str) -> bool:
         """Stops a node as SIGTERM does. Returns False if it is not running."""
-        host, node = self.sim.hosts[name], self.cluster.running.get(name)
+        host = self.sim.hosts[name]
+        node = self.cluster.running.get(name)
         if node is None:
             return False
 
@@ -181,11 +192,13 @@ class Incidents:
         return True
 
     async def _start_by_mistake(self, name: str) -> None:
-        disk, mistake = self.cluster.disks[name], self.rng.choice(MISTAKES)
+        disk = self.cluster.disks[name]
+        mistake = self.rng.choice(MISTAKES)
         if self.sim.hosts[name].alive or not disk.durable_meta("topology"):
             return
         config = load_config(None, {}, {**self.cluster.scenario.settings, "node.id": name, **mistake})
-        store, writes = disk.store(), disk.writes
+        store = disk.store()
+        writes = disk.writes
         await store.open()
         with contextlib.suppress(FolderMismatch):
             await Ledger(store).open(config.node.id, config, self.rng, address_of(name))
@@ -205,7 +218,8 @@ class Incidents:
 
     async def wait_healed(self) -> None:
         """Checks that the scrub finds all damage, that it heals, and that the node then reports none."""
-        damage, deadline = self.damage, self.sim.now + HEAL_S
+        damage = self.damage
+        deadline = self.sim.now + HEAL_S
         while self.plan.damage and (node := self.cluster.running.get(self.victim)) is not None:
             if self.cluster.disks[self.victim] is not damage.disk:
                 return  # The node was replaced, and its damage went with its disk.
@@ -233,7 +247,8 @@ class Incidents:
 def wrong_trees(node: ClusterNode, disk: SimDisk) -> list[tuple[int, int]]:
     """Returns the token ranges whose Merkle trees do not match the records of an idle node. Repair and rebalancing
     would overlook differences there."""
-    merkle, totals = node.antientropy.merkle, Counter[int]()
+    merkle = node.antientropy.merkle
+    totals = Counter[int]()
     merkle.fold_keys(list(merkle.trees.pending))
     for key, record in disk.contents().records.items():
         totals[merkle.trees.at(node.replica.token_of(key))] += contribution(key, record)

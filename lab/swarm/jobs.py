@@ -19,7 +19,9 @@ def _queue(caller: Caller) -> Queue:
 
 async def follow_jobs(caller: Caller) -> None:
     """Submits jobs that return their bodies, cancels one, and works until they have ended."""
-    queue, rng, bodies = _queue(caller), caller.rng, [caller.value() for _ in range(3)]
+    queue = _queue(caller)
+    rng = caller.rng
+    bodies = [caller.value() for _ in range(3)]
 
     async def run(body: bytes) -> bytes:
         await queue.current_job().report(len(body))
@@ -34,7 +36,8 @@ async def follow_jobs(caller: Caller) -> None:
             await queue.work(run, concurrency=2, idle=0.1, grace=0.01)
     with contextlib.suppress(errors.TimedOut, errors.JobFailed):
         async for handle in queue.as_completed(handles, timeout=0.1):
-            if ((state := (await handle.status()).state) == "cancelled") != (handle.id == cancelled):
+            state = (await handle.status()).state
+            if (state == "cancelled") != (handle.id == cancelled):
                 caller.world.find("model", f"job {handle.id} is {state}, but cancel() has said otherwise")
             elif state != "cancelled" and await handle.result(caller.timeout) != wanted[handle.id]:
                 caller.world.find("model", f"job {handle.id} has the result of another job")
@@ -42,7 +45,8 @@ async def follow_jobs(caller: Caller) -> None:
 
 async def steer_jobs(caller: Caller) -> None:
     """Pauses a private queue, cancels and retries a job, and maps over bodies, so the result of each step is known."""
-    queue, bodies = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout)), [b"a", b"b"]
+    queue = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout))
+    bodies = [b"a", b"b"]
 
     async def echo(body: bytes) -> bytes:
         return body
@@ -62,7 +66,8 @@ async def steer_jobs(caller: Caller) -> None:
     await queue.resume()
     worker = asyncio.create_task(queue.work(echo, grace=0.01))
     try:
-        if (found := [*steps, await results()]) != [True, 1, True, bodies]:
+        found = [*steps, await results()]
+        if found != [True, 1, True, bodies]:
             caller.world.find("model", f"a queue must pause, cancel, retry and map; got {found}")
     finally:
         queue.stop()  # Cancelling does not end a worker in a thread.
@@ -71,24 +76,26 @@ async def steer_jobs(caller: Caller) -> None:
 
 
 async def configure_queue(caller: Caller) -> None:
-    queue, rng = _queue(caller), caller.rng
+    queue = _queue(caller)
+    rng = caller.rng
     await queue.set_limits(running=rng.choice((None, 1, 3)), per_second=rng.choice((None, 100)))
-    if (running := (await queue.limits()).running) not in (None, 1, 3):
+    running = (await queue.limits()).running
+    if running not in (None, 1, 3):
         caller.world.find("model", f"the queue has a limit of {running}, which nobody has set")
     await (queue.schedule("tick", every=0.5) if rng.random() < 0.5 else queue.unschedule("tick"))
     async for job in queue.jobs(state="running"):
         if not job.attempts:
             caller.world.find("model", f"job {job.id} is running, but has never started")
-    if (names := [each.name for each in await queue.schedules()]) not in ([], ["tick"]):
+    names = [each.name for each in await queue.schedules()]
+    if names not in ([], ["tick"]):
         caller.world.find("model", f"the queue has the schedules {names}")
 
 
 async def hold_permit(caller: Caller) -> None:
-    world, semaphore = (
-        caller.world,
-        caller.client.semaphore("slots", PERMITS, ttl=caller.timeout, timeout=caller.timeout),
-    )
-    if (permit := await (semaphore.acquire() if caller.rng.random() < 0.7 else semaphore.try_acquire())) is not None:
+    world = caller.world
+    semaphore = caller.client.semaphore("slots", PERMITS, ttl=caller.timeout, timeout=caller.timeout)
+    permit = await (semaphore.acquire() if caller.rng.random() < 0.7 else semaphore.try_acquire())
+    if permit is not None:
         async with permit:
             if permit.slot >= PERMITS or permit.token == world.tokens[permit.name]:
                 world.find("model", f"{permit.name} was granted with the token {permit.token}")

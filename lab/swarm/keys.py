@@ -22,19 +22,23 @@ STALE_S = 0.3
 
 
 async def get(caller: Caller) -> None:
-    key, began = caller.key(), caller.world.now()
+    key = caller.key()
+    began = caller.world.now()
     level = caller.rng.choice((None, None, "all", "linearizable"))
     value = await caller.client.get(key, level, timeout=None if level is None else caller.timeout)
     caller.world.check_read(f"get {level}", {key: value}, [key], began)
 
 
 async def get_many(caller: Caller) -> None:
-    keys, began = caller.keys(), caller.world.now()
+    keys = caller.keys()
+    began = caller.world.now()
     caller.world.check_read("get_many", await caller.client.get_many(keys, timeout=caller.timeout), keys, began)
 
 
 async def get_entries(caller: Caller) -> None:
-    world, keys, began = caller.world, caller.keys(), caller.world.now()
+    world = caller.world
+    keys = caller.keys()
+    began = caller.world.now()
     entries = await caller.client.get_entries(keys, timeout=caller.timeout)
     world.check_read("get_entries", {key: entry.value for key, entry in entries.items() if entry}, keys, began)
     exists = await caller.client.exists(keys[0], timeout=caller.timeout)
@@ -42,7 +46,8 @@ async def get_entries(caller: Caller) -> None:
 
 
 async def put(caller: Caller, key: str = "") -> None:
-    key, value = key or caller.key(writes=True), caller.value()
+    key = key or caller.key(writes=True)
+    value = caller.value()
     level = caller.rng.choice((None,) * 8 + ("all", "linearizable"))
     with caller.writing({key: value}, "put", atomic=True):
         await caller.client.put(key, value, consistency=level)
@@ -96,7 +101,9 @@ async def put_redis_list(caller: Caller) -> None:
     read of the key must return a list whole."""
     if caller.restricted:  # Only the port itself may write chunks.
         return
-    client, timeout, key = caller.client, caller.timeout, caller.key(writes=True)
+    client = caller.client
+    timeout = caller.timeout
+    key = caller.key(writes=True)
     replaced: dict[str, bytes] = {}
     for _ in range(3):
         members = [caller.value() for _ in range(3)]
@@ -113,7 +120,8 @@ async def put_redis_list(caller: Caller) -> None:
 
 async def reconnect(caller: Caller) -> None:
     """A short-lived client, which knows nothing about the cluster yet."""
-    key, value = caller.key(writes=True), caller.value()
+    key = caller.key(writes=True)
+    value = caller.value()
     async with await caller.new_client() as client:
         with caller.writing({key: value}, "put by a new client", atomic=True):
             await client.put(key, value, timeout=caller.timeout)
@@ -123,8 +131,11 @@ async def reconnect(caller: Caller) -> None:
 
 
 async def scan(caller: Caller) -> None:
-    world, prefix, began = caller.world, caller.prefix(), caller.world.now()
-    limit, reverse = caller.rng.choice((1, 3, 10, 50)), caller.rng.random() < 0.4
+    world = caller.world
+    prefix = caller.prefix()
+    began = caller.world.now()
+    limit = caller.rng.choice((1, 3, 10, 50))
+    reverse = caller.rng.random() < 0.4
     by = f"scan {prefix} {limit=} {reverse=}"
     pairs = await caller.client.scan(prefix, limit, reverse=reverse, timeout=5 * caller.timeout)
     covered = world.check_listing(by, [pair.key for pair in pairs], prefix, limit, reverse=reverse)
@@ -132,8 +143,12 @@ async def scan(caller: Caller) -> None:
 
 
 async def iterate(caller: Caller) -> None:
-    world, client, prefix, began = caller.world, caller.client, caller.prefix(), caller.world.now()
-    size, reverse = min(caller.rng.choice((world.span // 4 + 1, 1000)), types.SCAN_LIMIT_MAX), caller.rng.random() < 0.4
+    world = caller.world
+    client = caller.client
+    prefix = caller.prefix()
+    began = caller.world.now()
+    size = min(caller.rng.choice((world.span // 4 + 1, 1000)), types.SCAN_LIMIT_MAX)
+    reverse = caller.rng.random() < 0.4
     by = f"iterate {prefix} {size=} {reverse=}"
     if caller.rng.random() < 0.3:
         keys = [key async for key in client.iterate_keys(prefix, page_size=size, reverse=reverse)]
@@ -150,7 +165,9 @@ async def iterate(caller: Caller) -> None:
 
 
 async def write_conditionally(caller: Caller) -> None:
-    client, timeout, key = caller.client, caller.timeout, caller.key(writes=True)
+    client = caller.client
+    timeout = caller.timeout
+    key = caller.key(writes=True)
     value = caller.value() if caller.rng.random() < 0.7 else None
     entry = await client.get_entry(key, timeout=timeout)
     with caller.writing({key: value}, "conditional write", atomic=True):
@@ -165,7 +182,9 @@ async def write_conditionally(caller: Caller) -> None:
 
 
 async def update(caller: Caller) -> None:
-    key, value, ttl = caller.key(writes=True), caller.value(), caller.rng.choice((None, None, 0.3))
+    key = caller.key(writes=True)
+    value = caller.value()
+    ttl = caller.rng.choice((None, None, 0.3))
     with caller.writing({key: value}, "update", expires=bool(ttl), atomic=True):
         await caller.client.update(key, lambda _: value, ttl_seconds=ttl, timeout=caller.timeout)
 
@@ -190,10 +209,13 @@ def _apply(tx: Transaction, items: dict[str, bytes | None], ttl: float | None = 
 
 
 async def transact(caller: Caller) -> None:
-    world, rng, began = caller.world, caller.rng, caller.world.now()
+    world = caller.world
+    rng = caller.rng
+    began = caller.world.now()
     reads = caller.keys()[: rng.choice((0, 1, 3))]
     items = _changes(caller, caller.keys(writes=True)[:5])
-    ttl, expected = rng.choice((None, None, None, 0.3)), next(iter(items))
+    ttl = rng.choice((None, None, None, 0.3))
+    expected = next(iter(items))
     entry = await caller.client.get_entry(expected, timeout=caller.timeout) if rng.random() < 0.1 else None
 
     async def change(tx: Transaction) -> dict[str, bytes | None]:
@@ -210,7 +232,8 @@ async def transact(caller: Caller) -> None:
 
 async def transact_wide(caller: Caller) -> None:
     """Reads up to 128 shared keys in one transaction, and writes a few of them."""
-    world, began = caller.world, caller.world.now()
+    world = caller.world
+    began = caller.world.now()
     # Its prepares must fit the acceptors' promise tables, which some seeds shrink.
     count = min(len(world.keys), caller.rng.choice((20, 128)), acceptor.PROMISES_MAX // 8)
     reads = caller.rng.sample(world.keys, count)
@@ -228,7 +251,8 @@ async def transact_wide(caller: Caller) -> None:
 
 async def transact_slowly(caller: Caller) -> None:
     """Takes longer than nodes wait for a silent transaction, and reads its own keys from outside meanwhile."""
-    world, began = caller.world, caller.world.now()
+    world = caller.world
+    began = caller.world.now()
     items = _changes(caller, caller.keys(writes=True)[:2])
 
     async def change(tx: Transaction) -> dict[str, bytes | None]:
@@ -247,7 +271,9 @@ async def transact_slowly(caller: Caller) -> None:
 
 
 async def watch(caller: Caller) -> None:
-    world, prefix, began = caller.world, caller.prefix(), caller.world.now()
+    world = caller.world
+    prefix = caller.prefix()
+    began = caller.world.now()
     key = caller.key() if caller.rng.random() < 0.2 else None
     versions: dict[str, int] = {}
     async with caller.patience(), caller.client.watch(key, prefix=None if key else prefix) as events:
@@ -265,7 +291,9 @@ async def watch(caller: Caller) -> None:
 
 
 async def copy(caller: Caller) -> None:
-    world, prefix, began = caller.world, caller.prefix(), caller.world.now()
+    world = caller.world
+    prefix = caller.prefix()
+    began = caller.world.now()
     async with caller.patience(), caller.client.copy(prefix) as live:
         for number in range(3):
             for copied in (dict(live.items()), dict(live)):  # A blocking client's copy may change in between.
@@ -278,7 +306,9 @@ async def copy(caller: Caller) -> None:
 
 
 async def cache(caller: Caller) -> None:
-    world, keys, size = caller.world, caller.keys(), caller.rng.choice((4096, 1 << 26))
+    world = caller.world
+    keys = caller.keys()
+    size = caller.rng.choice((4096, 1 << 26))
     async with caller.client.cache("k:", max_stale=STALE_S, cache_bytes=size) as cached:
         for _ in range(6):
             began = world.now() - 1.1 * STALE_S  # The margin covers clock drift.

@@ -24,7 +24,8 @@ def draw(seed: int) -> dict[str, float]:
     """Returns the constants that a seed changes. Their share is drawn too, because one small value can hide another.
     Those of a module mostly change together, because its rare paths often need several."""
     rng = random.Random(f"{seed}/constants")
-    share, limits_share = rng.choice((0.1, 0.3, 0.6)), rng.choice((0.0, 0.0, 0.3))
+    share = rng.choice((0.1, 0.3, 0.6))
+    limits_share = rng.choice((0.0, 0.0, 0.3))
     return {
         name: rng.choice(values)
         for table, chance in ((SIZES, share), (TIMES, share), (LIMITS, limits_share))

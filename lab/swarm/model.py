@@ -87,14 +87,17 @@ class World:
     """
 
     def __init__(self, now: Callable[[], float], find: Callable[[str, str], None], keys: int, span: int) -> None:
-        self.find, self.span = find, span
-        self._clock, self._last_time = now, -math.inf
+        self.find = find
+        self.span = span
+        self._clock = now
+        self._last_time = -math.inf
         self.keys = sorted(f"k:{n % 2}:{n // 2 % 3}:{n // 6:04}" for n in range(keys))
         self.prefixes = ["k:", "k:0", "k:1", *(f"k:{a}:{b}:" for a in range(2) for b in range(3))]
         self.sizes: tuple[int, ...] = (0, 0, 0, 40, 300, 5000)
         self.large_sizes: tuple[int, ...] = (10, 3000, 9000)
         self.strict = self.damaged = self.fills_up = self.reshapes = self.grows = False
-        self.timeout, self.watchdog_s = 2.0, 120.0
+        self.timeout = 2.0
+        self.watchdog_s = 120.0
         self.counts: Counter[str] = Counter()
         self.written: list[str] = []
         self.increments = self.increments_tried = 0
@@ -120,7 +123,8 @@ class World:
 
     def begin_write(self, key: str, value: bytes | None, by: str, *, expires: bool = False) -> ModelWrite:
         name = None if value is None else label(value)
-        write, history = ModelWrite(name, self.now(), expires=expires, by=by), self._histories[key]
+        write = ModelWrite(name, self.now(), expires=expires, by=by)
+        history = self._histories[key]
         if name is not None:
             history.values[name] = write
         if name is None or expires:
@@ -128,14 +132,16 @@ class World:
         return write
 
     def acknowledge(self, key: str, write: ModelWrite) -> None:
-        history, write.ended = self._histories[key], self.now()
+        history = self._histories[key]
+        write.ended = self.now()
         history.acknowledged_at.append(write.ended)
         history.latest.append(max(history.latest[-1], write, key=lambda each: each.began))
 
     def check_read(self, by: str, found: Mapping[str, bytes | None], keys: Iterable[str], began: float) -> None:
         """Checks what a read that began at this time returned for `keys`. Keys missing from `found` were absent."""
         for key in keys:
-            value, history = found.get(key), self._histories[key]
+            value = found.get(key)
+            history = self._histories[key]
             if not history.allows(value, began):
                 got = None if value is None else history.values.get(label(value)) or repr(label(value))
                 when = f"{began:.4f}..{self.now():.4f}"

@@ -37,7 +37,8 @@ def draw(seed: int, nodes: Sequence[str]) -> list[str]:
 
 @contextmanager
 def applied(older: Collection[str]) -> Iterator[None]:
-    start, run = Updates.start, RegisterProposer.run
+    start = Updates.start
+    run = RegisterProposer.run
 
     def refusing(self: Updates, request: Update, *rest: Any) -> object:
         if self.requests.me in older:

@@ -15,13 +15,15 @@ from lab.swarm.model import label
 async def dump_queue(caller: Caller) -> None:
     """Dumps the shared queue while it is in use, and loads the dump into a private one. That must then have every job
     that was added before the dump, and had not run by its end (Q17)."""
-    world, added = caller.world, set(caller.world.jobs_added)
+    world = caller.world
+    added = set(caller.world.jobs_added)
     dump, lacks = await _dump(caller, "jobs")
     if lacks:
         if "kept moving" not in lacks:
             world.find("model", f"a dump of the queue is incomplete: {lacks}")
         return
-    unfinished, copy = added - world.jobs_done, _private_queue(caller)
+    unfinished = added - world.jobs_done
+    copy = _private_queue(caller)
     await _load(caller, copy, dump)
     if caller.rng.getrandbits(1):  # A load may be repeated, also after workers have begun.
         async with caller.patience():
@@ -36,7 +38,8 @@ async def dump_queue(caller: Caller) -> None:
 async def lose_chunk(caller: Caller) -> None:
     """Removes a chunk of a private queue, as an incomplete load would. A dump must report that, workers must get past
     it, and its jobs must run once it is back."""
-    client, queue = caller.client, _private_queue(caller)
+    client = caller.client
+    queue = _private_queue(caller)
     bodies = [caller.world.value(600) for _ in range(caller.rng.choice((2, 8, 16)))]
     for first in range(0, len(bodies), 2):
         await queue.add_many(bodies[first : first + 2], timeout=caller.timeout)

@@ -41,8 +41,13 @@ class Restores:
         find: Callable[[str, str], None],
         counts: Counter[str],
     ) -> None:
-        self.cluster, self.operator, self.connect, self.find, self.counts = cluster, operator, connect, find, counts
-        self.sim, self.rng = cluster.sim, cluster.sim.stream("restores")
+        self.cluster = cluster
+        self.operator = operator
+        self.connect = connect
+        self.find = find
+        self.counts = counts
+        self.sim = cluster.sim
+        self.rng = cluster.sim.stream("restores")
         self.names = sorted(cluster.running)
         self.topology = cluster.running[self.names[0]].known_topology
 
@@ -69,7 +74,8 @@ class Restores:
 
     async def into_directory(self) -> None:
         """`agi-dht restore --into` on one node, which is first started with its usual peers."""
-        cluster, name = self.cluster, self.rng.choice(self.names)
+        cluster = self.cluster
+        name = self.rng.choice(self.names)
         records, roles = self._merge_and_wipe()
         store = cluster.disks[name].store()
         await store.open()
@@ -87,7 +93,8 @@ class Restores:
 
     async def into_cluster(self) -> None:
         """`agi-dht restore --connect`, which is interrupted. A node then restarts or is replaced."""
-        cluster, name = self.cluster, self.rng.choice(self.names)
+        cluster = self.cluster
+        name = self.rng.choice(self.names)
         records, roles = self._merge_and_wipe()
         await self._restore({key: record for key, record in records.items() if self.rng.getrandbits(1)}, None)
         self.sim.hosts[name].kill(power_loss=True)
@@ -99,10 +106,12 @@ class Restores:
 
     def _merge_and_wipe(self) -> tuple[dict[bytes, bytes], bytes]:
         """Returns the records and roles of a snapshot of the disks, and leaves empty nodes that list each other."""
-        cluster, algorithm = self.cluster, self.topology.hash_algorithm
+        cluster = self.cluster
+        algorithm = self.topology.hash_algorithm
         sources = {name: RecordsInMemory(cluster.disks[name].contents().records, algorithm) for name in self.names}
         merge = SnapshotMerge(self.topology, sources)
-        records, roles = dict(merge.records()), state_of(merge.get(TABLE_KEY)).value or b""
+        records = dict(merge.records())
+        roles = state_of(merge.get(TABLE_KEY)).value or b""
         cluster._records.clear()  # The merge resolves write intents without changing their ballots.
         for name in self.names:
             cluster.wipe(name)
@@ -123,7 +132,8 @@ class Restores:
                     await target.send(batch)
                 await (target._drain() if roles is None else target.finish(roles))
 
-        if (stuck := await self.cluster.wait_converged()) is not None:
+        stuck = await self.cluster.wait_converged()
+        if stuck is not None:
             self.find(stuck.check, stuck.text)
             return
         if interrupted and (unaware := [name for name, node in self.cluster.running.items() if not node.restoring]):
@@ -133,7 +143,8 @@ class Restores:
 
 
 async def _copy(source: SimDisk, target: SimDisk) -> None:
-    image, store = source.contents(), target.store()
+    image = source.contents()
+    store = target.store()
     await store.open()
     await store.apply(RecordBatch(image.records, list(image.records), promises=image.promises))
     await store.save_hints(list(image.hints.values()), ())

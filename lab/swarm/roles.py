@@ -30,8 +30,11 @@ async def change_roles(caller: Caller) -> None:
     is in force on all nodes after PROPAGATE_S, also for a client that is already connected."""
     if caller.open_as is None or caller.restricted:
         return
-    world, name = caller.world, f"u{caller.world.value().decode()}"
-    own, shared, is_reader = f"fresh:{name}:key", caller.key(), bool(caller.rng.getrandbits(1))
+    world = caller.world
+    name = f"u{caller.world.value().decode()}"
+    own = f"fresh:{name}:key"
+    shared = caller.key()
+    is_reader = bool(caller.rng.getrandbits(1))
     settled = world.strict and not world.grows and caller.rng.random() < 0.3
 
     async def order(what: RoleCommand, client: DHTClient = caller.client) -> object:

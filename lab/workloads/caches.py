@@ -32,7 +32,9 @@ THINK_S = 0.02
 WRITE_SHARE = 0.02
 TIMEOUT_S = 0.5
 BUSY_KEYS = 16
-READ_EVERY_S, WRITE_EVERY_S, AGAIN_S = {True: 0.02, False: 1.0}, {True: 0.8, False: 3.0}, 0.03
+READ_EVERY_S = {True: 0.02, False: 1.0}
+WRITE_EVERY_S = {True: 0.8, False: 3.0}
+AGAIN_S = 0.03
 """For the caches profile: mean time between reads and between write pairs, for hot (True) and cold keys, and the time
 between the two writes of a pair."""
 
@@ -57,7 +59,9 @@ class RecordedWriter(HostProgram):
         value_of: Callable[[], bytes],
     ) -> None:
         super().__init__(host, make, addresses, rng)
-        self._names, self._recorder, self._value_of = names, recorder, value_of
+        self._names = names
+        self._recorder = recorder
+        self._value_of = value_of
         self._written_at: dict[str, float] = {}
         """When the last write of a key was acknowledged."""
 
@@ -160,13 +164,15 @@ class Caching:
         recorder: Recorder,
         value_of: Callable[[], bytes],
     ) -> None:
-        lazy_s, keys_max = sim.stream("lazy").choice((0.0, 0.25)), sim.stream("overflow").choice((1, 4096, 4096))
+        lazy_s = sim.stream("lazy").choice((0.0, 0.25))
+        keys_max = sim.stream("overflow").choice((1, 4096, 4096))
         cluster.pace = FeedPace(keys_max, keep_s=0.2, again_s=1.0, lazy_s=lazy_s, cache_keys_max=1)
         addresses = [address_of(node) for node in scenario.nodes if node not in scenario.joiners]
         names = scenario.workload.names
 
         def program(name: str) -> tuple[Host, Callable[[], DHTClient], Sequence[str], random.Random]:
-            host, rng = cluster.client_host(name), sim.stream(f"client/{name}")
+            host = cluster.client_host(name)
+            rng = sim.stream(f"client/{name}")
             return host, partial(cluster.client, host, rng), addresses, sim.stream(f"keys/{name}")
 
         self._readers = [

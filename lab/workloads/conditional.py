@@ -239,7 +239,8 @@ class ConditionalWork:
     async def _begin(self, client: DHTClient, key: str, timeout: float) -> DHTError | None:
         """Creates the key with an `update` whose function raises if the key exists. That exception counts as a read, so
         it is only correct if the function saw the latest value. Returns the error if the call failed."""
-        read, value = self._invoke(Function.READ, key, None), self._value_of()
+        read = self._invoke(Function.READ, key, None)
+        value = self._value_of()
         swap: OpenOperation | None = None
 
         def change(before: bytes | None) -> bytes:

@@ -18,8 +18,10 @@ from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.errors import DHTError, FenceRejected
 from agi.core.dht.types import Fence
 
-LOCK, SHARED = "ledger", "ledger:shared"
-LEASE_S, TIMEOUT_S = 0.5, 1.0
+LOCK = "ledger"
+SHARED = "ledger:shared"
+LEASE_S = 0.5
+TIMEOUT_S = 1.0
 
 
 class FencedHolders:
@@ -30,7 +32,9 @@ class FencedHolders:
     """
 
     def __init__(self, find: Callable[[str], None], counts: Counter[str], stopped: Callable[[], bool]) -> None:
-        self._find, self._counts, self._stopped = find, counts, stopped
+        self._find = find
+        self._counts = counts
+        self._stopped = stopped
         self._latest = 0
         """The highest token that any client has acquired so far."""
         self._numbers = itertools.count()

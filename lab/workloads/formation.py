@@ -28,7 +28,8 @@ LIMIT_S = 200.0
 WATCH_S = 10.0
 """How long to observe nodes that may wait forever, after the faults are healed."""
 SERVICE = "service:7000"
-SERVICE_SHARE, UNCOUNTED_SHARE = 0.3, 0.3
+SERVICE_SHARE = 0.3
+UNCOUNTED_SHARE = 0.3
 """Fraction of seeds that use one DNS name, and fraction of those in which the cluster size is not configured."""
 _MIX = FaultMix(
     every_s={FaultKind.PARTITION: 1.0, FaultKind.ONE_WAY: 4.0, FaultKind.CLOG: 3.0, FaultKind.CRASH: 1.0},

@@ -70,7 +70,8 @@ def run_seed(number: int) -> Report:
 
 
 def _dense(number: int, profile: Profile | None, turn: Turn | None) -> Scenario:
-    scenario, rng = _draw(number, profile, turn), random.Random(f"{number}/dense")
+    scenario = _draw(number, profile, turn)
+    rng = random.Random(f"{number}/dense")
     weights = {**scenario.workload.weights, Operation.PUT: 3.0, Operation.DELETE: 3.0}
     workload = replace(
         scenario.workload,
@@ -135,7 +136,8 @@ async def _repair_late(cluster: SimCluster, node: ClusterNode, rng: random.Rando
 
 
 def main(first: int, count: int) -> int:
-    failed, counts = 0, Counter[str]()
+    failed = 0
+    counts = Counter[str]()
     for number in range(first, first + count):
         report = run_seed(number)
         counts.update({name: report.counts[name] for name in ("retired", "retired without closing", "crashes")})

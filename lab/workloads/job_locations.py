@@ -27,7 +27,8 @@ async def describe_missing(steps: QueueSteps, missing: Collection[str]) -> str:
 def dumped_jobs(keys: QueueKeys, dump: Mapping[str, bytes]) -> set[str]:
     """Returns the bodies of all jobs in a dump. Raises KeyError if it lacks a chunk."""
     head = head_of(dump.get(keys.head))
-    runs, packed = [*head.runs, *(each.run for each in head.again), *(each.run for each in head.taken)], []
+    runs = [*head.runs, *(each.run for each in head.again), *(each.run for each in head.taken)]
+    packed = []
     while runs:
         run = runs.pop()
         if run.level > PIECE:
@@ -42,7 +43,9 @@ def dumped_jobs(keys: QueueKeys, dump: Mapping[str, bytes]) -> set[str]:
 
 async def _places(steps: QueueSteps) -> dict[str, str]:
     """Returns each job's location. A job in several locations is reported at the first one found."""
-    keys, store, places = steps.keys, steps.store, dict[str, str]()
+    keys = steps.keys
+    store = steps.store
+    places = dict[str, str]()
     async for _, _, dead in dead_jobs(steps):
         places[_name(dead.body)] = f"dead ({dead.error})"
     for key, value in await store.scan(keys.later, f"{keys.later}~", JOBS_MAX):

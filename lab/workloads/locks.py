@@ -98,7 +98,8 @@ class Contender(HostProgram):
                 group.create_task(self._compete(client))
 
     async def _compete(self, client: DHTClient) -> None:
-        rng, locking = self._rng, self._locking
+        rng = self._rng
+        locking = self._locking
         while True:
             await asyncio.sleep(rng.expovariate(1.0 / locking.think_s))
             if self.stop:
@@ -175,7 +176,8 @@ class Contender(HostProgram):
             handle.ok()
 
     async def _write(self, client: DHTClient, lock: Lock) -> None:
-        key, value = self._locking.resource_of(lock.name), self._value_of()
+        key = self._locking.resource_of(lock.name)
+        value = self._value_of()
         self._exclusion.check(lock.name)
         handle = self._invoke(Function.FENCED_WRITE, key, [lock.token, value.decode()])
         self._exclusion.late += not lock.held

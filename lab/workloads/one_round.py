@@ -30,7 +30,8 @@ from lab.workloads.snapshots import PATIENCE_S, Policy, checkpoints_of, merged_v
 from lab.workloads.transactions import MONEY, TransactionRun, parsed, shown
 
 Change = Callable[[dict[str, bytes | None]], dict[str, bytes | None]]
-FAULTS_S, CHURN_S = 2.5, 5.0
+FAULTS_S = 2.5
+CHURN_S = 5.0
 """How long the faults last. Membership changes need more time."""
 TRIES = 6
 """How many sets of keys a transaction draws to find one with the same replicas."""
@@ -43,8 +44,11 @@ class OneRoundRun(TransactionRun):
         super().__init__(sim, scenario, report)
         rng = sim.stream("one round")
         self.lists = [f"list:{number}" for number in range(rng.choice((3, 6, 12)))]
-        self.callers, self.think_s, self.timeout_s = 2, 0.03, 0.5
-        self.pairs, self.fenced = rng.random() < 0.15, False
+        self.callers = 2
+        self.think_s = 0.03
+        self.timeout_s = 0.5
+        self.pairs = rng.random() < 0.15
+        self.fenced = False
         self.stray_share = rng.choice((0.0, 0.1, 0.5))
         self.loss_share = rng.choice((0.05, 0.2, 0.5))
         self.crash_share = 0.0

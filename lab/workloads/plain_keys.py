@@ -155,8 +155,10 @@ class Client(HostProgram):
                     group.create_task(self._decide(client))
 
     async def _work(self, client: DHTClient) -> None:
-        rng, workload = self._rng, self._workload
-        names, weights = list(workload.weights), list(workload.weights.values())
+        rng = self._rng
+        workload = self._workload
+        names = list(workload.weights)
+        weights = list(workload.weights.values())
         while True:
             await asyncio.sleep(rng.expovariate(1.0 / workload.think_s))
             if self.stop:
@@ -173,7 +175,8 @@ class Client(HostProgram):
 
     async def perform(self, client: DHTClient, operation: Operation, level: Consistency) -> None:
         """Makes and records one call with random keys."""
-        rng, workload = self._rng, self._workload
+        rng = self._rng
+        workload = self._workload
         key = rng.choice(workload.names)
         timeout = workload.timeout_s
         match operation:
@@ -229,7 +232,8 @@ class Client(HostProgram):
         return call
 
     async def _batch(self, client: DHTClient, operation: Operation, level: Consistency, timeout: float) -> None:
-        rng, workload = self._rng, self._workload
+        rng = self._rng
+        workload = self._workload
         keys = rng.sample(workload.names, rng.randint(1, min(workload.batch_max, workload.keys)))
         results: Mapping[str, object]
         if operation is Operation.PUT_MANY:

@@ -73,14 +73,16 @@ class BurstRun(ProgramsRun):
         self.adding -= 1
 
     async def _commit_and_close(self, host: Host) -> None:
-        rng, names = self.sim.stream("far producer"), [b"far.%d" % number for number in range(24)]
+        rng = self.sim.stream("far producer")
+        names = [b"far.%d" % number for number in range(24)]
 
         async def order(_: Transaction) -> None:
             for number, name in enumerate(names):  # The keys split the jobs into many outbox entries.
                 await queue.add(name, delay=0.2, key="" if number % 4 else name.decode())
 
         async with await self._client(host) as client:
-            queue, latency_s = client.queue("jobs"), rng.uniform(0.02, 0.06)
+            queue = client.queue("jobs")
+            latency_s = rng.uniform(0.02, 0.06)
             for node in self.scenario.nodes:
                 self.cluster.network.far[node, host.name] = self.cluster.network.far[host.name, node] = latency_s
             with contextlib.suppress(DHTError):
@@ -98,15 +100,18 @@ class BurstRun(ProgramsRun):
 
     async def trouble(self) -> None:
         """Disturbs the producers' traffic while additions are in flight."""
-        rng, network = self.rng, self.cluster.network
-        policy, calm_until = network.policy, 0.0
+        rng = self.rng
+        network = self.cluster.network
+        policy = network.policy
+        calm_until = 0.0
 
         def disturb(source: str, target: str, message: Message) -> Sequence[float]:
             nonlocal calm_until
             commands = [op for op in getattr(message, "ops", ()) if op.key.endswith(b":head")]
             if commands and source[0] == "p" and self.adding > 16 and self.sim.now >= calm_until:
                 calm_until = self.sim.now + rng.uniform(0.0, 1.0)
-                self.counts[kind := rng.choice(("stalled requests", "stalled replies"))] += 1
+                kind = rng.choice(("stalled requests", "stalled replies"))
+                self.counts[kind] += 1
                 network.clog(
                     *((source, target) if kind == "stalled requests" else (target, source)), rng.uniform(*STALL_S)
                 )

@@ -41,13 +41,20 @@ FEATURES = (
 )
 RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit")
 """These are chosen less often, because they take longer to simulate or leave few calls."""
-PROGRAM_S, CHECK_S = 30.0, 0.05
+PROGRAM_S = 30.0
+CHECK_S = 0.05
 TRIES = 2
-TIME_LIMIT_S, GRACE_S = 3.0, 4.0
-BLOCK_S, LONG_LEASE_S, LEASE_S = 20.0, 90.0, 6.0
+TIME_LIMIT_S = 3.0
+GRACE_S = 4.0
+BLOCK_S = 20.0
+LONG_LEASE_S = 90.0
+LEASE_S = 6.0
 """A blocked worker is a paused one whose lease outlasts the pause, as the lease keeper would ensure."""
-BACKLOG, BURST, SCHEDULES = 400, 300, 100
-MAP_TTL_S, DRAIN_S = 1234.0, 60.0
+BACKLOG = 400
+BURST = 300
+SCHEDULES = 100
+MAP_TTL_S = 1234.0
+DRAIN_S = 60.0
 """The `result_ttl` by which the jobs of the final `map` are recognized, and the time for the queue to drain."""
 FAILURE_S = 0.3
 """A failure is recorded after this time, in which a shutdown could excuse it."""
@@ -74,7 +81,10 @@ class QueueProgram:
     """One generated program."""
 
     def __init__(self, sim: Simulation, cluster: SimCluster, features: Collection[str], report: Report) -> None:
-        self._sim, self._cluster, self._features, self._report = sim, cluster, features, report
+        self._sim = sim
+        self._cluster = cluster
+        self._features = features
+        self._report = report
         self._rng = sim.stream("program")
         self._reference = ReferenceQueue()
         self._jobs: dict[str, PlannedJob] = {}
@@ -105,18 +115,21 @@ class QueueProgram:
             self._is_draining = True
             for worker in self._workers:
                 worker.resume()
-            (judge := self._cluster.client_host("judge")).boot(asyncio.Event().wait)
+            judge = self._cluster.client_host("judge")
+            judge.boot(asyncio.Event().wait)
             await judge.spawn(self._check_remains(judge))
 
     async def _check_remains(self, host: Host) -> None:
-        queue = (client := await client_on(self._cluster, host)).queue("jobs")
+        client = await client_on(self._cluster, host)
+        queue = client.queue("jobs")
         for name in self._reference.schedules:
             await queue.unschedule(name)
         await queue.set_limits()
         await queue.resume()
         results: Any = queue.map([b"mapped"] * 6, result_ttl=MAP_TTL_S, timeout=DRAIN_S)
         async with contextlib.aclosing(results):
-            for _ in range(read := self._rng.randint(1, 6)):
+            read = self._rng.randint(1, 6)
+            for _ in range(read):
                 await anext(results)
         await queue.join(timeout=DRAIN_S)
         await queue.drop_dead()
@@ -144,7 +157,8 @@ class QueueProgram:
     # --- the producer
 
     async def _produce(self, host: Host) -> None:
-        queue, rng = (await client_on(self._cluster, host)).queue("jobs"), self._rng
+        queue = (await client_on(self._cluster, host)).queue("jobs")
+        rng = self._rng
         steps: dict[str, Callable[[Queue], Awaitable[None]]] = {
             "cancel": self._cancel,
             "retry": self._retry,
@@ -157,7 +171,8 @@ class QueueProgram:
             "pause": self._pause,
         }
         chosen = [step for name, step in steps.items() if name in self._features]
-        until, waiting_max = self._sim.now + PROGRAM_S, rng.choice((1, 5, 50))
+        until = self._sim.now + PROGRAM_S
+        waiting_max = rng.choice((1, 5, 50))
         if "burst" in self._features and rng.random() < 0.5:  # Each of its calls then finds that the queue is new.
             await self._submit_burst(queue)
         if "late limit" in self._features:  # A job that has started without a ticket must count.
@@ -181,7 +196,8 @@ class QueueProgram:
         return self._rng.choice(("high", "normal", "normal", "low") if "priorities" in self._features else ("normal",))
 
     async def _enqueue(self, queue: Queue) -> None:
-        rng, features = self._rng, self._features
+        rng = self._rng
+        features = self._features
         lane = "" if "add" in features and rng.random() < 0.5 else self._lane()
         seconds = (0, 0.05, 0.4, 1.5, *((TIME_LIMIT_S + 2, 1000) if "time limit" in features else ()))
         failures = (0, 0, 0, 1, TRIES) if "failures" in features else (0,)
@@ -233,7 +249,8 @@ class QueueProgram:
         self._reference.cancelling(name, self._sim.now)
         if await job.handle.cancel():
             self._reference.cancelled(name, self._sim.now)
-            job.ended, job.is_over = self._sim.now, True
+            job.ended = self._sim.now
+            job.is_over = True
             self.counts["cancellations"] += 1
 
     async def _cancel_backlog(self, queue: Queue) -> None:
@@ -254,9 +271,14 @@ class QueueProgram:
         busy = {run.job.name for run in self._reference.running}
         ended = (name for name, job in self._jobs.items() if job.is_over and job.ended < self._sim.now - START_S)
         if names := [name for name in ended if name not in busy and name not in self._followers]:
-            job = self._jobs[name := self._rng.choice(names)]
+            name = self._rng.choice(names)
+            job = self._jobs[name]
             assert job.handle is not None
-            job.is_cancelled, job.is_over, job.ended, job.failures, job.seconds = False, False, math.inf, 0, 0.1
+            job.is_cancelled = False
+            job.is_over = False
+            job.ended = math.inf
+            job.failures = 0
+            job.seconds = 0.1
             self._note(f"retry {name}")
             self._reference.enqueuing(name, job.lane, 0, self._sim.now)
             assert await job.handle.retry(), f"{name} could not be retried"
@@ -276,14 +298,17 @@ class QueueProgram:
         self._reference.changed(self._sim.now)
 
     async def _pause(self, queue: Queue) -> None:
-        self._note("pause" if (is_paused := self._rng.random() < 0.4) else "resume")
+        is_paused = self._rng.random() < 0.4
+        self._note("pause" if is_paused else "resume")
         self._reference.changing(self._sim.now, is_paused=is_paused)
         await (queue.pause() if is_paused else queue.resume())
         self._reference.changed(self._sim.now)
 
     async def _schedule(self, queue: Queue) -> None:
         if self.counts["schedules"] < 2:
-            name, lane, overlap = f"tick{self.counts['schedules']}", self._lane(), self._rng.random() < 0.5
+            name = f"tick{self.counts['schedules']}"
+            lane = self._lane()
+            overlap = self._rng.random() < 0.5
             self.counts["schedules"] += 1
             job = PlannedJob(lane, self._rng.choice((0, 2.5)))
             await self._add_schedule(queue, name, job, self._rng.choice((1.5, 4)), overlap)
@@ -298,7 +323,8 @@ class QueueProgram:
 
     async def _add_schedule(self, queue: Queue, name: str, job: PlannedJob, every_s: float, overlap: bool) -> None:
         self._note(f"schedule {name} in {job.lane}, every {every_s} s, overlap={overlap}")
-        self._jobs[name], began = job, self._sim.now
+        self._jobs[name] = job
+        began = self._sim.now
         await queue.schedule(name, every=every_s, priority=job.lane, overlap=overlap)
         self._reference.scheduled(name, Periodic(job.lane, every_s, overlap, began, self._sim.now))
 
@@ -314,7 +340,8 @@ class QueueProgram:
     def _start(self, host: Host, body: bytes, key: str, tries: int) -> tuple[PlannedJob, Running | None]:
         if self._is_draining:
             return PlannedJob("", 0), None
-        name, run = key or body.decode(), None
+        name = key or body.decode()
+        run = None
         self._note(f"{host.name} starts {name}")
         self.counts["starts"] += 1
         with self._checked():
@@ -327,7 +354,8 @@ class QueueProgram:
         if run is None or run.may_count < math.inf:
             return
         self._note(f"{run.job.name} {'fails' if has_failed else 'ends'}")
-        is_retried, within_s = has_failed and tries + 1 < TRIES, within_s + FAILURE_S * has_failed
+        is_retried = has_failed and tries + 1 < TRIES
+        within_s = within_s + FAILURE_S * has_failed
         self._reference.end(run, self._sim.now, retry_s=2**tries if is_retried else None, may_count_s=within_s)
         if is_retried and job.is_cancelled:
             self._reference.cancelled(run.job.name, self._sim.now)
@@ -359,7 +387,9 @@ class QueueProgram:
     def _run_as_thread(self, host: Host, _: object, current: SyncJob, done: Future[object]) -> None:
         """Stands in for the thread of a blocking worker: it ends after its time, and cannot be interrupted."""
         job, run = self._start(host, current.body, current.key, current.tries)
-        loop, seconds, has_failed = asyncio.get_running_loop(), job.seconds, job.failures > current.tries
+        loop = asyncio.get_running_loop()
+        seconds = job.seconds
+        has_failed = job.failures > current.tries
 
         def end() -> None:
             self._end(job, run, current.tries, has_failed=has_failed or seconds > TIME_LIMIT_S)
@@ -381,7 +411,8 @@ class QueueProgram:
     async def _poll(self, host: Host, queue: Queue) -> None:
         while True:
             began = self._sim.now
-            if (current := await queue.take(timeout=0)) is None:
+            current = await queue.take(timeout=0)
+            if current is None:
                 with self._checked():
                     self._reference.polled_nothing(host.name, began, self._sim.now)
             else:
@@ -395,7 +426,8 @@ class QueueProgram:
     async def _trouble(self) -> None:
         """Blocks or kills a worker now and then. A job that it was just taking would be held up with it, so this waits
         until it cannot be."""
-        kinds, reference = [kind for kind in ("block", "kill") if kind in self._features], self._reference
+        kinds = [kind for kind in ("block", "kill") if kind in self._features]
+        reference = self._reference
         while kinds:
             await asyncio.sleep(self._rng.uniform(2, 10))
             while not reference.is_quiet(self._sim.now):  # noqa: ASYNC110  # The reference has no events.
@@ -406,7 +438,8 @@ class QueueProgram:
             is_busy = any(run.worker == host.name for run in reference.running)
             if kinds[0] == "block" and is_busy and "time limit" in self._features:
                 continue  # Its jobs would end at the same instant as their time limits, so either could come first.
-            self._note(f"{(kind := kinds[0])} {host.name}")
+            kind = kinds[0]
+            self._note(f"{kind} {host.name}")
             self.counts[f"{kind}ed workers"] += 1
             if kind == "kill":
                 self._kill(host)

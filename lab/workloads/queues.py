@@ -53,7 +53,10 @@ class _CrashingStore:
     """Wraps a queue's store so that its host may crash at any step."""
 
     def __init__(self, store: Any, host: Host, rng: random.Random, run: QueueRun) -> None:
-        self._store, self._host, self._rng, self._run = store, host, rng, run
+        self._store = store
+        self._host = host
+        self._rng = rng
+        self._run = run
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._store, name)
@@ -188,7 +191,8 @@ class QueueRun(ProgramsRun):
             await asyncio.sleep(1.5 * LEASE_S if long else rng.random() * self.work_s)
             if rng.random() < 0.1:
                 raise ValueError("this try fails")
-            self.done[name := body.decode().rstrip()] += 1
+            name = body.decode().rstrip()
+            self.done[name] += 1
             if self.copies.setdefault(name, body) != body:
                 self.report.findings.append(Finding("twice", f"two jobs ran under the idempotency key {name}"))
             if name in self.aborted:

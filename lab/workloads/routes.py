@@ -35,8 +35,12 @@ from lab.healthy import healthy_cluster, in_new_process
 from lab.report import Report
 from lab.workloads.threads import SimulatedThread
 
-WRITERS, FAULTS, LONG_S, STALL_S = 4, 4, 30.0, 2.0
-EARLY_MS, LATE_MS = 10, 1200
+WRITERS = 4
+FAULTS = 4
+LONG_S = 30.0
+STALL_S = 2.0
+EARLY_MS = 10
+LATE_MS = 1200
 """How much shorter and longer a TTL may be. The client may round it up by a hundredth."""
 KINDS = ("thread",) * 4 + ("put", "put", "put_many", "delete", "delete", "update", "fenced", "refused")
 
@@ -52,12 +56,15 @@ class _Key:
 
 class _Run:
     def __init__(self, cluster: SimCluster, report: Report) -> None:
-        self.cluster, self.report, self.sim = cluster, report, cluster.sim
+        self.cluster = cluster
+        self.report = report
+        self.sim = cluster.sim
         self.numbers = itertools.count(2)
         self.given_up: set[bytes] = set()
         self.busy_from = 0.0
         """When the writers should next make calls. They rest between faults, which saves time."""
-        self._deliver, cluster.network.policy = cluster.network.policy, self._inspect
+        self._deliver = cluster.network.policy
+        cluster.network.policy = self._inspect
 
     def check(self, holds: object, check: str, text: str) -> None:
         if not holds:
@@ -75,7 +82,9 @@ class _Run:
         return self._deliver(src, dst, message)
 
     async def inject_faults(self) -> None:
-        rng, hosts, nodes = self.sim.stream("faults"), self.sim.hosts, self.cluster.scenario.nodes
+        rng = self.sim.stream("faults")
+        hosts = self.sim.hosts
+        nodes = self.cluster.scenario.nodes
         await asyncio.sleep(0.5)
         for _ in range(FAULTS):
             await asyncio.sleep(self.busy_from + rng.uniform(0.05, 0.15) - self.sim.now)
@@ -97,12 +106,16 @@ class _Run:
 
 class _Writer:
     def __init__(self, run: _Run, name: str, client: DHTClient) -> None:
-        self._run, self._client, self._thread = run, client, SimulatedThread(client)
+        self._run = run
+        self._client = client
+        self._thread = SimulatedThread(client)
         self._rng = run.sim.stream(f"calls/{name}")
         self._expiries: dict[bytes | None, tuple[float, float]] = {}
 
     async def work(self) -> None:
-        run, rng, keys = self._run, self._rng, list[_Key]()
+        run = self._run
+        rng = self._rng
+        keys = list[_Key]()
         keeper = asyncio.create_task(self._thread.keep())
         while run.busy_from < math.inf:
             if not keys or rng.random() < 0.2:  # New keys come in, so that some stay plain.
@@ -119,7 +132,8 @@ class _Writer:
         run.report.counts.update({"puts by threads": self._thread.puts, "hand-overs": self._thread.hand_overs})
 
     async def _read(self, key: _Key) -> None:
-        value, entry = await self._thread.get(key.name), await self._client.get_entry(key.name)
+        value = await self._thread.get(key.name)
+        entry = await self._client.get_entry(key.name)
         found = {value, entry.value if entry else None}
         self._run.check(found <= key.values, "value", f"{key} has {found}")
         if entry is not None:
@@ -133,14 +147,20 @@ class _Writer:
 
     async def _write(self, key: _Key) -> bool:
         """Makes one call. Returns False if it was cancelled."""
-        run, rng, number = self._run, self._rng, next(self._run.numbers)
-        if (kind := rng.choice(KINDS)) == "refused":
+        run = self._run
+        rng = self._rng
+        number = next(self._run.numbers)
+        kind = rng.choice(KINDS)
+        if kind == "refused":
             await self._write_wrongly(key, number)
             return True
-        value, ttl = b"v%d" % number, rng.choice((None, 100))
+        value = b"v%d" % number
+        ttl = rng.choice((None, 100))
         level = None if kind in ("thread", "update") else rng.choice((None, None, None, "ALL", "LINEARIZABLE"))
         timeout = None if kind == "thread" else rng.choice((None, None, None, 0.2, 0.5))
-        written, before, was_stored = None if kind == "delete" else value, set(key.values), any(self._stored(key))
+        written = None if kind == "delete" else value
+        before = set(key.values)
+        was_stored = any(self._stored(key))
         key.values.add(written)
         began_ms = run.now_ms()
         try:
@@ -156,8 +176,10 @@ class _Writer:
             self._expiries[value] = (
                 (began_ms + 1000 * ttl - EARLY_MS, run.now_ms() + 1000 * ttl + LATE_MS) if ttl else (0, 0)
             )
-        key.values, key.token = {written}, number if kind == "fenced" else key.token
-        factor, stored = run.cluster.scenario.factor, self._stored(key)
+        key.values = {written}
+        key.token = number if kind == "fenced" else key.token
+        factor = run.cluster.scenario.factor
+        stored = self._stored(key)
         count = stored.count(written) - (0 if written else len(stored) - factor)
         run.check(count >= (factor if level == "ALL" else factor // 2 + 1), "replicas", f"{kind} at {level}: {stored}")
         if kind == "delete":  # A replica that is behind may report a value that is already gone.
@@ -169,7 +191,8 @@ class _Writer:
     def _call(
         self, kind: str, key: str, number: int, ttl: int | None, level: str | None, timeout: float | None
     ) -> Awaitable[object]:
-        client, value = self._client, b"v%d" % number
+        client = self._client
+        value = b"v%d" % number
         match kind:
             case "thread":
                 return self._thread.put(key, value, ttl)
@@ -187,7 +210,8 @@ class _Writer:
 
     async def _write_wrongly(self, key: _Key, token: int) -> None:
         nothing: Any = None
-        put, check = partial(self._client.put, key.name), partial(self._run.check, False, "result")
+        put = partial(self._client.put, key.name)
+        check = partial(self._run.check, False, "result")
         with contextlib.suppress(InvalidValue):
             await put(nothing, fence=self._rng.choice((None, Fence("l", token))), keep_ttl=self._rng.random() < 0.5)
             check(f"{key} took None as a value")

@@ -29,7 +29,8 @@ from agi.core.dht.testing.simulation import Simulation
 from lab.harness import InjectedMemoryError, ProgramsRun
 from lab.report import Report
 
-DIMS, WORDS = 3, 3
+DIMS = 3
+WORDS = 3
 EQUAL = 1e-4
 """Tolerance for comparing scores."""
 SAME_S = 5.0
@@ -80,7 +81,8 @@ class SearchRun(ProgramsRun):
     # --- programs
 
     async def run(self) -> None:
-        take, rng = Index.take, self.sim.stream("failing memory")
+        take = Index.take
+        rng = self.sim.stream("failing memory")
 
         def take_or_fail(index: Index, records: Mapping[bytes, bytes]) -> None:
             if not self.stop and rng.random() < self.short_of_memory:
@@ -143,7 +145,8 @@ class SearchRun(ProgramsRun):
     async def _store(
         self, client: DHTClient, items: Collection, name: str, key: OwnKey, written: ItemWrite, what: float
     ) -> None:
-        value, text = b"%d" % written.number, _word(written.number) if self.language else None
+        value = b"%d" % written.number
+        text = _word(written.number) if self.language else None
         call: Callable[[], Awaitable[object]]
         if written.vector is None:
             call = partial(items.delete, name, timeout=self.timeout_s)
@@ -181,7 +184,8 @@ class SearchRun(ProgramsRun):
             await self._find(items, _vector(rng), rng.choice((1, 2, 5, 100)), self.timeout_s)
 
     async def _find(self, items: Collection, query: Vector, k: int, timeout_s: float) -> DHTError | None:
-        began, word = self.sim.now, _word(self.texts.randrange(WORDS))
+        began = self.sim.now
+        word = _word(self.texts.randrange(WORDS))
         kind = self.texts.choice(("vector", "hybrid", "keywords")) if self.language else "vector"
 
         def score_of(written: ItemWrite) -> float:
@@ -254,7 +258,8 @@ class SearchRun(ProgramsRun):
     async def _different(self, host: Host, node: ClusterNode) -> str:
         """Queries a node for all of its items, and returns how the result differs from its store (M7)."""
         keys = [f"item:{name}".encode() for name in self.keys]
-        query, now_ms = vectors_of([1.0] * DIMS, DIMS), node.clock.wall_ms()
+        query = vectors_of([1.0] * DIMS, DIMS)
+        now_ms = node.clock.wall_ms()
         asked = ReplicaNearest(0, 0, "", b"item:", DIMS, COSINE, b"item:", b"item;", query, HITS_MAX, b"", now_ms)
         try:
             named = set((await host.spawn(node.indexes.propose(asked))).keys)

@@ -19,10 +19,13 @@ from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.simulation import Simulation
 from lab.healthy import client_on, healthy_cluster
 
-SETTLE_S, MEASURE_S = 10.0, 40.0
-SLOW_S, HUNG_S = 0.1, 1000.0
+SETTLE_S = 10.0
+MEASURE_S = 40.0
+SLOW_S = 0.1
+HUNG_S = 1000.0
 KEYS = 8
-COORDINATOR, OTHER = "n1", "n3"
+COORDINATOR = "n1"
+OTHER = "n3"
 
 
 def _delay_syncs(seconds: float) -> Callable[[SimCluster, str], None]:
@@ -100,7 +103,8 @@ def mean_latencies(fault: str, node: str, seed: int = 1) -> dict[str, float]:
         async def application() -> None:
             async with await client_on(cluster, host) as client:
                 asyncio.get_running_loop().call_later(1, FAULTS[fault], cluster, node)
-                calls, start = _calls(client, sim.stream("calls")), sim.now + 1 + SETTLE_S
+                calls = _calls(client, sim.stream("calls"))
+                start = sim.now + 1 + SETTLE_S
                 await asyncio.gather(*(run(name, call, start) for name, call in calls.items()))
 
         host.boot(application)

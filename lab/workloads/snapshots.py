@@ -39,7 +39,8 @@ from lab.workloads.transactions import PROFILES
 
 ACCOUNTS = [f"account:{number}" for number in range(5)]
 MONEY = 20
-TIMEOUT_S, PATIENCE_S = 1.0, 3.0
+TIMEOUT_S = 1.0
+PATIENCE_S = 3.0
 LATE_SHARE = 0.1
 Policy = Callable[[str, str, Message], Sequence[float]]
 
@@ -73,7 +74,8 @@ def merged_values(topology: Topology, checkpoints: Mapping[str, Mapping[bytes, b
 
 def checkpoints_of(cluster: SimCluster, taken: Mapping[str, Any]) -> tuple[Topology, dict[str, Mapping[bytes, bytes]]]:
     """Returns the topology and each node's records of a snapshot, given the result of the call that took it."""
-    name, nodes = taken["name"], taken["nodes"]
+    name = taken["name"]
+    nodes = taken["nodes"]
     disks = {d.name: d for d in (*cluster.wiped, *cluster.disks.values()) if name in d.labels}
     topology = unpack(msgspec.json.decode(disks[nodes[0]].labels[name], type=SnapshotInfo).topology)
     return topology, {node: disks[node].checkpoints[name] for node in nodes}
@@ -124,7 +126,8 @@ class SnapshotRun(ProgramsRun):
         await client.close()
 
     async def _extend(self, client: DHTClient, name: str, rng: random.Random) -> None:
-        chain, deletable = self.chains[name], list[str]()
+        chain = self.chains[name]
+        deletable = list[str]()
         while not self.stop:
             deletes = len(deletable) > 5 and rng.random() < 0.3
             link = ChainLink(deletable.pop(0) if deletes else f"{name}:{len(chain)}", not deletes, self.sim.now)
@@ -163,7 +166,8 @@ class SnapshotRun(ProgramsRun):
                     tx.put(account, b"%d" % MONEY)
                 return
             source, target = rng.sample(ACCOUNTS, 2)
-            has, other = int(await tx.get(source) or 0), int(await tx.get(target) or 0)
+            has = int(await tx.get(source) or 0)
+            other = int(await tx.get(target) or 0)
             moved = min(has, rng.randint(1, MONEY))
             tx.put(target, b"%d" % (other + moved))
             if has > moved:
@@ -208,7 +212,8 @@ class SnapshotRun(ProgramsRun):
     async def _snapshot(self, client: DHTClient, max_pause: float) -> None:
         began = self.sim.now
         taken = await client.snapshot(max_pause=max_pause)
-        name, nodes = taken["name"], taken["nodes"]
+        name = taken["name"]
+        nodes = taken["nodes"]
         topology, checkpoints = checkpoints_of(self.cluster, taken)
         self.counts["snapshots"] += 1
         self.counts["snapshots without a member"] += bool(taken["absent"])
@@ -224,7 +229,8 @@ class SnapshotRun(ProgramsRun):
             yield f"the total is {money}"
         # The instant is after the call began and after every write in the snapshot was invoked, and before every
         # missing write was acknowledged.
-        after, before = ChainLink("the call", True, began), ChainLink("the call", True, began, self.sim.now)
+        after = ChainLink("the call", True, began)
+        before = ChainLink("the call", True, began, self.sim.now)
         for chain in self.chains.values():
             deleted = {link.key for link in chain if not link.present}
             puts = {link.key: link for link in chain if link.present}

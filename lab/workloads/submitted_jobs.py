@@ -68,8 +68,10 @@ class SubmittedJobsRun(QueueRun):
             self.programs[self.cluster.client_host(f"s{number}")] = partial(self._program, self._hold_permits)
 
     def _queue_of(self, client: DHTClient, host: Host, rng: random.Random) -> Queue:
-        self._hosts[queue := super()._queue_of(client, host, rng)] = host
-        store, leases = queue._working.store, queue._keys.worker("")
+        queue = super()._queue_of(client, host, rng)
+        self._hosts[queue] = host
+        store = queue._working.store
+        leases = queue._keys.worker("")
         get = store.get
 
         async def observed_get(keys: Collection[str]) -> dict[str, bytes | None]:
@@ -85,10 +87,12 @@ class SubmittedJobsRun(QueueRun):
         """Returns how far the nodes' clocks have differed, from each other or by jumping, since a lease that is still
         valid can have been renewed."""
         offsets = [self.sim.hosts[name].clock.wall_ms() - 1000 * self.sim.now for name in self.cluster.scenario.nodes]
-        (samples := self._clock_offsets_ms).append((self.sim.now, offsets))
+        samples = self._clock_offsets_ms
+        samples.append((self.sim.now, offsets))
         while len(samples) > 1 and samples[1][0] < self.sim.now - LEASE_S:  # One sample is from before that renewal.
             samples.popleft()
-        least, most = min(min(each) for _, each in samples), max(max(each) for _, each in samples)
+        least = min(min(each) for _, each in samples)
+        most = max(max(each) for _, each in samples)
         return (most - least) / 1000
 
     def _find(self, kind: str, text: str) -> None:
@@ -105,7 +109,8 @@ class SubmittedJobsRun(QueueRun):
         await self._prepare(queue)
         while not self.stop and len(self.submitted) < JOBS_MAX:
             key = f"key{len(self.submitted)}" if rng.random() < 0.3 else ""  # The other producer may use it too.
-            body, delay = b" " * rng.choice((0, 0, 1500)), rng.choice((0.0, 0.0, 0.0, 0.7))
+            body = b" " * rng.choice((0, 0, 1500))
+            delay = rng.choice((0.0, 0.0, 0.0, 0.7))
             handle = await queue.submit(body, priority=rng.choice(PRIORITIES), delay=delay, key=key)
             self.submitted.append(handle.id)
             with contextlib.suppress(TimedOut):
@@ -122,7 +127,8 @@ class SubmittedJobsRun(QueueRun):
         return True
 
     def _saw(self, job_id: str, outcome: object) -> None:
-        if (first := self.outcomes.setdefault(job_id, outcome)) != outcome:
+        first = self.outcomes.setdefault(job_id, outcome)
+        if first != outcome:
             self._find("outcomes", f"job {job_id} ended with {first!r} and with {outcome!r}")
 
     async def _operate(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:
@@ -143,7 +149,8 @@ class SubmittedJobsRun(QueueRun):
                 await self._follow(handle, 0)
 
     async def _hold_permits(self, client: DHTClient, queue: Queue, rng: random.Random) -> None:
-        semaphore, host = client.semaphore("slots", PERMITS, ttl=LEASE_S), self._hosts[queue]
+        semaphore = client.semaphore("slots", PERMITS, ttl=LEASE_S)
+        host = self._hosts[queue]
 
         async def lock() -> None:
             while not self.stop:
@@ -158,7 +165,8 @@ class SubmittedJobsRun(QueueRun):
                     self.permits[permit] = host, host.incarnation
                     self.counts["permits"] += 1
                     living = [each for each, (at, life) in self.permits.items() if at.alive and at.incarnation == life]
-                    if len(slots := [each.slot for each in living if each.held]) > min(PERMITS, len(set(slots))):
+                    slots = [each.slot for each in living if each.held]
+                    if len(slots) > min(PERMITS, len(set(slots))):
                         self._find("semaphore", f"the slots {slots} were held together, of {PERMITS}")
                     await asyncio.sleep(rng.choice((0.1, 0.5, 1.5 * LEASE_S)))
 
@@ -166,7 +174,8 @@ class SubmittedJobsRun(QueueRun):
 
     async def _work(self, client: DHTClient, queue: Queue, rng: random.Random, idle: float | None = None) -> None:
         async def function(_: bytes) -> int | None:
-            job, host = queue.current_job(), self._hosts.get(queue, self.judge)
+            job = queue.current_job()
+            host = self._hosts.get(queue, self.judge)
             self.running[job] = host, host.incarnation
             try:
                 self._check_start(job)
@@ -210,12 +219,14 @@ class SubmittedJobsRun(QueueRun):
             await self.judge.wait_end()
 
     async def _await_progress(self) -> None:
-        client, healed = await self.connected(self.judge), self.sim.now
+        client = await self.connected(self.judge)
+        healed = self.sim.now
         assert client is not None
         queue = client.queue("jobs")
         await self._prepare(queue)
         probe = await queue.submit(b"", priority="high")
-        starts, started_at = self.starts.total(), self.sim.now
+        starts = self.starts.total()
+        started_at = self.sim.now
         while not self.starts[probe.id] and self.sim.now < started_at + STALL_S:
             await asyncio.sleep(0.1)
             if starts != (starts := self.starts.total()) and self.sim.now < healed + 3 * STALL_S:
@@ -233,7 +244,8 @@ class SubmittedJobsRun(QueueRun):
         """Runs the remaining jobs, and compares their outcomes with what the clients have seen."""
         client = await self.connected(self.judge)
         assert client is not None  # This client is never told to stop.
-        queue, rng = client.queue("jobs", lease=LEASE_S, tries=TRIES), self.sim.stream("judge's work")
+        queue = client.queue("jobs", lease=LEASE_S, tries=TRIES)
+        rng = self.sim.stream("judge's work")
         await self._prepare(queue)
         await queue.unschedule("tick")
         left = dict.fromkeys([*self.submitted, *self.starts])

@@ -34,13 +34,15 @@ class SimulatedThread:
     """Stands in for `BlockingCalls` and its sockets. `keep` must be running."""
 
     def __init__(self, client: DHTClient) -> None:
-        self._client, self._core = client, core_of(client)
+        self._client = client
+        self._core = core_of(client)
         self.name = f"{self._core.live().name}b"
         self.by_node: dict[Remote, _Socket] = {}
         self.puts = self.hand_overs = 0
         self._calls = DirectCalls(self._core, self)
         self._heard: Heard = []
-        self._readable, self._in_use = asyncio.Event(), asyncio.Lock()
+        self._readable = asyncio.Event()
+        self._in_use = asyncio.Lock()
 
     async def get(self, key: str) -> bytes | None:
         found = await self._drive(self._calls.get(key.encode()))
@@ -74,7 +76,8 @@ class SimulatedThread:
                 raise
 
     def _receive(self) -> Heard:
-        heard, self._heard = self._heard, []
+        heard = self._heard
+        self._heard = []
         self._readable.clear()
         return heard
 
@@ -85,13 +88,15 @@ class SimulatedThread:
             for node in [node for node in session.cluster.up if node not in self.by_node]:
                 with contextlib.suppress(DHTError):
                     link, _ = await greet(session.dialer.wire, node.address, hello, self, 1.0)
-                    link.context, self.by_node[node] = node, _Socket(link)
+                    link.context = node
+                    self.by_node[node] = _Socket(link)
             await asyncio.sleep(CHECK_S)
             if not self._in_use.locked():
                 self._calls.take_late_replies(self._receive())
 
     def drop(self, node: Remote) -> None:
-        if (socket := self.by_node.pop(node, None)) is not None:
+        socket = self.by_node.pop(node, None)
+        if socket is not None:
             socket.link.context = None
             socket.link.close()
 

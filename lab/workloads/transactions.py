@@ -34,7 +34,8 @@ T = TypeVar("T")
 
 MONEY = 20
 TURNS = ("turn:0", "turn:1", "turn:2")
-PAIR, BRIEF = ("pair:0", "pair:1"), b"brief "
+PAIR = ("pair:0", "pair:1")
+BRIEF = b"brief "
 TIDY_S = 20.0
 """How long nodes may take to resolve the intents of crashed clients."""
 PROFILES = {
@@ -197,10 +198,8 @@ class TransactionRun(ProgramsRun):
             self.element += 1
             txn.appends[name] = self.element
         is_bulk = self.bulk.random() < self.bulk_share
-        locked, padding = (
-            self.bulk.sample(names, self.bulk.randint(0, len(names))),
-            self.bulk.choice((0, 0, BULK_WINDOW)),
-        )
+        locked = self.bulk.sample(names, self.bulk.randint(0, len(names)))
+        padding = self.bulk.choice((0, 0, BULK_WINDOW))
         self.counts["bulk"] += is_bulk
 
         async def change(tx: Transaction) -> None:
@@ -220,7 +219,8 @@ class TransactionRun(ProgramsRun):
         await self._record(txn, lambda: client.transact(change, timeout=self.timeout_s))
 
     async def _get(self, host: Host, client: DHTClient, rng: random.Random) -> None:
-        name, txn = self._names(rng, 1)[0], self._begin(host, "get")
+        name = self._names(rng, 1)[0]
+        txn = self._begin(host, "get")
 
         async def call() -> None:
             txn.reads = {name: parsed(await self._value(client, name, self.timeout_s))}
@@ -242,7 +242,8 @@ class TransactionRun(ProgramsRun):
         return value
 
     async def _update(self, host: Host, client: DHTClient, rng: random.Random) -> None:
-        name, txn = self._names(rng, 1)[0], self._begin(host, "update")
+        name = self._names(rng, 1)[0]
+        txn = self._begin(host, "update")
         self.element += 1
         element = txn.appends[name] = self.element
 
@@ -254,7 +255,8 @@ class TransactionRun(ProgramsRun):
 
     async def _swap(self, host: Host, client: DHTClient, rng: random.Random) -> None:
         """Appends to a list, conditional on a version that was read a while ago."""
-        name, txn = self._names(rng, 1)[0], self._begin(host, "swap")
+        name = self._names(rng, 1)[0]
+        txn = self._begin(host, "swap")
 
         async def call() -> None:
             value = await self._value(client, name, self.timeout_s)
@@ -284,7 +286,8 @@ class TransactionRun(ProgramsRun):
                     tx.put(name, b"%d" % MONEY)
                 tx.put("bank", b"open")
                 return
-            has, other = int(await tx.get(source) or 0), int(await tx.get(target) or 0)
+            has = int(await tx.get(source) or 0)
+            other = int(await tx.get(target) or 0)
             if has < 0 or other < 0:
                 raise Stop
             moved = min(has, amount)
@@ -306,7 +309,8 @@ class TransactionRun(ProgramsRun):
         return await tx.get_many(["bank", *self.accounts])
 
     def _judge_sum(self, found: dict[str, bytes | None], who: str) -> None:
-        bank, money = found.pop("bank"), sum(int(value or 0) for value in found.values())
+        bank = found.pop("bank")
+        money = sum(int(value or 0) for value in found.values())
         if money != (MONEY * len(self.accounts) if bank else 0):
             self.report.findings.append(Finding("sum", f"{money} in {found}: {who}"))
 

@@ -43,8 +43,10 @@ from lab.workloads.plain_keys import HostProgram, Recorder
 
 SOWN = "sown:"
 SOW_TIMEOUT_S = 0.5
-LATE_S, EQUAL_S = 8.0, 20.0
-CATCH_UP_SHARE, CATCH_UP_S = 0.2, 2.0
+LATE_S = 8.0
+EQUAL_S = 20.0
+CATCH_UP_SHARE = 0.2
+CATCH_UP_S = 2.0
 """The fraction of changes after which a copy is asked to catch up, and the timeout for that."""
 REOPENED_S = 0.2
 """In the watches profile, each watcher also keeps opening new copies, at this mean interval."""
@@ -97,7 +99,8 @@ class Sower(HostProgram):
             version = await client.put(key, value, ttl_seconds=ttl_s, timeout=SOW_TIMEOUT_S)
             if ttl_s is not None:
                 return
-            self.versions[key], self.since[key] = version, asyncio.get_running_loop().time()
+            self.versions[key] = version
+            self.since[key] = asyncio.get_running_loop().time()
             await asyncio.sleep(self._rng.expovariate(1.0))
             if drawn < 0.5:
                 del self.versions[key], self.since[key]
@@ -137,7 +140,11 @@ class Watcher(HostProgram):
         self.unthrottled = False
         self.watch_manager: WatchManager | None = None
         self.count = 0
-        self._intervals, self._see, self._names, self._sower, self._find = intervals, see, names, sower, find
+        self._intervals = intervals
+        self._see = see
+        self._names = names
+        self._sower = sower
+        self._find = find
         self._aimed = aimed
         self._catch_up_share = 1.0 if aimed else CATCH_UP_SHARE
         self._pace_s = rng.choice((0.0, 0.0, 0.02, 0.2))
@@ -245,8 +252,11 @@ class Watched:
         value_of: Callable[[], bytes],
         findings: list[Finding],
     ) -> None:
-        self._sim, self._cluster, self._scenario = sim, cluster, scenario
-        self._recorder, self._findings = recorder, findings
+        self._sim = sim
+        self._cluster = cluster
+        self._scenario = scenario
+        self._recorder = recorder
+        self._findings = findings
         self._names = frozenset(scenario.workload.names)
         rng = sim.stream("watching")
         cluster.pace = FeedPace(
@@ -289,7 +299,8 @@ class Watched:
         )
 
     def _program(self, name: str) -> tuple[Host, Callable[[], DHTClient]]:
-        host, rng = self._cluster.client_host(name), self._sim.stream(f"client/{name}")
+        host = self._cluster.client_host(name)
+        rng = self._sim.stream(f"client/{name}")
         return host, lambda: self._cluster.client(host, rng)
 
     def _see(self, event: WatchEvent, since: float) -> None:
@@ -298,14 +309,17 @@ class Watched:
             return
         calls = self._recorder.history.calls
         read = Call(len(calls), "watcher", Action.READ, event.key, event.value, Consistency.QUORUM, since, float("inf"))
-        read.returned, read.outcome = self._sim.now, Outcome.OK
+        read.returned = self._sim.now
+        read.outcome = Outcome.OK
         read.version = event.version if event.value is not None else 0
         calls.append(read)
 
     def boot(self) -> None:
         """Starts all clients, and schedules the watchers' partitions."""
         self.sower.host.boot(self.sower.main)
-        network, loop, rng = self._cluster.network, self._sim.loop, self._sim.stream("cut off")
+        network = self._cluster.network
+        loop = self._sim.loop
+        rng = self._sim.stream("cut off")
         end_s = self._scenario.plan.safety_s
         aimed = self._scenario.profile is Profile.WATCHES
         programs: list[Watcher | CacheReader] = [*self.watchers] if aimed else [*self.watchers, self.reader]
@@ -383,7 +397,8 @@ class Watched:
     def count(self, counts: Counter[str]) -> None:
         watch_manager = [watcher.watch_manager for watcher in self.watchers if watcher.watch_manager is not None]
         counts["watched keys"] = len(self.sower.keys)
-        counts["cache hits"], counts["cache misses"] = self.reader.hits, self.reader.misses
+        counts["cache hits"] = self.reader.hits
+        counts["cache misses"] = self.reader.misses
         counts["watch events"] = sum(watcher.count for watcher in self.watchers)
         counts["watch reads"] = sum(each.reads for each in watch_manager)
         counts["feeds listed"] = sum(each.listings for each in watch_manager)

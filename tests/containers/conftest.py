@@ -25,7 +25,8 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         return
     folder = tmp_path_factory.mktemp("engine") / "stack"
     running = subprocess.Popen([STACK, "run", folder], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    assert running.stdin is not None and running.stdout is not None
+    assert running.stdin is not None
+    assert running.stdout is not None
     try:
         if running.stdout.readline() != "ready\n":
             assert running.wait(60) == CANNOT

@@ -14,7 +14,9 @@ from collections import Counter
 
 from agi.core.dht import DHTClient, DHTError
 
-CALLERS, VALUE_BYTES, KEYS = 64, 1 << 20, 8
+CALLERS = 64
+VALUE_BYTES = 1 << 20
+KEYS = 8
 
 
 async def main(addresses: str, seconds: float) -> None:

@@ -11,7 +11,9 @@ import pytest
 from engine import AGI_DHT, Engine
 
 PROJECT = "t"
-FILE, MORE, CERTS = "docker-compose.dht.yaml", "docker/more-nodes.yaml", "docker/certs.yaml"
+FILE = "docker-compose.dht.yaml"
+MORE = "docker/more-nodes.yaml"
+CERTS = "docker/certs.yaml"
 PUBLISHED = "localhost:7001,localhost:7002,localhost:7003"
 IMAGE_BYTES_MAX = 300_000_000
 
@@ -113,7 +115,8 @@ def test_two_nodes_join_and_one_is_decommissioned(engine: Engine, stack: Stack) 
     stack.dht("leave", "node-5")
     engine.run("podman", "restart", f"{PROJECT}_dht-node-5_1")
     reason = stack.inside(5, "python3", "-c", READ_READY)
-    assert "was decommissioned" in reason and "/var/lib/agi/dht/left" in reason
+    assert "was decommissioned" in reason
+    assert "/var/lib/agi/dht/left" in reason
     assert stack.members() == {f"node-{number}" for number in range(1, 5)}
     stack.inside(5, "rm", "/var/lib/agi/dht/left")
     engine.run("sleep", "1")

@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from end_to_end.test_slurm import LEFT, WAIT, in_lab
+from end_to_end.slurm_support import LEFT, WAIT, in_lab
 
 TRAIN = f"{sys.executable} {Path(__file__).with_name('checkpointing_job.py')}"
 PREEMPT = "sbatch --quiet -p urgent -N3 --exclusive -o /dev/null --wrap true"
@@ -54,7 +54,8 @@ def test_the_next_job_reads_the_checkpoint(tmp_path: Path, program: str, end: st
         salloc --quiet -N3 agi-dht launch --path data -- agi-dht get checkpoint
         {LEFT}""",
     )
-    assert said.endswith("\nweightsnothing is left\n") and "restarting" not in said, said
+    assert said.endswith("\nweightsnothing is left\n"), said
+    assert "restarting" not in said, said
 
 
 @pytest.mark.parametrize("how", ["", '--hosts n1,n2 --rsh "$ssh"'], ids=["srun", "ssh"])
@@ -75,7 +76,8 @@ def test_an_interactive_shell_launches_once(tmp_path: Path, mpi: str) -> None:
     )
     keyboard = "(cat typed; until [ -e over ]; do sleep 0.1; done)"
     said = in_lab(tmp_path, f"{keyboard} | script -qc 'srun --mpi={mpi} -N3 --pty bash --norc' /dev/null")
-    assert said.count("3 nodes serve") == 1 and said.count("started this command several times") == 3, said
+    assert said.count("3 nodes serve") == 1, said
+    assert said.count("started this command several times") == 3, said
 
 
 @pytest.mark.parametrize(
@@ -89,7 +91,8 @@ def test_a_heterogeneous_job_has_nodes_in_every_component(tmp_path: Path, start:
         agi-dht launch --path small --max-hosts 1 -- agi-dht put k kept
         agi-dht launch --path small -- agi-dht get k""")
     said = in_lab(tmp_path, start)
-    assert [host for host, _ in hosts_and_zones(said)] == ["n1", "n2", "n3"] and said.endswith("kept"), said
+    assert [host for host, _ in hosts_and_zones(said)] == ["n1", "n2", "n3"], said
+    assert said.endswith("kept"), said
 
 
 @pytest.mark.parametrize("export", ["NONE", "COLOUR=red"])
@@ -119,4 +122,5 @@ def test_switches_become_zones_only_if_the_data_stays_balanced(tmp_path: Path, m
 def test_many_nodes_per_host_need_one_login(tmp_path: Path) -> None:
     """With its default limits, sshd drops logins at random once ten are in progress."""
     said = in_lab(tmp_path, f'{SSHD}agi-dht launch --hosts "n[1]" --rsh "$ssh" --per-host 16 -- true; ! {NODES}')
-    assert "16 nodes serve on n1" in said and (tmp_path / "n1.log").read_text().count("Accepted") == 1, said
+    assert "16 nodes serve on n1" in said, said
+    assert (tmp_path / "n1.log").read_text().count("Accepted") == 1, said

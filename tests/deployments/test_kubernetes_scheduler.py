@@ -62,4 +62,5 @@ def test_racks_move_no_data_of_an_existing_cluster(tmp_path: Path) -> None:
     """The nodes get the environment of the chart of 0.12, then that of today's, and then two more pods join."""
     said = run_privately(tmp_path, "bash", "-ec", UPGRADE, "bash", f"a b {'c' * 253}", "- - -", "- - - - -")
     before, after, grown = ([each["replica_share"] for each in json.loads(ring)["nodes"]] for ring in said.splitlines())
-    assert before == after and max(grown) < 1.3 * min(grown)
+    assert before == after
+    assert max(grown) < 1.3 * min(grown)

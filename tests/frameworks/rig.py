@@ -68,7 +68,9 @@ class Rig:
     def __init__(self) -> None:
         self.bytes = 0
         self.writes_take_time = False
-        self._time, self._moved_s, self._start_s = _Time(), 0.0, time.time()
+        self._time = _Time()
+        self._moved_s = 0.0
+        self._start_s = time.time()
         self._loop = asyncio.SelectorEventLoop(self._time)
         self._loop.time = lambda: self._time.now_s
         self._hosts: dict[DHTClient, str] = {}
@@ -80,7 +82,8 @@ class Rig:
 
     def __enter__(self) -> Rig:
         clocks = {"monotonic": self._loop.time, "boottime": self._boottime, "wall_ms": lambda: int(self.now * 1000)}
-        exits, thread = self._exits, threading.Thread(target=self._loop.run_forever, daemon=True)
+        exits = self._exits
+        thread = threading.Thread(target=self._loop.run_forever, daemon=True)
         threads = thread, threading.current_thread()  # The clients of other tests stay on the real clocks.
         for name, virtual in clocks.items():
 
@@ -195,10 +198,12 @@ class Rig:
     def outage(self) -> Iterator[list[float]]:
         """Stops the node, and restarts it afterwards. Meanwhile, timeouts run out at once. Yields a list that receives
         the virtual duration of each coroutine that other threads run on the loop."""
-        durations, submit = [], asyncio.run_coroutine_threadsafe
+        durations = []
+        submit = asyncio.run_coroutine_threadsafe
 
         async def hurry(coroutine: Coroutine[Any, Any, Any]) -> Any:
-            began, self._time.hurried = self._loop.time(), True
+            began = self._loop.time()
+            self._time.hurried = True
             try:
                 return await coroutine
             finally:

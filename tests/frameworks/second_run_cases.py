@@ -50,7 +50,9 @@ class Subject:
     """
 
     def __init__(self, client: DHTClient, name: str, ttl: float | None) -> None:
-        self.client, self.name, self.ttl = client, name, ttl
+        self.client = client
+        self.name = name
+        self.ttl = ttl
 
     def step(self, text: str) -> None:
         """Adds a text to the history, or replaces the value."""
@@ -123,7 +125,8 @@ class Thread(Subject):
         self.last: tuple[dict, dict, dict] | None = None
 
     def resume(self) -> tuple[dict, dict, dict]:
-        if (found := self.saver.get_tuple(self.thread)) is None:
+        found = self.saver.get_tuple(self.thread)
+        if found is None:
             return self.thread, {}, {}
         return found.config, found.checkpoint["channel_values"], found.checkpoint["channel_versions"]
 
@@ -132,7 +135,8 @@ class Thread(Subject):
         count = values.get("count", 0)
         changed = {"count": count + 1, f"text{count % 3}": text} | ({} if count else {"allergy": "nuts"})
         new = {name: self.saver.get_next_version(versions.get(name), None) for name in changed}
-        values, versions = values | changed, versions | new
+        values = values | changed
+        versions = versions | new
         checkpoint = generate_checkpoint(channel_values=values, channel_versions=versions)
         self.last = self.saver.put(config, checkpoint, generate_metadata(), new), values, versions
         self.saver.put_writes(self.last[0], [("seen", count)], "task")
@@ -144,7 +148,8 @@ class Thread(Subject):
         texts = []
         while found:  # The history may also have the checkpoint of a killed step, which nothing descends from.
             values = found.checkpoint["channel_values"]
-            assert values.keys() == found.checkpoint["channel_versions"].keys() and values["allergy"] == "nuts"
+            assert values.keys() == found.checkpoint["channel_versions"].keys()
+            assert values["allergy"] == "nuts"
             texts.append(values[f"text{(values['count'] - 1) % 3}"])
             found = found.parent_config and history[found.parent_config["configurable"]["checkpoint_id"]]
         self.last = None
@@ -208,7 +213,8 @@ class Study(Subject):
             storage = JournalStorage(DHTJournalBackend(self.client, prefix=f"{self.name}:"))
             ids = [study._study_id for study in storage.get_all_studies()]
             study = ids[0] if ids else storage.create_new_study([StudyDirection.MINIMIZE], "s")
-            self.opened, self.count = (storage, study), len(storage.get_study_user_attrs(study))
+            self.opened = (storage, study)
+            self.count = len(storage.get_study_user_attrs(study))
         return self.opened
 
     def step(self, text: str) -> None:
@@ -281,7 +287,8 @@ class Plan(Subject):
     """All plans have one id, and each is for another request. No earlier request may get the current plan."""
 
     def step(self, text: str) -> None:
-        plans, plan = PlanCache(self.client, ttl_seconds=self.ttl), {"plan_id": self.name, "goal_text": text}
+        plans = PlanCache(self.client, ttl_seconds=self.ttl)
+        plan = {"plan_id": self.name, "goal_text": text}
         try:
             self.run(plans.put(plan, request=[self.name, text]))
         except AlreadyExists:

@@ -42,7 +42,8 @@ def entries(session: str, count: int, size: int = 10):
 
 
 async def test_sdk_calls_match_the_in_memory_store(client, prefix) -> None:
-    ours, theirs = DHTSessionStore(client, prefix=prefix), InMemorySessionStore()
+    ours = DHTSessionStore(client, prefix=prefix)
+    theirs = InMemorySessionStore()
     session = str(uuid.uuid4())
     key = {"project_key": project_key_for_directory(), "session_id": session}
     said = [*entries(session, 300, 5000)]
@@ -63,7 +64,8 @@ async def test_sdk_calls_match_the_in_memory_store(client, prefix) -> None:
 
 
 async def test_a_call_that_the_sdk_retries_is_deduplicated(client, prefix) -> None:
-    store, session = DHTSessionStore(client, prefix=prefix), str(uuid.uuid4())
+    store = DHTSessionStore(client, prefix=prefix)
+    session = str(uuid.uuid4())
     key = {"project_key": "p", "session_id": session}
     said = [*entries(session, 4)]
     await asyncio.gather(*(store.append(key, said) for _ in range(3)))
@@ -72,8 +74,10 @@ async def test_a_call_that_the_sdk_retries_is_deduplicated(client, prefix) -> No
 
 @pytest.mark.parametrize("start", ["with a subagent", "by an older version", "with a shorter TTL"])
 def test_subagents_last_as_long_as_their_session(start: str) -> None:
-    day_s, key = 86_400, {"project_key": "p", "session_id": "s"}
-    sub, said = {**key, "subpath": "sub"}, [{"type": "user"}]
+    day_s = 86_400
+    key = {"project_key": "p", "session_id": "s"}
+    sub = {**key, "subpath": "sub"}
+    said = [{"type": "user"}]
     with Rig() as rig:
         client = rig.client()
         store = DHTSessionStore(client, ttl_seconds=day_s)
@@ -88,7 +92,8 @@ def test_subagents_last_as_long_as_their_session(start: str) -> None:
         rig.move_clock(0.99 * day_s)
         assert rig.run(store.load(sub)) == said
         rig.move_clock(0.02 * day_s)
-        assert rig.run(store.load(sub)) is None and rig.run(store.list_subkeys(key)) == []
+        assert rig.run(store.load(sub)) is None
+        assert rig.run(store.list_subkeys(key)) == []
 
 
 def test_works_under_trio(nodes, client, prefix) -> None:
@@ -107,7 +112,9 @@ def test_works_under_trio(nodes, client, prefix) -> None:
 
 @pytest.mark.parametrize("earlier_days", [None, 0.5, 1, 1.5, 30])
 def test_subagents_survive_a_change_of_the_ttl(earlier_days: float | None) -> None:
-    day_s, key, said = 86_400, {"project_key": "p", "session_id": "s"}, [{"type": "user"}]
+    day_s = 86_400
+    key = {"project_key": "p", "session_id": "s"}
+    said = [{"type": "user"}]
     with Rig() as rig:
         client = rig.client()
         for name, days in (("earlier", earlier_days), ("later", 1)):

@@ -12,6 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from common_failures_support import in_fork, use
 from integration_cases import CASES, Case
 
 from agi.core.dht import ClientClosed, SyncDHTClient
@@ -39,29 +40,6 @@ def case(request) -> Case:
 def integration(case, nodes, prefix):
     with case.kind.connect(nodes, prefix=prefix, **case.settings) as made:
         yield made
-
-
-def use(case: Case, integration, name: str) -> None:
-    """Stores a value and reads it back."""
-    case.store(integration, name, f"text of {name}")
-    assert case.find(integration, name) == (f"text of {name}" if case.keeps else None)
-
-
-def in_fork(call) -> str:
-    """Returns the error that a call raises in a forked process, if any."""
-    reading, writing = os.pipe()
-    if not (child := os.fork()):
-        try:
-            call()
-        except BaseException as error:  # noqa: BLE001  # Reported to the parent.
-            os.write(writing, f"{error!r} {error.__cause__!r}".encode()[:4000])
-        finally:
-            os._exit(0)
-    os.close(writing)
-    with os.fdopen(reading, "rb") as pipe:
-        found = pipe.read().decode()
-    os.waitpid(child, 0)
-    return found
 
 
 def refused(case: Case, call) -> str:
@@ -108,7 +86,8 @@ def test_a_copy_uses_the_same_client(case, integration, copied) -> None:
     threads = threading.active_count()
     with copied(integration) as other:
         use(case, other, "b")
-        assert other._dht is integration._dht and threading.active_count() <= threads + 1  # One may be asyncio's own.
+        assert other._dht is integration._dht
+        assert threading.active_count() <= threads + 1  # One may be asyncio's own.
     use(case, integration, "c")
 
 
@@ -152,10 +131,12 @@ def test_integration_survives_two_of_three_nodes_being_down_for_15_seconds(tmp_p
             name: case.kind.connect(cluster.addresses, prefix=f"{name}:", **case.settings)
             for name, case in CASES.items()
         }
-        ended, begun = threading.Event(), threading.Barrier(len(CASES) + 1)
+        ended = threading.Event()
+        begun = threading.Barrier(len(CASES) + 1)
 
         def work(name: str) -> int:
-            case, turns = CASES[name], 0
+            case = CASES[name]
+            turns = 0
             use(case, made[name], "first")
             begun.wait(60)
             while not ended.wait(0.3):

@@ -37,7 +37,8 @@ class Thread:
 
 class Session:
     def __init__(self, client, **named) -> None:
-        self.session, self.said = DHTSession(client, "1", **named), 0
+        self.session = DHTSession(client, "1", **named)
+        self.said = 0
 
     def speak(self) -> None:
         asyncio.run(self.session.add_items([{"role": "user", "content": PICTURE if not self.said else "more"}]))
@@ -53,7 +54,8 @@ class Transcript:
     key = {"project_key": "p", "session_id": "s"}
 
     def __init__(self, client, **named) -> None:
-        self.store, self.said = DHTSessionStore(client, **named), 0
+        self.store = DHTSessionStore(client, **named)
+        self.said = 0
 
     def speak(self) -> None:
         if not self.said:

@@ -40,7 +40,8 @@ def test_a_training_job_resumes_from_its_checkpoint() -> None:
     program = [sys.executable, EXAMPLES / "checkpoint.py"]
     done = subprocess.run(program, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
-    assert "were killed)\nresuming at step " in done.stdout and done.stdout.endswith("learned y = 3.0x\n")
+    assert "were killed)\nresuming at step " in done.stdout
+    assert done.stdout.endswith("learned y = 3.0x\n")
 
 
 @pytest.mark.skipif(find_spec("onnxruntime") is None, reason="this environment has no onnxruntime")
@@ -49,4 +50,5 @@ def test_example_answers_questions_from_the_documentation() -> None:
     program = [sys.executable, EXAMPLES / "answer_from_docs.py"]
     done = subprocess.run(program, capture_output=True, text=True, timeout=400, check=False)
     assert done.returncode == 0, done.stderr
-    assert "(a node was killed" in done.stdout and "docs/encryption-and-audit.md" in done.stdout
+    assert "(a node was killed" in done.stdout
+    assert "docs/encryption-and-audit.md" in done.stdout

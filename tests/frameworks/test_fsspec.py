@@ -70,7 +70,8 @@ def leftovers(client, key):
 def test_pandas(name, root):
     import pandas
 
-    table, url = pandas.DataFrame({"n": range(300), "kind": [f"k{n // 100}" for n in range(300)]}), f"{root}/{name}"
+    table = pandas.DataFrame({"n": range(300), "kind": [f"k{n // 100}" for n in range(300)]})
+    url = f"{root}/{name}"
     if ".csv" in name:
         table.to_csv(url, index=False)
         back = pandas.read_csv(url)
@@ -105,7 +106,8 @@ def test_h5py(mode, fs):
     with fs.open("a.h5", "r+b") as file, h5py.File(file, "r+") as data:
         data["grid"][500, :2] = grid[500, :2] = -1
     with fs.open("a.h5") as file, h5py.File(file) as data:
-        assert (data["grid"][499:501, :3] == grid[499:501, :3]).all() and (data["grid"][:] == grid).all()
+        assert (data["grid"][499:501, :3] == grid[499:501, :3]).all()
+        assert (data["grid"][:] == grid).all()
 
 
 @pytest.mark.filterwarnings("ignore:torch.distributed is disabled", "ignore:Detected an existing checkpoint")
@@ -215,8 +217,10 @@ def test_a_bare_raise_discards_a_file_with_a_warning(opened, root, caplog):
         except KeyError:
             with opened(fs, f"{root}/f"):
                 raise
-    assert not fs.exists(f"{root}/f") and fs.exists(f"{root}/saved")
-    assert len(caplog.messages) == 1 and "/f is unchanged, because its `with` block raised KeyError" in caplog.text
+    assert not fs.exists(f"{root}/f")
+    assert fs.exists(f"{root}/saved")
+    assert len(caplog.messages) == 1
+    assert "/f is unchanged, because its `with` block raised KeyError" in caplog.text
 
 
 def test_a_failure_of_another_block_does_not_drop_a_file(fs, caplog):
@@ -241,7 +245,8 @@ def test_a_failure_of_another_block_does_not_drop_a_file(fs, caplog):
 def test_a_failed_parquet_write_keeps_the_old_file(root):
     import pandas as pd
 
-    frame, url = pd.DataFrame({"at": pd.to_datetime([1], unit="ns")}), f"{root}/table.parquet"
+    frame = pd.DataFrame({"at": pd.to_datetime([1], unit="ns")})
+    url = f"{root}/table.parquet"
     frame.to_parquet(url)
     with pytest.raises(ValueError, match="would lose data"):
         frame.to_parquet(url, coerce_timestamps="ms")
@@ -262,13 +267,15 @@ def test_pandas_keeps_the_old_file_wherever_it_is_interrupted(name, owner, metho
         code = "handles = get_handle(url, 'w')\ntry: raise KeyboardInterrupt\nfinally: handles.close()"
         return exec(code, {**vars(pd.io.common), "url": url})
 
-    pd.DataFrame({"n": [1]}).to_csv(url := f"{root}/{name}")
+    url = f"{root}/{name}"
+    pd.DataFrame({"n": [1]}).to_csv(url)
     interrupted = mock.patch.object(owner, method, side_effect=KeyboardInterrupt) if owner else contextlib.nullcontext()
     with interrupted, contextlib.suppress(KeyboardInterrupt):
         save(pd.DataFrame({"n": [1, 2]}))
     del interrupted
     gc.collect()
-    assert len(pd.read_csv(url)) == 1 and "is unchanged, because pandas" in caplog.text
+    assert len(pd.read_csv(url)) == 1
+    assert "is unchanged, because pandas" in caplog.text
 
 
 def test_large_reads_fill_the_cache_that_was_asked_for(fs):
@@ -277,21 +284,26 @@ def test_large_reads_fill_the_cache_that_was_asked_for(fs):
         assert file.read() == LARGE
         fs.rm("f")
         file.cache.fetcher = file.cache._fetch_block = None
-        assert file.cache.miss_count and file.seek(0) == 0 and file.readinto(bytearray(len(LARGE))) == len(LARGE)
+        assert file.cache.miss_count
+        assert file.seek(0) == 0
+        assert file.readinto(bytearray(len(LARGE))) == len(LARGE)
 
 
 def test_a_serialized_file_system_equals_its_original(tmp_path):
     fs = fsspec.filesystem("dht", connect=tmp_path, ttl_seconds=timedelta(days=1))
     copies = pickle.loads(pickle.dumps(fs)), type(fs).from_json(fs.to_json())
-    assert {fs, *copies} == {fs} and fs != fsspec.filesystem("dht", connect=tmp_path)
+    assert {fs, *copies} == {fs}
+    assert fs != fsspec.filesystem("dht", connect=tmp_path)
 
 
 def test_a_discarded_upload_leaves_nothing(fs, client, prefix):
     with pytest.raises(KeyError), fs.open("f", "wb") as file:
         file.write(LARGE)
-        assert leftovers(client, f"{prefix}f") and not fs.exists("f")
+        assert leftovers(client, f"{prefix}f")
+        assert not fs.exists("f")
         raise KeyError
-    assert not leftovers(client, f"{prefix}f") and not fs.exists("f")
+    assert not leftovers(client, f"{prefix}f")
+    assert not fs.exists("f")
 
 
 def test_an_exception_handler_can_save_a_file(fs):
@@ -360,7 +372,8 @@ def test_a_collected_file_that_cannot_be_stored_is_logged(fs, caplog):
     file = fs.open("f", "xb")
     fs.pipe("f", b"first")
     del file
-    assert fs.cat("f") == b"first" and "dht://f was never closed, and storing it failed" in caplog.text
+    assert fs.cat("f") == b"first"
+    assert "dht://f was never closed, and storing it failed" in caplog.text
 
 
 def test_files_that_are_open_at_exit_are_stored_unless_their_thread_is_running(fs, options):
@@ -406,7 +419,8 @@ def test_a_killed_writer_changes_nothing(fs, options, client, prefix):
     fs.pipe("f", b"old")
     program = f"import fsspec, os\nwith fsspec.open('dht://f', 'wb', **{options}) as f: f.write(bytes(30 << 20)); "
     assert subprocess.run([sys.executable, "-c", f"{program}os.kill(os.getpid(), 9)"], timeout=60).returncode == -9
-    assert leftovers(client, f"{prefix}f") and fs.cat("f") == b"old"
+    assert leftovers(client, f"{prefix}f")
+    assert fs.cat("f") == b"old"
 
 
 def test_a_transaction_defers_its_files(fs):
@@ -453,7 +467,8 @@ def test_a_transaction_leaves_other_threads_alone(fs, options):
         fs.end_transaction()
         pool.submit(fs.transaction.__enter__().__exit__, None, None, None).result(30)
         fs.write_text("after", "5")
-        assert fs.exists("late") and fs.exists("after")
+        assert fs.exists("late")
+        assert fs.exists("after")
 
 
 def test_a_transaction_leaves_other_tasks_alone(fs):
@@ -494,7 +509,8 @@ def test_a_transaction_stores_all_of_a_text_file_that_is_still_open(mode, fs, op
         files = fs.open("f", mode), fsspec.open("dht://g", mode, **options).open()
         for file in files:
             file.write("new")
-    assert all(file.closed for file in files) and fs.cat("f") == fs.cat("g") == b"new"
+    assert all(file.closed for file in files)
+    assert fs.cat("f") == fs.cat("g") == b"new"
 
 
 @pytest.mark.parametrize("size", [10, 2 * MIB])
@@ -518,13 +534,15 @@ def test_exclusive_creation_has_one_winner(size, fs):
 def test_concurrent_appends_are_never_lost(fs):
     with fs.open("log", "ab") as file:
         file.write(b"1")
-    first, second = fs.open("log", "ab"), fs.open("log", "ab")
+    first = fs.open("log", "ab")
+    second = fs.open("log", "ab")
     first.write(b"2"), second.write(b"3"), first.close()
     with pytest.raises(OSError, match="replaced or deleted"):
         second.close()
     assert fs.cat("log") == b"12"
     for data in (b"1", LARGE):
-        first, second = fs.open(f"new{len(data)}", "ab"), fs.open(f"new{len(data)}", "ab")
+        first = fs.open(f"new{len(data)}", "ab")
+        second = fs.open(f"new{len(data)}", "ab")
         first.close()
         with pytest.raises(OSError) as raised, second:
             second.write(data)
@@ -535,7 +553,8 @@ def test_sparse_write_uses_bounded_memory(fs):
     tracemalloc.start()
     try:
         for extend in (lambda file: (file.seek(200 * MIB), file.write(b"1")), lambda file: file.truncate(200 * MIB)):
-            extend(file := fs.open("f", "w+b"))
+            file = fs.open("f", "w+b")
+            extend(file)
             file.discard()
         assert tracemalloc.get_traced_memory()[1] < 50 * MIB
     finally:
@@ -559,14 +578,17 @@ def test_an_open_file_never_mixes_versions(fs):
 
 
 def test_reads_agree_with_a_file_in_memory(fs):
-    rng, data = random.Random(2), LARGE[: 5 * MIB + 3]
+    rng = random.Random(2)
+    data = LARGE[: 5 * MIB + 3]
     with fs.open("f", "wb") as file:
         for start, end in ((0, 5), (5, 4 * MIB + 9), (4 * MIB + 9, None)):
             file.write(data[start:end])
     with fs.open("f") as ours, io.BytesIO(data) as model:
         for _ in range(60):
-            at, size = rng.randrange(len(data) + MIB), rng.choice([0, 1, 5000, 2 * MIB, -1])
-            call, results = rng.choice(["read", "readline", "readinto"]), []
+            at = rng.randrange(len(data) + MIB)
+            size = rng.choice([0, 1, 5000, 2 * MIB, -1])
+            call = rng.choice(["read", "readline", "readinto"])
+            results = []
             for file in (ours, model):
                 file.seek(at)
                 buffer = bytearray(max(0, size))
@@ -595,14 +617,16 @@ def test_content_that_looks_like_a_manifest_round_trips(fs, tmp_path):
         (tmp_path / "f").write_bytes(data)
         fs.put(str(tmp_path / "f"), "a")
         fs.mv("a", "b")
-        assert fs.cat("b") == data and [(each["name"], each["size"]) for each in fs.ls("")] == [("b", len(data))]
+        assert fs.cat("b") == data
+        assert [(each["name"], each["size"]) for each in fs.ls("")] == [("b", len(data))]
 
 
 # --- directories
 
 
 def test_listings_agree_with_a_local_directory(fs, tmp_path):
-    rng, local = random.Random(3), LocalFileSystem(auto_mkdir=True)
+    rng = random.Random(3)
+    local = LocalFileSystem(auto_mkdir=True)
     names = ["a", "a-", "a0", "a b", "é"]
     files = {
         "/".join([*rng.choices(names, k=rng.randrange(4)), f"{rng.choice(names)}.{n}"]): bytes(n) for n in range(300)
@@ -626,27 +650,35 @@ def test_listings_agree_with_a_local_directory(fs, tmp_path):
         name.removeprefix(f"{tmp_path}/") for name in local.ls(f"{tmp_path}/a")
     )
     fs.rm("a", recursive=True)
-    assert fs.find("") == sorted(name for name in files if not name.startswith("a/")) and not fs.exists("a")
+    assert fs.find("") == sorted(name for name in files if not name.startswith("a/"))
+    assert not fs.exists("a")
 
 
 def test_a_listing_skips_the_subtrees(fs, client, prefix, monkeypatch):
     client.put_many({f"{prefix}{top}/{n}": b"" for top in "abc" for n in range(1000)})
-    listed, next_summaries = [], store.next_summaries
+    listed = []
+    next_summaries = store.next_summaries
 
     async def counted(*arguments):
-        listed.extend(keys := await next_summaries(*arguments))
+        keys = await next_summaries(*arguments)
+        listed.extend(keys)
         return keys
 
     monkeypatch.setattr(store, "next_summaries", counted)
-    assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"] and len(listed) < 100
+    assert [each["name"] for each in fs.ls("")] == ["a", "b", "c"]
+    assert len(listed) < 100
 
 
 def test_listings_transfer_no_contents(fs):
     fs.pipe({f"d/{n % 2}/{n}": LARGE[: 100_000 + n] for n in range(8)})
     traffic = fs._store._dht._core.session.connections._dialer.wire.traffic
     before = traffic.bytes_received
-    assert fs.du("d") == 800_028 and fs.info("d/1/7")["size"] == 100_007 and fs.isfile("d/0/0") and fs.modified("d/0/0")
-    assert len(fs.ls("d/0")) == len(fs.glob("d/1/*", detail=True)) == 4 and len(list(fs.walk("d"))) == 3
+    assert fs.du("d") == 800_028
+    assert fs.info("d/1/7")["size"] == 100_007
+    assert fs.isfile("d/0/0")
+    assert fs.modified("d/0/0")
+    assert len(fs.ls("d/0")) == len(fs.glob("d/1/*", detail=True)) == 4
+    assert len(list(fs.walk("d"))) == 3
     assert traffic.bytes_received - before < 100_000
 
 
@@ -694,10 +726,13 @@ def test_move_keeps_concurrent_writes(fs, monkeypatch):
 def test_put_creates_few_directories_at_a_time(fs, tmp_path, monkeypatch):
     for number in range(100):
         (tmp_path / str(number)).mkdir()
-    running, counts, run = set(), [], fs._store.run
+    running = set()
+    counts = []
+    run = fs._store.run
 
     async def counted(path, coroutine):
-        running.add(task := asyncio.current_task())
+        task = asyncio.current_task()
+        running.add(task)
         counts.append(len(running))
         try:
             return await run(path, coroutine)
@@ -706,7 +741,8 @@ def test_put_creates_few_directories_at_a_time(fs, tmp_path, monkeypatch):
 
     monkeypatch.setattr(fs._store, "run", counted)
     fs.put(str(tmp_path), "d", recursive=True)
-    assert max(counts) == 16 and len(fs.ls("d")) == 100
+    assert max(counts) == 16
+    assert len(fs.ls("d")) == 100
 
 
 def test_refusals_change_nothing(fs, options):
@@ -766,7 +802,8 @@ def test_default_ttl_can_be_overridden_per_file(options, client, prefix):
         pass
     lives = {each["name"]: each["expires"] and round(each["expires"] - each["mtime"], -2) for each in fs.ls("d")}
     assert lives == {"d/large": 1000, "d/longer": 5000, "d/forever": None}
-    assert client.get_entry(f"{prefix}d/").expires_at and client.get_large(f"{prefix}d/large") == LARGE[: 2 * MIB]
+    assert client.get_entry(f"{prefix}d/").expires_at
+    assert client.get_large(f"{prefix}d/large") == LARGE[: 2 * MIB]
 
 
 @pytest.mark.parametrize("size", [1, 9 * MIB])
@@ -777,7 +814,8 @@ def test_updates_and_moves_keep_the_expiry_time(size, fs):
         with fs.open("a", mode) as file:
             file.write(b"1")
     fs.mv("a", "b")
-    assert fs.find("") == ["b"] and fs.info("b")["expires"] == pytest.approx(expires, abs=60)
+    assert fs.find("") == ["b"]
+    assert fs.info("b")["expires"] == pytest.approx(expires, abs=60)
     fs.open("b", "ab", ttl_seconds=0).close()
     assert fs.info("b")["expires"] is None
 
@@ -800,7 +838,8 @@ def test_listings_read_no_contents_from_the_disk(tmp_path):
         counters = Path(f"/proc/{json.loads((tmp_path / 'dht.open').read_text())['pid']}/io")
         fs.ls("d")  # The node imports what it needs.
         before = int(counters.read_text().split()[1])
-        assert fs.du("d") == 20 * MIB and fs.sizes(fs.find("d")) == [MIB] * 20
+        assert fs.du("d") == 20 * MIB
+        assert fs.sizes(fs.find("d")) == [MIB] * 20
         assert int(counters.read_text().split()[1]) - before < 10 * MIB
     finally:
         fs.disconnect()
@@ -822,7 +861,8 @@ def test_roles_restrict_file_access(tmp_path):
             for name in ("admin", "ada", "ann")
         )
         admin.pipe("f", LARGE[: 2 * MIB])
-        assert ada.cat("f") == LARGE[: 2 * MIB] and ada.ls("", detail=False) == ["f"]
+        assert ada.cat("f") == LARGE[: 2 * MIB]
+        assert ada.ls("", detail=False) == ["f"]
         for call in (lambda: ada.pipe("f", b""), lambda: ada.pipe("f", LARGE), lambda: ada.rm("f")):
             with pytest.raises(PermissionError):
                 call()
@@ -831,7 +871,8 @@ def test_roles_restrict_file_access(tmp_path):
         assert not ann.exists("ann")
         ann.makedirs("ann/sub"), ann.makedirs("ann", exist_ok=True), ann.pipe("ann/f", b"1")
         ann.get("ann/", str(tmp_path / "copy"), recursive=True)
-        assert ann.info("ann")["type"] == "directory" and (tmp_path / "copy/f").read_bytes() == b"1"
+        assert ann.info("ann")["type"] == "directory"
+        assert (tmp_path / "copy/f").read_bytes() == b"1"
         for call in (ann.cat, ann.info, lambda path: ada.rm(path, recursive=True)):
             with pytest.raises(PermissionError):
                 call("f")
@@ -872,10 +913,12 @@ def test_a_file_that_an_exit_stack_writes_after_an_error_is_stored(fs, options):
 
 
 def test_a_text_file_is_discarded_by_another_thread(fs):
-    (file := fs.open("f", "w")).write("half")
+    file = fs.open("f", "w")
+    file.write("half")
     with ThreadPoolExecutor(1) as pool:
         pool.submit(file.__exit__, KeyError, KeyError(), None).result()
-    assert file.closed and not fs.exists("f")
+    assert file.closed
+    assert not fs.exists("f")
 
 
 @pytest.mark.parametrize("encoding", ["utf-16", "utf-8-sig"])
@@ -891,7 +934,8 @@ def test_a_text_file_has_one_byte_order_mark(encoding, fs, options):
 
 @pytest.mark.parametrize("how", ["rm", "mv", "pipe"])
 def test_the_chunks_of_a_long_key_are_freed(how, fs, client, prefix):
-    fs.pipe(path := "%" * 330, bytes(MIB + 1))
+    path = "%" * 330
+    fs.pipe(path, bytes(MIB + 1))
     assert leftovers(client, prefix + path)
     getattr(fs, how)(path, *{"rm": [], "mv": ["short"], "pipe": [b"small"]}[how])
     assert not leftovers(client, prefix + path)
@@ -978,8 +1022,11 @@ def test_a_failed_download_leaves_the_local_path_unchanged(before, fs, tmp_path)
 
 def test_a_download_that_is_cancelled_while_it_opens_leaves_no_file(fs, tmp_path, monkeypatch):
     """A `get` of several files cancels the others when one fails."""
-    opening, closed, opened = threading.Event(), threading.Event(), threading.Event()
-    open_now, close = Download.open, Download.close
+    opening = threading.Event()
+    closed = threading.Event()
+    opened = threading.Event()
+    open_now = Download.open
+    close = Download.close
 
     def open_late(download, path):
         opening.set()
@@ -991,7 +1038,9 @@ def test_a_download_that_is_cancelled_while_it_opens_leaves_no_file(fs, tmp_path
     monkeypatch.setattr(Download, "close", lambda download: (close(download), closed.set()))
     fs.pipe("file", b"content")
     getting = asyncio.run_coroutine_threadsafe(fs._get_file("file", str(tmp_path / "local")), fs.loop)
-    assert opening.wait(HANG_S) and getting.cancel() and opened.wait(HANG_S)
+    assert opening.wait(HANG_S)
+    assert getting.cancel()
+    assert opened.wait(HANG_S)
     assert not list(tmp_path.iterdir())
 
 
@@ -1000,22 +1049,27 @@ def test_a_download_reaches_a_temporary_file_that_the_caller_has_open(fs, tmp_pa
         for content in (b"longer than the next", b"new"):
             fs.pipe("a", content)
             fs.get("a", file.name)
-            assert file.seek(0) == 0 and file.read() == content
+            assert file.seek(0) == 0
+            assert file.read() == content
     assert not list(tmp_path.iterdir())
 
 
 def test_a_download_replaces_a_file_without_disturbing_its_readers(fs, tmp_path):
     fs.pipe("a", b"new")
-    (local := tmp_path / "local").write_bytes(b"old content")
+    local = tmp_path / "local"
+    local.write_bytes(b"old content")
     local.chmod(0o640)
     with local.open("rb") as reader:
         fs.get("a", str(local))
         assert reader.read() == b"old content"
-    assert local.read_bytes() == b"new" and local.stat().st_mode & 0o777 == 0o640
-    (link := tmp_path / "link").hardlink_to(local)
+    assert local.read_bytes() == b"new"
+    assert local.stat().st_mode & 0o777 == 0o640
+    link = tmp_path / "link"
+    link.hardlink_to(local)
     fs.pipe("a", b"n")
     fs.get("a", str(local))
-    assert link.read_bytes() == b"n" and len(list(tmp_path.iterdir())) == 2
+    assert link.read_bytes() == b"n"
+    assert len(list(tmp_path.iterdir())) == 2
 
 
 def test_two_files_are_not_downloaded_to_one_path(fs, tmp_path):
@@ -1046,7 +1100,8 @@ def test_a_move_to_the_url_of_the_root(url, fs):
 
 
 def test_a_move_onto_a_file_copies_nothing(fs):
-    fs.pipe(files := {"d/a": b"1", "d/e/b": b"2", "file": b"3"})
+    files = {"d/a": b"1", "d/e/b": b"2", "file": b"3"}
+    fs.pipe(files)
     with pytest.raises(FileExistsError):
         fs.mv("d", "file", recursive=True)
     assert fs.cat(fs.find("")) == files
@@ -1061,9 +1116,11 @@ def test_a_transaction_leaves_forked_workers_alone(fs):
 
     with fs.transaction:
         inherited = fs.open("parent", "wb")
-        (worker := multiprocessing.get_context("fork").Process(target=work, daemon=True)).start()
+        worker = multiprocessing.get_context("fork").Process(target=work, daemon=True)
+        worker.start()
         worker.join(30)
-        assert worker.exitcode == 0 and fs.find("") == ["worker"]
+        assert worker.exitcode == 0
+        assert fs.find("") == ["worker"]
     assert fs.cat(fs.find("")) == {"parent": b"", "worker": b"shard"}
 
 
@@ -1079,7 +1136,8 @@ atexit.register(fs.put, {str(tmp_path / "up")!r}, "f")
     if sys.version_info >= (3, 12):  # It cannot start the client's thread at exit.
         program += "fs.exists('f')"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60, check=True)
-    assert not done.stderr and (tmp_path / "down").read_bytes() == fs.cat("f") == b"state"
+    assert not done.stderr
+    assert (tmp_path / "down").read_bytes() == fs.cat("f") == b"state"
 
 
 def test_commit_returns_only_if_the_file_is_stored(fs):
@@ -1113,7 +1171,9 @@ def test_the_longest_key_is_an_ordinary_file(fs, prefix):
 @pytest.mark.parametrize("size", [1, len(LARGE)])
 def test_writing_a_file_needs_no_scan(size, fs, options, tmp_path):
     """A scan reaches every node, and fails if any range of keys lacks a quorum."""
-    (local := tmp_path / "f").write_bytes(data := LARGE[:size])
+    local = tmp_path / "f"
+    data = LARGE[:size]
+    local.write_bytes(data)
     fs.pipe("first", b"")  # The first use of a prefix in a cluster looks for the keys of early versions.
     with mock.patch.object(scan, "Scan", wraps=scan.Scan) as scans:
         for mode in ("xb", "wb", "ab", "r+b"):
@@ -1121,18 +1181,21 @@ def test_writing_a_file_needs_no_scan(size, fs, options, tmp_path):
                 file.write(data)
         fs.pipe("new/f", data), fs.put_file(str(local), "new/f")
         assert not scans.called
-        assert fs.ls("new") and scans.called
+        assert fs.ls("new")
+        assert scans.called
 
 
 def test_only_a_name_that_may_be_an_implicit_directory_needs_a_scan(fs, tmp_path):
-    (local := tmp_path / "f").write_bytes(b"new")
+    local = tmp_path / "f"
+    local.write_bytes(b"new")
     fs.pipe({"old": b"", "other": b"", "implicit/a": b""}), fs.mkdir("made")
     with mock.patch.object(scan, "scan_page", side_effect=InvalidRequest("no scans")):  # An error that is not retried.
         for target in ("old", "made", "slash/"):
             fs.put(str(local), target)
         fs.put([str(local)], ["listed"]), fs.copy("old", "other"), fs.mv("other", "made"), fs.cp_file("old", "copy")
         fs.get("old", str(tmp_path / "back")), fs.rm("old")
-        assert fs.exists("made") and (tmp_path / "back").read_bytes() == b"new"
+        assert fs.exists("made")
+        assert (tmp_path / "back").read_bytes() == b"new"
         with pytest.raises(OSError, match="no scans"):
             fs.put(str(local), "implicit")
     fs.put(str(local), "implicit")
@@ -1171,7 +1234,8 @@ for name in {[*cases]}:
 
 def test_a_file_is_closed_while_other_threads_open_files(fs):
     """The profiler stands in for a thread switch at each call."""
-    file, others = fs.open("f", "wb"), []
+    file = fs.open("f", "wb")
+    others = []
 
     def switch(_frame, event, _argument):
         if event == "call":

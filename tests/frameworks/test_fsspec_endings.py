@@ -20,7 +20,9 @@ import pandas
 import pyarrow.parquet
 import pytest
 
-STORED, DROPPED, CREATED_EMPTY = "stored", "dropped", "created empty, but replaces nothing"
+STORED = "stored"
+DROPPED = "dropped"
+CREATED_EMPTY = "created empty, but replaces nothing"
 FRAME = pandas.DataFrame({"new": [1]})
 
 
@@ -70,7 +72,8 @@ def fail(*_):
 
 
 def unentered(make):
-    return file.open() if isinstance(file := only(make()), fsspec.core.OpenFile) else file
+    file = only(make())
+    return file.open() if isinstance(file, fsspec.core.OpenFile) else file
 
 
 def left_open(make, wrap):
@@ -165,7 +168,8 @@ ENDINGS = {
 
 def file_cases(end, expected):
     for opener, wrapper in (*product(BINARY, WRAPPERS), *product(LAYERED, ("nothing", "closing"))):
-        make, wrap = (BINARY | LAYERED)[opener], WRAPPERS[wrapper]
+        make = (BINARY | LAYERED)[opener]
+        wrap = WRAPPERS[wrapper]
         yield f"{opener} in {wrapper}", lambda url, make=make, wrap=wrap: end(partial(make, url), wrap), expected
 
 
@@ -179,7 +183,8 @@ def interrupted(owner, method, save):
 
 def workbook_cases(engine, save):
     def filled(url):
-        FRAME.to_excel(writer := pandas.ExcelWriter(url, engine=engine))
+        writer = pandas.ExcelWriter(url, engine=engine)
+        FRAME.to_excel(writer)
         return writer
 
     def in_block(make, then, url):
@@ -226,9 +231,11 @@ TABLE = {name: [*file_cases(*row)] for name, row in ENDINGS.items()} | {
 
 
 def outcome(url, earlier):
-    if (data := fs().cat(url) if fs().isfile(url) else None) == earlier:
+    data = fs().cat(url) if fs().isfile(url) else None
+    if data == earlier:
         return DROPPED
-    if (data := data.removeprefix(b"old")).startswith(b"\x1f\x8b"):
+    data = data.removeprefix(b"old")
+    if data.startswith(b"\x1f\x8b"):
         data = gzip.decompress(data)
     elif data.startswith(b"PK"):
         with zipfile.ZipFile(io.BytesIO(data)) as archive:
@@ -241,7 +248,9 @@ def outcome(url, earlier):
 @pytest.mark.parametrize("group", TABLE)
 def test_a_file_is_stored_or_dropped(group, earlier, nodes, prefix, monkeypatch):
     monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
-    root, kept_alive, expected = f"dht://{prefix[:-1]}/", [], {}
+    root = f"dht://{prefix[:-1]}/"
+    kept_alive = []
+    expected = {}
     for name, run, result in TABLE[group]:
         expected[name] = DROPPED if earlier and result == CREATED_EMPTY else result
         if earlier:
@@ -262,7 +271,8 @@ def test_a_block_that_fails_after_a_close_causes_one_warning(opener, nodes, pref
     with suppress(Failure), opener(url) as file:
         file.close()
         raise Failure
-    assert fs().isfile(url) and caplog.text.count("may be incomplete") == 1
+    assert fs().isfile(url)
+    assert caplog.text.count("may be incomplete") == 1
 
 
 def test_caches_see_a_replaced_file_and_created_parents_stay(nodes, prefix, monkeypatch):
@@ -273,7 +283,8 @@ def test_caches_see_a_replaced_file_and_created_parents_stay(nodes, prefix, monk
         fs().pipe(f"{root}/file", b"same")
         tags.add(fs().info(f"{root}/file")["ETag"])
     with fs().open(f"{root}/file", default_cache="none") as file:
-        assert len(tags) == 2 and file.read() == b"same"
+        assert len(tags) == 2
+        assert file.read() == b"same"
     fs().mkdir(f"{root}/a/b/c")
     fs().rmdir(f"{root}/a/b/c")
     fs().rmdir(f"{root}/a/b")

@@ -17,7 +17,10 @@ import pytest
 
 class Program:
     def __init__(self, fs, root):
-        self.fs, self.root, self.path, self.files = fs, root, f"{root}/file", {}
+        self.fs = fs
+        self.root = root
+        self.path = f"{root}/file"
+        self.files = {}
 
     def target(self, step):
         return self.path
@@ -76,8 +79,10 @@ class LocalProgram(Program):
 @pytest.mark.parametrize("seed", range(4))
 def test_overlapping_saves_end_as_on_a_local_disk(seed, nodes, prefix, tmp_path, monkeypatch):
     monkeypatch.setenv("AGI_DHT_CONNECT", nodes)
-    ours, local = Program(fsspec.filesystem("dht"), prefix[:-1]), LocalProgram(fsspec.filesystem("file"), tmp_path)
-    rng, history = random.Random(seed), []
+    ours = Program(fsspec.filesystem("dht"), prefix[:-1])
+    local = LocalProgram(fsspec.filesystem("file"), tmp_path)
+    rng = random.Random(seed)
+    history = []
     for step in range(120):
         if ours.files and (rng.random() < len(ours.files) / 4 or step > 110):
             how = rng.choice(["collect"] * 4 + ["close", "block", "failed block", "close in a handler"])

@@ -41,7 +41,10 @@ class Side:
     """One of the two file systems, with an empty directory in it and a local one."""
 
     def __init__(self, protocol, options, root, local):
-        self.protocol, self.options, self.root, self.local = protocol, options, root, local
+        self.protocol = protocol
+        self.options = options
+        self.root = root
+        self.local = local
         self.fs = fsspec.filesystem(protocol, **options)
         local.mkdir()
 
@@ -110,7 +113,8 @@ def write(file, data):
     if isinstance(file, zipfile.ZipFile):
         file.writestr("member", data)
     elif isinstance(file, tarfile.TarFile):
-        (member := tarfile.TarInfo("member")).size = len(data)
+        member = tarfile.TarInfo("member")
+        member.size = len(data)
         file.addfile(member, io.BytesIO(data))
     else:
         file.write(data.decode() if isinstance(file, io.TextIOBase) else data)
@@ -211,7 +215,9 @@ def test_writers(ending, sides):
     for number, (opener, wrapper) in enumerate(ways):
         if ending is written and wrapper == "tarfile":
             continue  # Nothing would end the archive.
-        data, name, results = DATA[: rng.choice((*SIZES, 5 * MIB))], f"f{number}", []
+        data = DATA[: rng.choice((*SIZES, 5 * MIB))]
+        name = f"f{number}"
+        results = []
         for side in sides:
             side.fs.pipe(f"{side.root}/{name}", b"old")
             error = outcome(lambda: ending(lambda: OPENERS[opener](side, name), WRAPPERS.get(wrapper), data) and None)  # noqa: B023
@@ -241,7 +247,8 @@ def test_transactions(chain, fails, sides):
         return during, {path: unwrapped(side.fs.cat(path)) for path in side.fs.find(side.root)}
 
     ours, theirs = map(run, sides)
-    assert ours == theirs and len(ours[1]) == (0 if fails else len(WRAPPERS))
+    assert ours == theirs
+    assert len(ours[1]) == (0 if fails else len(WRAPPERS))
 
 
 # --- sequences of calls
@@ -283,12 +290,14 @@ def remove(fs, path, **options):
 
 
 def round_trip(side, source, target):
-    side.fs.get_file(source, local := str(side.local / "file"))
+    local = str(side.local / "file")
+    side.fs.get_file(source, local)
     side.fs.put_file(local, target)
 
 
 def download(side, directory):
-    side.fs.get(directory, str(target := side.local / "tree"), recursive=True)
+    target = side.local / "tree"
+    side.fs.get(directory, str(target), recursive=True)
     found = {str(path.relative_to(target)): digest(path.read_bytes()) for path in target.rglob("*") if path.is_file()}
     shutil.rmtree(target)
     return found
@@ -306,12 +315,15 @@ def read_cached(side, path, chain, moves):
 def calls(rng, root):
     """Returns one call of each kind, by name, with random arguments. Each takes a Side."""
     file, other = (f"{root}/{name}" for name in rng.sample(FILES, 2))
-    directory, pattern = f"{root}/{rng.choice(DIRECTORIES)}", f"{root}/{rng.choice(PATTERNS)}"
-    path, depth = rng.choice([file, directory, root]), rng.choice([None, 1, 2])
+    directory = f"{root}/{rng.choice(DIRECTORIES)}"
+    pattern = f"{root}/{rng.choice(PATTERNS)}"
+    path = rng.choice([file, directory, root])
+    depth = rng.choice([None, 1, 2])
     data = DATA[rng.randrange(1000) :][: rng.choice(SIZES)]
     start, end = rng.choice([(None, None), (0, 1), (0, 200), (-1, None), (None, 100_000)])
     moves = [(rng.choice(SIZES), rng.choice([-1, 0, 1, 5000])) for _ in range(3)]
-    cache, chain = rng.choice(sorted(caches.keys() - {None, "parts"})), rng.choice(CHAINS)
+    cache = rng.choice(sorted(caches.keys() - {None, "parts"}))
+    chain = rng.choice(CHAINS)
     return {
         f"pipe {file}": lambda side: side.fs.pipe(file, data) and None,
         f"pipe {file} {other}": lambda side: side.fs.pipe({file: data, other: data[1:]}) and None,
@@ -352,7 +364,9 @@ def remove_empty_directories(side):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_sequences_of_calls(seed, sides):
-    rng, root, history = random.Random(seed), sides[0].root, []
+    rng = random.Random(seed)
+    root = sides[0].root
+    history = []
     for side in sides:
         side.fs.pipe({f"{root}/{name}": DATA[: 1000 * len(name)] for name in ("kept", *FILES)})
     for _ in range(100):
@@ -388,7 +402,8 @@ def read_in_steps(file, barrier):
 
 
 def test_processes_that_share_a_cache_directory(sides):
-    ranks, context = 3, multiprocessing.get_context("spawn")
+    ranks = 3
+    context = multiprocessing.get_context("spawn")
     with context.Manager() as manager, ProcessPoolExecutor(ranks, context) as pool:
         barrier = manager.Barrier(ranks)
         for (number, chain), side in itertools.product(enumerate([*CHAINS, *["simplecache"] * 2]), sides):

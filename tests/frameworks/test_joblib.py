@@ -149,7 +149,8 @@ def test_functions_with_the_same_name_do_not_share_results(nodes, prefix, tmp_pa
 
 def test_results_are_keyed_by_helpers_and_constants_too(client, prefix):
     module.register(client, prefix=prefix)
-    memory, ran = Memory("results", backend="dht", verbose=0), {"count": 0}
+    memory = Memory("results", backend="dht", verbose=0)
+    ran = {"count": 0}
 
     def cached(helper, scale):
         def process(number):
@@ -165,7 +166,8 @@ def test_results_are_keyed_by_helpers_and_constants_too(client, prefix):
 
 def test_function_argument_is_keyed_by_its_code(client, prefix, monkeypatch):
     module.register(client, prefix=prefix)
-    assert (apply := Memory("results", backend="dht", verbose=0).cache(call))(step) == 1
+    apply = Memory("results", backend="dht", verbose=0).cache(call)
+    assert apply(step) == 1
     monkeypatch.setattr(step, "__code__", (lambda: 2).__code__)
     assert apply(step) == 2
 

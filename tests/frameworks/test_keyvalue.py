@@ -25,12 +25,14 @@ VALUES = [{}, {"n": 1, "list": [None, 1.5, {"ü": "\0"}]}, {"text": "x" * 9_000_
 async def test_random_calls_match_the_memory_store(client, prefix):
     """Odd names, empty collections and large values included."""
     draw = random.Random(7)
-    ours, theirs = DHTKeyValue(client, prefix=prefix), MemoryStore()
+    ours = DHTKeyValue(client, prefix=prefix)
+    theirs = MemoryStore()
 
     async def both(call: str, *arguments: object, **named: object) -> object:
         found, expected = [await getattr(store, call)(*arguments, **named) for store in (ours, theirs)]
         if call == "keys":
-            found, expected = sorted(found), sorted(expected)
+            found = sorted(found)
+            expected = sorted(expected)
         assert found == expected, (call, arguments, named)
         return found
 
@@ -54,7 +56,8 @@ async def test_random_calls_match_the_memory_store(client, prefix):
         await both("keys", collection)
     assert "a" not in await ours.collections()
     assert set(await ours.collections()) <= {*NAMES, ours.default_collection}
-    assert await ours.destroy() and not await ours.collections()
+    assert await ours.destroy()
+    assert not await ours.collections()
 
 
 async def test_ttls_are_honoured(client, prefix):
@@ -128,7 +131,8 @@ async def test_servers_without_a_prefix_are_isolated(client, prefix):
 
 async def test_the_state_of_a_process_belongs_to_its_server(client, prefix):
     """State that earlier versions have stored is found."""
-    store, name = DHTKeyValue(client), f"process:{prefix[:20]}"
+    store = DHTKeyValue(client)
+    name = f"process:{prefix[:20]}"
     await store.put(name, {"n": 1}, collection="fastmcp_state")
     for server, found in ((FastMCP("heating"), 1), (FastMCP("heating"), 2), (FastMCP("doors"), 1)):
         async with Context(server):
@@ -188,13 +192,16 @@ async def test_gateways_share_responses_only_if_they_lead_to_the_same_servers(ki
     """No gateway connects to its address."""
     found = []
     for which in "aab":
-        async with Context(gateway := GATEWAYS[kind](which)):
+        gateway = GATEWAYS[kind](which)
+        async with Context(gateway):
             found.append((await places("tools/call", "key"), gateway))
     assert found[0][0] == found[1][0] != found[2][0]
 
 
 async def test_destroying_a_collection_of_responses_clears_the_cache(client):
-    store, server, calls = DHTKeyValue(client), FastMCP("cleared"), iter(range(9))
+    store = DHTKeyValue(client)
+    server = FastMCP("cleared")
+    calls = iter(range(9))
     server.add_middleware(ResponseCachingMiddleware(cache_storage=store))
     server.tool(lambda: str(next(calls)), name="count")
     async with Client(server) as caller:

@@ -45,7 +45,8 @@ def test_the_langgraph_store_answers_a_query_with_or_without_embeddings(client, 
     for query, key in (("err_4031", "0"), ("drinking", "1"), ("北京", "3")):
         assert store.search(("notes", "ada"), query=query)[0].key == key
     found = asyncio.run(store.asearch(("notes", "ada"), query="tea chess text", filter={"odd": 1}, limit=1))
-    assert [item.value["text"] for item in found] == [TEXTS[1]] and found[0].score > 0
+    assert [item.value["text"] for item in found] == [TEXTS[1]]
+    assert found[0].score > 0
     assert len(store.search(("notes",))) == 6
 
 
@@ -57,9 +58,11 @@ def test_the_langgraph_store_gains_a_language(client, prefix, index) -> None:
     old.put(("a",), "long", {"text": "x" * 1_000_001})
     with pytest.raises(BatchError, match="at most 1,000,000 characters") as caught:
         new.index_texts()
-    assert [*caught.value.failed] == ["a:long"] and new.search(("notes",), query="ERR_69")[0].key == "69"
+    assert [*caught.value.failed] == ["a:long"]
+    assert new.search(("notes",), query="ERR_69")[0].key == "69"
     old.put(("a",), "long", {"text": "short"})
-    assert new.index_texts() == 1 and new.index_texts() == 0
+    assert new.index_texts() == 1
+    assert new.index_texts() == 0
     new.put(("notes",), "new", {"text": "ERR_99", "tags": {"tea"}})
     for query, key in (("ERR_7", "7"), ("err_99 tea", "new")):
         assert new.search(("notes",), query=query)[0].key == key
@@ -88,8 +91,10 @@ def test_the_langchain_store_gains_a_language_and_searches_hybrid(client, prefix
 @pytest.mark.parametrize("lambda_mult", [0, 0.3, 1])
 def test_without_a_language_diverse_documents_are_those_that_langchain_picks(client, prefix, lambda_mult) -> None:
     store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix)
-    store.add_texts(texts := [f"text {number}" for number in range(20)])
-    query, vectors = np.array(EMBEDDING.embed_query("query")), EMBEDDING.embed_documents(texts)
+    texts = [f"text {number}" for number in range(20)]
+    store.add_texts(texts)
+    query = np.array(EMBEDDING.embed_query("query"))
+    vectors = EMBEDDING.embed_documents(texts)
     found = store.max_marginal_relevance_search("query", 8, 20, lambda_mult)
     assert [each.page_content for each in found] == [
         texts[place] for place in maximal_marginal_relevance(query, vectors, lambda_mult, 8)
@@ -161,13 +166,16 @@ def test_field_names_are_keywords(client, prefix) -> None:
 
 def test_indexing_works_without_a_definition_or_says_why_it_does_nothing(client, prefix, caplog) -> None:
     store = DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix, language="english")
-    assert store.index_texts() == 0 and "it has no items" in caplog.text
+    assert store.index_texts() == 0
+    assert "it has no items" in caplog.text
     DHTVectorStore(client, embedding=EMBEDDING, prefix=prefix).add_texts(TEXTS)
     assert client.delete(f"vectors:{prefix}")  # As after loading a dump of the prefix.
-    assert store.index_texts() == 4 and store.similarity_search("chess", 1)[0].page_content == TEXTS[2]
+    assert store.index_texts() == 4
+    assert store.similarity_search("chess", 1)[0].page_content == TEXTS[2]
     DHTStore(client, prefix=f"g{prefix}").put(("a",), "1", {"text": "tea"})
     graph = DHTStore(client, prefix=f"g{prefix}", language="english", index={"dims": 512, "embed": EMBEDDING})
-    assert graph.index_texts() == 0 and "no item has an embedding" in caplog.text
+    assert graph.index_texts() == 0
+    assert "no item has an embedding" in caplog.text
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "langgraph 0.11", "langchain"])
@@ -189,10 +197,12 @@ def test_another_tenant_changes_no_score(framework, nested, wanted, client, pref
 
     before = put_and_search(prefix, "ann", ["merger", "travel budget"])
     put_and_search(prefix + nested, "bob", [f"merger {number}" for number in range(5)])
-    assert put_and_search(prefix, "ann", []) == before and len(before) == 2
+    assert put_and_search(prefix, "ann", []) == before
+    assert len(before) == 2
 
 
-NAMES, PLAIN = ["a", "b", "a.b"], [None, True, 0, 1, 1.0, 2.5, "", "ann", "Anna"]
+NAMES = ["a", "b", "a.b"]
+PLAIN = [None, True, 0, 1, 1.0, 2.5, "", "ann", "Anna"]
 UNUSUAL = ["1", "ann" * 50, "\ud800", math.nan, math.inf, 2**70, 2**70 + 1, HTTPMethod.GET]
 NOT_JSON = [date(2026, 1, 1), Decimal(1), UUID(int=1), UUID(int=2), b"ann"]
 
@@ -231,11 +241,14 @@ def test_the_nodes_select_what_a_langgraph_filter_matches(is_plain) -> None:
     items += [] if is_plain else [(item, fields_of(item)) for item in stored]
     for _ in range(500):
         wanted = condition()
-        matches, at_nodes = predicate_of(wanted), Filter(where_with_digests(wanted))
+        matches = predicate_of(wanted)
+        at_nodes = Filter(where_with_digests(wanted))
         certain = Filter(certain_of(wanted))
         for item, fields in items:
-            counted, selected = certain.matches(fields), at_nodes.matches(fields)
-            assert counted <= matches(item) <= selected and (counted == selected or not is_plain), (wanted, item)
+            counted = certain.matches(fields)
+            selected = at_nodes.matches(fields)
+            assert counted <= matches(item) <= selected, (wanted, item)
+            assert counted == selected or not is_plain, (wanted, item)
 
 
 @pytest.mark.parametrize("framework", ["langgraph", "langgraph 0.11", "langchain"])
@@ -243,7 +256,8 @@ def test_no_item_that_a_filter_rejects_changes_a_score(framework, client, prefix
     monkeypatch.setattr(collection, "SAMPLE_HITS", 4)
     if framework.endswith("0.11"):
         monkeypatch.setattr(f"{DHTStore.__module__}.fields_with_digests", fields_of)
-    rng, is_graph = random.Random(1), framework != "langchain"
+    rng = random.Random(1)
+    is_graph = framework != "langchain"
     value, condition = generators(rng, NAMES, PLAIN + UNUSUAL + NOT_JSON * is_graph)
     graph = DHTStore(client, prefix=prefix, language="english", index={"fields": ["text"]})
     chain = DHTVectorStore(client, embedding=Constant(size=2), prefix=prefix, language="english")
@@ -265,7 +279,8 @@ def test_no_item_that_a_filter_rejects_changes_a_score(framework, client, prefix
         else:
             chain.add_texts(texts.values(), [value() for _ in texts], ids=[*texts])
             own = {each.id for each in chain.get_by_filter(wanted)}
-        shared, others = search(wanted), sorted(texts.keys() - own)
+        shared = search(wanted)
+        others = sorted(texts.keys() - own)
         assert {key for key in own if "e" in texts[key]} <= dict(shared).keys() <= own
         assert search(wanted, 2) == shared[:2]
         graph.batch([PutOp(("n",), key, None) for key in others]) if is_graph else chain.delete(others)
@@ -280,7 +295,8 @@ def test_a_tenant_beside_a_time_range_is_separate_and_ranks_rare_words_first(cli
     store.add_texts(["tea tea"] * 40 + ["chess club"], [{"team": "ann", "at": "2026-02-01"}] * 41)
     alone = store._keyword_hits("tea chess", 3, wanted)
     store.add_texts(["chess"] * 50, [{"team": "bob", "at": "2026-02-01"}] * 50)
-    assert store._keyword_hits("tea chess", 3, wanted) == alone and alone[0][0].page_content == "chess club"
+    assert store._keyword_hits("tea chess", 3, wanted) == alone
+    assert alone[0][0].page_content == "chess club"
 
 
 def test_the_nodes_count_only_documents_that_match() -> None:
@@ -291,7 +307,8 @@ def test_the_nodes_count_only_documents_that_match() -> None:
         wanted = Filter(collection.filter_for_nodes(condition()))
         certain = Filter(documents.certain_of(wanted))
         for metadata, fields in items:
-            counted, matches = certain.matches(fields), wanted.matches(metadata)
+            counted = certain.matches(fields)
+            matches = wanted.matches(metadata)
             assert counted == matches or (matches and documents.COMPLETE not in fields), (wanted.where, metadata)
 
 

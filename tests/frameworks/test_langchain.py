@@ -68,7 +68,8 @@ def test_chat_model_is_called_only_once(client, prefix) -> None:
 
 
 def test_responses_match_the_in_memory_cache(client, prefix) -> None:
-    ours, theirs = DHTCache(client, prefix=prefix), InMemoryCache()
+    ours = DHTCache(client, prefix=prefix)
+    theirs = InMemoryCache()
     message = AIMessage([{"type": "text", "text": "h\u00e9"}], tool_calls=[{"name": "f", "args": {"x": 1}, "id": "7"}])
     for answer in ([], [Generation(text="a")], [ChatGeneration(message=message), ChatGeneration(message=message)]):
         for cache in (ours, theirs):
@@ -98,7 +99,8 @@ async def test_an_unreachable_cache_falls_back_to_the_model(tmp_path, caplog) ->
 
 def test_large_values_and_odd_keys(client, prefix) -> None:
     """Like the in-memory store, it accepts any string as a key."""
-    ours, theirs = DHTByteStore(client, prefix=prefix), InMemoryByteStore()
+    ours = DHTByteStore(client, prefix=prefix)
+    theirs = InMemoryByteStore()
     keys = ["a", "large", "", "x" * 2000, "x" * 1999 + "y", "x" * 50, "half \ud800", "a~" + "0" * 64, "%3A:?", "\0"]
     pairs = [(key, bytes(9 << 20) if key == "large" else key[-5:].encode(errors="replace")) for key in keys]
     for store in (ours, theirs):
@@ -149,7 +151,8 @@ def test_a_parsed_model_is_cached_as_a_dict_and_an_unreadable_response_is_not_st
         return cache.lookup("p", "m")
 
     cache = DHTCache(client, prefix=prefix)
-    assert cached(range(3)) is None and not [*client.iterate_keys(prefix)]
+    assert cached(range(3)) is None
+    assert not [*client.iterate_keys(prefix)]
     assert "was not cached: builtins.range is not allowed" in caplog.text
     assert cached(Answer(n=1))[0].message.additional_kwargs == {"parsed": {"n": 1}}
 
@@ -170,5 +173,6 @@ def test_a_parsed_model_is_cached_as_a_dict_and_an_unreadable_response_is_not_st
 
     cache.clear()
     for kind in (Percent, Excluded, Aliased):
-        assert cached(kind(n=80)) is None and f"{kind.__name__} cannot be rebuilt" in caplog.text
+        assert cached(kind(n=80)) is None
+        assert f"{kind.__name__} cannot be rebuilt" in caplog.text
     assert cached(Unchecked()) is None

@@ -43,7 +43,8 @@ def test_store_filters_upserts_and_refuses_another_model(client: Any, prefix: st
     texts = [Document(f"text {i}", metadata={"n": i, "tags": ["a"]}) for i in range(50)]
     store.add_documents(texts, ids=[str(i) for i in range(50)])
     found = store.similarity_search("text 7", 3, filter={"n": {"$gte": 40}})
-    assert len(found) == 3 and all(each.metadata["n"] >= 40 for each in found)
+    assert len(found) == 3
+    assert all(each.metadata["n"] >= 40 for each in found)
     assert store.similarity_search("text 7", 1)[0] == Document("text 7", id="7", metadata={"n": 7, "tags": ["a"]})
     store.add_documents([Document("another text", metadata={"n": 7})], ids=["7"])
     assert store.similarity_search("another text", 1)[0].id == "7"
@@ -80,7 +81,8 @@ async def test_no_argument_is_silently_ignored(client: Any, prefix: str) -> None
                 continue
             arguments = {key: given[key] for key in parameters if key in given}
             with pytest.raises(InvalidRequest, match="argument namespace"):
-                if inspect.isawaitable(result := method(**arguments, namespace="a")):
+                result = method(**arguments, namespace="a")
+                if inspect.isawaitable(result):
                     await result
             checked.add(name)
     assert {"delete", "aadd_documents", "as_retriever", "amax_marginal_relevance_search", "aclear"} <= checked
@@ -96,11 +98,9 @@ async def test_no_argument_is_silently_ignored(client: Any, prefix: str) -> None
 
 def test_random_filters_match_the_in_memory_store(client: Any, prefix: str) -> None:
     """A third of the documents are stored as version 0.7 did, without their long and nested metadata as fields."""
-    rng, ours, theirs = (
-        random.Random(1),
-        DHTVectorStore(client, embedding=MODEL, prefix=prefix),
-        InMemoryVectorStore(MODEL),
-    )
+    rng = random.Random(1)
+    ours = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
+    theirs = InMemoryVectorStore(MODEL)
     documents = [Document(f"text {n}", id=f"{n:04}", metadata=random_fields(rng)) for n in range(2400)]
     older = {}
     for document in documents[::3]:
@@ -114,7 +114,8 @@ def test_random_filters_match_the_in_memory_store(client: Any, prefix: str) -> N
         store.add_documents(documents)
     client.put_many(older)
     for turn in range(30):
-        where, k = random_filter(rng), rng.choice((4, 4, 1500))
+        where = random_filter(rng)
+        k = rng.choice((4, 4, 1500))
         found = ours.similarity_search_with_score(f"query {turn}", k, filter=where)
         wanted = theirs.similarity_search_with_score(
             f"query {turn}", k, filter=lambda each, where=where: holds(where, each.metadata)
@@ -148,12 +149,15 @@ def test_large_documents_are_searched_and_filtered(client: Any, prefix: str, cap
     (chunks,) = map(chunk_prefix, client.iterate_keys(prefix))
     assert [*client.iterate_keys(chunks)]
     store.delete(filter={"owner": "ada"})
-    assert not store.get_by_ids(["large"]) and not [*client.iterate_keys(chunks)]
+    assert not store.get_by_ids(["large"])
+    assert not [*client.iterate_keys(chunks)]
     assert not caplog.records
     store.add_texts(["t"], [{str(n): "x" * 60_000 for n in range(150)}], ids=["wide"])
-    assert caplog.text.count("no search") == 1 and store.get_by_ids(["wide"])
+    assert caplog.text.count("no search") == 1
+    assert store.get_by_ids(["wide"])
     store.delete(["wide"])
-    escaped, repeated = Document("茶" * 1_500_000, id="1"), Document("", id="2", metadata={"l": ["x" * (5 << 20), "y"]})
+    escaped = Document("茶" * 1_500_000, id="1")
+    repeated = Document("", id="2", metadata={"l": ["x" * (5 << 20), "y"]})
     store.add_documents([escaped, repeated])
     assert store.similarity_search("tea", filter={"l": None}) == [escaped]
     assert store.get_by_filter({"l": {"$contains": "y"}}) == [repeated]
@@ -199,14 +203,16 @@ def test_deletes_need_no_definition_and_spare_nested_prefixes(client: Any, prefi
     outer.delete(filter={"n": 1})
     assert [each.id for each in outer.get_by_ids(["1", "2"])] == ["2"]
     outer.delete_collection()
-    assert outer.get_by_filter() == [] and len(inner.get_by_filter()) == 2
+    assert outer.get_by_filter() == []
+    assert len(inner.get_by_filter()) == 2
 
 
 def test_a_store_does_not_contain_an_applications_collection(client: Any, prefix: str) -> None:
     images = client.collection(f"{prefix}images:", dims=8)
     images.put("cat", [1] * 8, b"\xff")
     store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
-    add, search = partial(store.add_texts, ["a"]), partial(store.similarity_search, "a")
+    add = partial(store.add_texts, ["a"])
+    search = partial(store.similarity_search, "a")
     for call in (add, search, store.delete, store.delete_collection):
         with pytest.raises(InvalidRequest, match="overlaps"):
             call()

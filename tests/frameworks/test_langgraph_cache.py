@@ -54,9 +54,11 @@ def test_a_node_runs_once_for_each_input(client, prefix) -> None:
         assert asyncio.run(program.ainvoke({"number": 4})) == {"number": 16}
     assert runs == [3, 4]
     entries = [*client.iterate_entries(prefix)]
-    assert len(entries) == 2 and all(0 < each.expires_at - each.updated_at < 61_000 for each in entries)
+    assert len(entries) == 2
+    assert all(0 < each.expires_at - each.updated_at < 61_000 for each in entries)
     program.clear_cache(["square"])
-    assert program.invoke({"number": 3}) == {"number": 9} and runs == [3, 4, 3]
+    assert program.invoke({"number": 3}) == {"number": 9}
+    assert runs == [3, 4, 3]
 
 
 def test_a_graph_never_fails_because_of_its_cache(nodes, prefix, client, caplog) -> None:
@@ -68,7 +70,8 @@ def test_a_graph_never_fails_because_of_its_cache(nodes, prefix, client, caplog)
         client.put(key, b"no result")
     assert program.invoke({"number": 3}) == {"number": 9}
     cache.close()
-    assert program.invoke({"number": 3}) == {"number": 9} and runs == [3, 3, 3]
+    assert program.invoke({"number": 3}) == {"number": 9}
+    assert runs == [3, 3, 3]
     assert {record.levelno for record in caplog.records} == {logging.WARNING}
     with pytest.raises(InvalidRequest, match="other applications may use the same node names"):
         DHTNodeCache(client)

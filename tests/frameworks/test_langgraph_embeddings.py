@@ -56,7 +56,8 @@ def clear(items, least):
 def test_random_searches_match_the_in_memory_store(client, prefix) -> None:
     rng = random.Random(3)
     settings = index(fields=["text", "more[*]"])
-    ours, theirs = DHTStore(client, prefix=prefix, index=settings), InMemoryStore(index=settings)
+    ours = DHTStore(client, prefix=prefix, index=settings)
+    theirs = InMemoryStore(index=settings)
     for turn in range(120):
         number = rng.choice([turn, 1, True, "5"])
         value = {"text": " ".join(rng.sample(WORDS, 3)) + " " + "a" * turn, "n": number, "kind": rng.choice("xy")}
@@ -67,7 +68,8 @@ def test_random_searches_match_the_in_memory_store(client, prefix) -> None:
         op = SearchOp(
             rng.choice([("people",), namespace, ()]), rng.choice(FILTERS), 10, rng.choice([0, 0, 3]), rng.choice(WORDS)
         )
-        (found,), (wanted,) = ours.batch([op]), theirs.batch([op])
+        (found,) = ours.batch([op])
+        (wanted,) = theirs.batch([op])
         assert [item.score for item in found] == pytest.approx([item.score for item in wanted], abs=1e-4), op
         assert not wanted or op.offset or clear(found, wanted[-1].score) == clear(wanted, wanted[-1].score)
 
@@ -82,13 +84,15 @@ async def test_items_can_be_searched_replaced_and_deleted(client, prefix) -> Non
     assert len(await store.asearch(("ada",))) == 3
     await store.aput(("ada",), "1", {"text": "cccc"}, index=["text"])
     found = await store.asearch(("ada",), query="bbb", limit=1)
-    assert (found[0].key, found[0].value) == ("2", {"text": "bbbb"}) and found[0].score > 0.99
+    assert (found[0].key, found[0].value) == ("2", {"text": "bbbb"})
+    assert found[0].score > 0.99
     await store.adelete(("ada",), "2")
     assert [item.key for item in await store.asearch(("ada",), query="bbb")] == ["1"]
     got, searched, _ = await store.abatch(
         [GetOp(("ada",), "1"), SearchOp(("ada",), query="c"), PutOp(("ada",), "1", None)]
     )
-    assert got.value == searched[0].value == {"text": "cccc"} and await store.aget(("ada",), "1") is None
+    assert got.value == searched[0].value == {"text": "cccc"}
+    assert await store.aget(("ada",), "1") is None
 
 
 def test_another_model_is_refused_before_anything_is_written(client, prefix) -> None:
@@ -100,12 +104,14 @@ def test_another_model_is_refused_before_anything_is_written(client, prefix) -> 
         other.search(("a",), query="b")
     with pytest.raises(InvalidRequest):
         DHTStore(client, prefix=prefix, index={"dims": 8, "embed": Letters(4)}).put(("a",), "2", {"text": "b"})
-    assert other.get(("a",), "2") is None and other.get(("a",), "1").value == {"text": "a"}
+    assert other.get(("a",), "2") is None
+    assert other.get(("a",), "1").value == {"text": "a"}
 
 
 def test_filters_and_pages_are_complete_beyond_a_thousand_items(client, prefix) -> None:
     settings = {"dims": 16, "embed": DeterministicFakeEmbedding(size=16), "fields": ["text", "facts[*]"]}
-    ours, theirs = DHTStore(client, prefix=prefix, index=settings), InMemoryStore(index=settings)
+    ours = DHTStore(client, prefix=prefix, index=settings)
+    theirs = InMemoryStore(index=settings)
     values = [
         {
             "text": f"task {n}",
@@ -123,7 +129,8 @@ def test_filters_and_pages_are_complete_beyond_a_thousand_items(client, prefix) 
     filters += [{"n": {"$gt": 2195}}, {"state": None}]
     ops = [SearchOp(("ada",), where, 10, 0, "tea") for where in filters]
     for op in [*ops, SearchOp(("ada",), None, 10, 1995, "tea"), SearchOp(("ada",), None, 1, 0, "fact 99")]:
-        (found,), (wanted,) = ours.batch([op]), theirs.batch([op])
+        (found,) = ours.batch([op])
+        (wanted,) = theirs.batch([op])
         assert [item.key for item in found] == [item.key for item in wanted] != [], op
 
 
@@ -132,7 +139,8 @@ def test_the_whole_filter_language_works_with_and_without_a_query(client, prefix
     for name in ("VALUES", "TEXTS"):
         values = [each for each in getattr(filter_model, name) if not re.search("True|False|'1'", repr(each))]
         monkeypatch.setattr(filter_model, name, values)
-    rng, store = random.Random(2), DHTStore(client, prefix=prefix, index=index(fields=["text"]))
+    rng = random.Random(2)
+    store = DHTStore(client, prefix=prefix, index=index(fields=["text"]))
     items = {f"{n:03}": filter_model.random_fields(rng) | {"text": "a"} for n in range(100)}
     store.batch([PutOp(("a",), key, value) for key, value in items.items()])
     for _ in range(150):
@@ -159,7 +167,8 @@ def test_paging_over_tied_scores_returns_each_item_once(client, prefix) -> None:
 def test_only_the_last_write_of_a_batch_is_indexed(client, prefix) -> None:
     store = DHTStore(client, prefix=prefix, index={"dims": 8, "embed": Letters()})
     store.batch([PutOp(("a",), "k", {"text": "bead"}), PutOp(("a",), "k", {"text": "fee"}, index=False)])
-    assert store.search(("a",), query="bead") == [] and store.get(("a",), "k").value == {"text": "fee"}
+    assert store.search(("a",), query="bead") == []
+    assert store.get(("a",), "k").value == {"text": "fee"}
 
 
 def test_a_large_item_is_searched(client, prefix) -> None:

@@ -38,7 +38,8 @@ class Chat:
     """A graph with a subgraph, on a cluster whose time a test controls."""
 
     def __init__(self, cluster: Cluster, client) -> None:
-        self.cluster, self.client = cluster, client
+        self.cluster = cluster
+        self.client = client
         self.saver = DHTSaver(client, ttl_seconds=TTL_S)
         self.build(Plain)
 
@@ -66,7 +67,8 @@ class Chat:
     async def wait(self, ttls: float) -> None:
         await self.renewed()
         self.cluster.pass_time(int(ttls * TTL_S * 1000))
-        core, now_ms = core_of(self.client), self.cluster.clocks[0].wall_ms()
+        core = core_of(self.client)
+        now_ms = self.cluster.clocks[0].wall_ms()
         core.live().cluster.outdated.set()  # The topology's reply tells the client the nodes' time.
         await until(lambda: core.time.expiry_ms() > now_ms - 1000)
 
@@ -92,7 +94,8 @@ async def test_thread_stays_complete_until_it_expires(chat: Chat, state: type, p
     for _ in range(3):
         await chat.wait(pause)
         await chat.say("more", durability)
-    whole, copies = await chat.seen(), {"configurable": {"thread_id": "copy"}}
+    whole = await chat.seen()
+    copies = {"configurable": {"thread_id": "copy"}}
     assert whole[0] == {"allergy": "peanuts", "said": ["first", "answer", *["more", "answer"] * 3]}
     await chat.wait(0.99)
     assert await chat.seen() == whole
@@ -182,7 +185,8 @@ async def test_a_thread_follows_the_ttl_of_the_saver_that_continues_it(chat: Cha
         said += ["more", "answer"]
         whole = await chat.seen()
         await chat.wait(pause)
-        assert await chat.seen() == whole and whole[0] == {"allergy": "peanuts", "said": said}
+        assert await chat.seen() == whole
+        assert whole[0] == {"allergy": "peanuts", "said": said}
     await chat.wait(0.1)
     assert await chat.seen() == ({}, [])
 
@@ -191,7 +195,8 @@ class Touches:
     """Counts a client's touches, and lets a test hold them back or fail them."""
 
     def __init__(self, client, monkeypatch) -> None:
-        self._touch, self.allowed = client.touch, asyncio.Event()
+        self._touch = client.touch
+        self.allowed = asyncio.Event()
         self.keys: list[str] = []
         self.running = self.most = 0
         self.limit = sys.maxsize
@@ -214,20 +219,23 @@ class Touches:
 async def test_a_renewal_neither_stalls_nor_fails_a_turn(chat: Chat, monkeypatch, caplog) -> None:
     for _ in range(3):
         await chat.say("first")
-    touches, count = Touches(chat.client, monkeypatch), len(await chat.keys())
+    touches = Touches(chat.client, monkeypatch)
+    count = len(await chat.keys())
     await chat.wait(0.5)
     await chat.say("while the renewal hangs")
     touches.limit = 24
     touches.allowed.set()
     await chat.renewed()
-    assert "failed to renew" in caplog.text and 24 <= len(touches.keys) < count / 2
+    assert "failed to renew" in caplog.text
+    assert 24 <= len(touches.keys) < count / 2
     await chat.wait(0.001)
     touches.limit = sys.maxsize
     await chat.say("continues the renewal")
     whole = await chat.seen()
     await chat.wait(1.3)
     assert await chat.seen() == whole
-    assert len(touches.keys) == len({*touches.keys}) and touches.most <= 8
+    assert len(touches.keys) == len({*touches.keys})
+    assert touches.most <= 8
 
 
 async def test_a_thread_whose_renewals_fail_expires_whole(chat: Chat, monkeypatch) -> None:
@@ -238,7 +246,8 @@ async def test_a_thread_whose_renewals_fail_expires_whole(chat: Chat, monkeypatc
     await chat.wait(1)
     await chat.say("more")
     await chat.wait(0.55)
-    assert await chat.seen() == ({}, []) and await chat.keys()
+    assert await chat.seen() == ({}, [])
+    assert await chat.keys()
 
 
 async def test_a_turn_finishes_a_renewal_that_is_always_interrupted(chat: Chat, monkeypatch) -> None:
@@ -261,7 +270,8 @@ async def test_a_turn_finishes_a_renewal_that_is_always_interrupted(chat: Chat, 
 
     monkeypatch.setattr(chat.client, "put_many", watched)
     await chat.say("waits")
-    assert touches.keys and set(seen) == {0}
+    assert touches.keys
+    assert set(seen) == {0}
 
 
 SCRIPT = """
@@ -292,7 +302,8 @@ def test_a_script_finishes_its_renewals(nodes, client, prefix) -> None:
     """It closes its own client, closes a saver, or just exits. Its threads get a TTL with their second checkpoint."""
     subprocess.run([sys.executable, "-c", SCRIPT, nodes, prefix], check=True, timeout=110)
     steps = [entry for entry in client.iterate_entries(prefix) if ":s:" in entry.key]
-    assert len(steps) == 6 and all(entry.expires_at for entry in steps)
+    assert len(steps) == 6
+    assert all(entry.expires_at for entry in steps)
 
 
 @pytest.mark.parametrize("age", [1.36, 1.45])

@@ -76,7 +76,8 @@ def test_an_interrupted_thread_resumes_after_migration(command, nodes, prefix, t
 def test_an_invalid_source_is_refused(command, nodes, tmp_path):
     words = ["-m", command, str(tmp_path / "no.sqlite"), "--connect", nodes]
     done = subprocess.run([sys.executable, *words], capture_output=True, text=True, timeout=60)
-    assert done.returncode == 10 and "must be a SQLite file or a postgresql:// URL" in done.stderr
+    assert done.returncode == 10
+    assert "must be a SQLite file or a postgresql:// URL" in done.stderr
 
 
 # --- graphs of many shapes. Each stops at an interrupt.
@@ -194,7 +195,8 @@ def finish(app, config, durability="sync"):
 def fill(saver):
     """Leaves threads with a finished run, an abandoned branch and an interrupted run."""
     for shape, durability in RUNS:
-        app, config = shape(saver), config_of(shape, durability)
+        app = shape(saver)
+        config = config_of(shape, durability)
         app.invoke({"log": [1]}, config, durability=durability)
         finish(app, config, durability)
         ended = app.get_state(config).config
@@ -211,13 +213,16 @@ def assert_same(old, new, *, resume=True):
         config = config_of(shape, durability)
         thread = {"configurable": config["configurable"]}
         one, other = ({each.checkpoint["id"]: comparable(each) for each in saver.list(thread)} for saver in (old, new))
-        assert one and one == other, config
-        before, after = shape(old), shape(new)
+        assert one, config
+        assert one == other, config
+        before = shape(old)
+        after = shape(new)
         assert list(before.get_state_history(thread)) == list(after.get_state_history(thread)), config
         assert before.get_state(thread, subgraphs=True) == after.get_state(thread, subgraphs=True), config
         if resume:
             result = finish(before, config)
-            assert result and result == finish(after, config), config
+            assert result, config
+            assert result == finish(after, config), config
             assert before.get_state(thread).values == after.get_state(thread).values, config
 
 
@@ -230,7 +235,8 @@ def postgres():
     found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
     if found is None:
         pytest.skip("Postgres is not installed (make system-packages installs it)")
-    programs, user = Path(found).resolve().parent, "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
+    programs = Path(found).resolve().parent
+    user = "nobody" if os.geteuid() == 0 else None  # It refuses to run as root.
     with tempfile.TemporaryDirectory() as folder:
         if user:
             shutil.chown(folder, user)
@@ -331,7 +337,8 @@ def test_values_that_share_a_version_stay_distinct(file, new, move):
         builder = chain(changes_in_place, asks)
         builder.compile(old).invoke({"thing": ["as given"]}, thread("1"), durability="sync")
         assert move(file) == (0, "")
-        before, after = builder.compile(old), builder.compile(new)
+        before = builder.compile(old)
+        after = builder.compile(new)
         assert list(before.get_state_history(thread("1"))) == list(after.get_state_history(thread("1")))
         assert finish(before, thread("1")) == finish(after, thread("1")) == after.get_state(thread("1")).values
 
@@ -343,7 +350,8 @@ def test_an_encrypted_file_stays_encrypted(file, client, prefix, move, monkeypat
         before = objects(SqliteSaver(connection, serde=serde))
         before.invoke({"text": "a secret"}, thread("1"))
         code, said = move(file)
-        assert code == 26 and "LANGGRAPH_AES_KEY" in said
+        assert code == 26
+        assert "LANGGRAPH_AES_KEY" in said
         monkeypatch.setenv("LANGGRAPH_AES_KEY", "x" * 16)
         assert move(file)[0] == 26
         monkeypatch.setenv("LANGGRAPH_AES_KEY", "k" * 16)
@@ -365,7 +373,8 @@ def test_threads_that_cannot_be_copied_are_named_and_left_out(file, new, move):
         graph(old).update_state(thread("pickled"), {"said": [1j]})
         graph(new).invoke({"said": ["new"]}, thread("taken"))
         code, said = move(file)
-        assert code == 26 and [line.split("'")[1] for line in said.splitlines()[:-1]] == ["damaged", "pickled", "taken"]
+        assert code == 26
+        assert [line.split("'")[1] for line in said.splitlines()[:-1]] == ["damaged", "pickled", "taken"]
         assert {found.config["configurable"]["thread_id"] for found in new.list(None)} == {"good", "taken"}
         assert graph(new).get_state(thread("taken")).values["said"] == ["new", "hello"]
         assert move(file, "--thread", "good") == (0, "")
@@ -412,7 +421,8 @@ def test_the_source_directory_is_not_modified(kind, file, tmp_path, move):
 
 def test_a_database_without_checkpoints_is_refused(database, move):
     code, said = move(database)
-    assert code == 10 and "has no LangGraph checkpoint tables" in said
+    assert code == 10
+    assert "has no LangGraph checkpoint tables" in said
 
 
 @pytest.mark.parametrize(
@@ -430,4 +440,5 @@ def test_a_database_without_checkpoints_is_refused(database, move):
 )
 def test_errors_never_show_the_password(source, tmp_path, move):
     code, said = move(source.format(folder=tmp_path))
-    assert code in (10, 23) and "hunter2" not in said
+    assert code in (10, 23)
+    assert "hunter2" not in said

@@ -101,10 +101,12 @@ def graph(saver):
 
 def test_a_thread_behaves_as_with_the_in_memory_saver(client, prefix) -> None:
     """Delta channels, forks and histories."""
-    ours, theirs = DHTSaver(client, prefix=prefix), InMemorySaver()
+    ours = DHTSaver(client, prefix=prefix)
+    theirs = InMemorySaver()
     seen = []
     for saver in (ours, theirs):
-        program, thread = graph(saver), {"configurable": {"thread_id": 7}}
+        program = graph(saver)
+        thread = {"configurable": {"thread_id": 7}}
         for turn in range(4):
             program.invoke({"messages": [f"turn {turn}"], "total": 100}, thread)
             program.invoke(Command(resume=f"answer {turn}"), thread)
@@ -175,7 +177,8 @@ def test_large_values_round_trip(client, prefix) -> None:
 def test_a_crashed_writer_leaves_no_partial_checkpoint(client, prefix, monkeypatch) -> None:
     """Its step is stored without one of the values, or without the head."""
     saver = DHTSaver(client, prefix=prefix)
-    program, thread = graph(saver), {"configurable": {"thread_id": "1"}}
+    program = graph(saver)
+    thread = {"configurable": {"thread_id": "1"}}
     program.invoke({"messages": [], "total": 0}, thread)
     before = program.get_state(thread)
     versions = {"total": saver.get_next_version(99, None)}
@@ -233,7 +236,8 @@ def test_a_thread_deleted_during_a_run_continues(client, prefix) -> None:
         builder.add_node("log", lambda state: {"messages": [["logged"]]})
         builder.add_edge(START, "think")
         builder.add_edge("think", "log")
-        program, thread = builder.compile(checkpointer=saver), {"configurable": {"thread_id": "1"}}
+        program = builder.compile(checkpointer=saver)
+        thread = {"configurable": {"thread_id": "1"}}
         for text in ("hello", "more", "again"):
             program.invoke({"messages": [[text]], "total": 1}, thread, durability="sync")
         said.append(program.get_state(thread).values)
@@ -242,7 +246,8 @@ def test_a_thread_deleted_during_a_run_continues(client, prefix) -> None:
 
 def test_thread_restarts_if_its_newest_step_was_deleted_too(client, prefix) -> None:
     """That step's writer advanced the head after the deletion had passed it."""
-    saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1"}}
+    saver = DHTSaver(client, prefix=prefix)
+    thread = {"configurable": {"thread_id": "1"}}
     graph(saver).invoke({"messages": [], "total": 0}, thread)
     client.delete_many([key for key in client.iterate_keys(prefix) if ":h:" not in key])
     assert saver.get_tuple(thread) is None
@@ -267,7 +272,8 @@ async def test_writes_of_many_tasks_in_one_step_are_batched(client, prefix) -> N
 
 @pytest.mark.parametrize("name", ["", "half \ud800", "x" * 2000, "a:b%3A"])
 def test_unusual_thread_ids_work(client, prefix, name) -> None:
-    saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": name}}
+    saver = DHTSaver(client, prefix=prefix)
+    thread = {"configurable": {"thread_id": name}}
     graph(saver).invoke({"messages": [], "total": 0}, thread)
     assert saver.get_tuple(thread).config["configurable"]["thread_id"] == name
     saver.delete_thread(name)
@@ -282,12 +288,15 @@ async def test_a_step_costs_the_same_for_each_task(at_once: int, monkeypatch) ->
         monkeypatch.setattr(writes, "FIRST_PAGE_WRITES", 100)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(timeout=60)
-        savers, thread = (DHTSaver(client), DHTSaver(client)), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+        savers = (DHTSaver(client), DHTSaver(client))
+        thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
         place = await savers[0].aput(thread, generate_checkpoint(checkpoint_id="1"), generate_metadata(), {})
-        update, sizes = client.update, []
+        update = client.update
+        sizes = []
 
         async def measured(*arguments, **named):
-            sizes.append(len(value := await update(*arguments, **named)))
+            value = await update(*arguments, **named)
+            sizes.append(len(value))
             return value
 
         monkeypatch.setattr(client, "update", measured)
@@ -317,7 +326,8 @@ async def test_the_history_of_delta_channels_is_that_of_the_default_walk(monkeyp
     rng = random.Random(3)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(timeout=60)
-        saver, places = DHTSaver(client), [{"configurable": {"thread_id": "1", "checkpoint_ns": ""}}]
+        saver = DHTSaver(client)
+        places = [{"configurable": {"thread_id": "1", "checkpoint_ns": ""}}]
         for number in range(60):
             values = {name: number for name in "ab" if rng.random() < 0.06}
             versions = dict.fromkeys(values, number)
@@ -339,7 +349,8 @@ async def test_the_history_of_delta_channels_is_that_of_the_default_walk(monkeyp
 
 
 def test_pruning_takes_bounded_memory(client, prefix) -> None:
-    saver, place = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    saver = DHTSaver(client, prefix=prefix)
+    place = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
     for number in range(60):
         checkpoint = generate_checkpoint(channel_values={"a": bytes(1 << 20)}, channel_versions={"a": number})
         place = saver.put(place, checkpoint, generate_metadata(), {"a": number})
@@ -358,7 +369,8 @@ def test_pruning_takes_bounded_memory(client, prefix) -> None:
     [(lambda saver: saver.prune(["1"]), [1]), (lambda saver: saver.delete_for_runs(["run 1"]), [0])],
 )
 def test_a_partly_saved_checkpoint_never_becomes_the_head(client, prefix, delete, left) -> None:
-    saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    saver = DHTSaver(client, prefix=prefix)
+    thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
     places = [thread]
     for number in range(3):
         checkpoint = generate_checkpoint(channel_values={"a": number}, channel_versions={"a": number})
@@ -372,7 +384,8 @@ def test_a_partly_saved_checkpoint_never_becomes_the_head(client, prefix, delete
 
 
 def test_a_program_for_the_postgres_saver_needs_only_other_classes(nodes, prefix: str) -> None:
-    uri, config = nodes, {"configurable": {"thread_id": "1"}}
+    uri = nodes
+    config = {"configurable": {"thread_id": "1"}}
     builder = StateGraph(Annotated[list, operator.add]).add_node("step", lambda _: ["step"]).add_edge(START, "step")
 
     with DHTSaver.from_conn_string(uri, prefix=prefix) as saver, DHTStore.from_conn_string(uri) as store:
@@ -396,11 +409,14 @@ def test_a_program_for_the_postgres_store_may_tune_it_and_run_its_sweeper(nodes,
     with DHTStore.from_conn_string(nodes, prefix=prefix, ttl={"sweep_interval_minutes": 1}, **options) as store:
         store.put(("notes",), "a", {"text": "four"})
         assert [item.score for item in store.search(("notes",), query="five")] == [0]
-        assert store.start_ttl_sweeper().result() is None and store.sweep_ttl() == 0 and store.stop_ttl_sweeper()
+        assert store.start_ttl_sweeper().result() is None
+        assert store.sweep_ttl() == 0
+        assert store.stop_ttl_sweeper()
 
         async def sweep() -> None:
             await (await store.start_ttl_sweeper(sweep_interval_minutes=5))
-            assert await store.sweep_ttl() == 0 and await store.stop_ttl_sweeper(timeout=1)
+            assert await store.sweep_ttl() == 0
+            assert await store.stop_ttl_sweeper(timeout=1)
 
         asyncio.run(sweep())
 
@@ -409,7 +425,8 @@ def test_a_program_for_the_postgres_store_may_tune_it_and_run_its_sweeper(nodes,
 @pytest.mark.parametrize("stale", range(3))
 async def test_pruning_keeps_the_values_of_a_fork_that_a_replica_missed(stale: int, level: str) -> None:
     async with Cluster(3) as cluster:
-        saver, pruner = DHTSaver(await cluster.client()), DHTSaver(await cluster.client(read_consistency=level))
+        saver = DHTSaver(await cluster.client())
+        pruner = DHTSaver(await cluster.client(read_consistency=level))
         thread = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
 
         async def save(parent, version: int, changed: dict):
@@ -426,20 +443,23 @@ async def test_pruning_keeps_the_values_of_a_fork_that_a_replica_missed(stale: i
 
 @pytest.mark.parametrize("update", [{"total": 1, "messages": ["a"]}, {"total": 1}])
 def test_pruning_keeps_only_what_written_delta_channels_need(client, prefix, update) -> None:
-    saver, thread = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1"}}
+    saver = DHTSaver(client, prefix=prefix)
+    thread = {"configurable": {"thread_id": "1"}}
     program = StateGraph(State).add_node("a", lambda _: update).add_edge(START, "a").compile(checkpointer=saver)
     for _ in range(3):
         program.invoke({"total": 1}, thread)
     before = program.get_state(thread).values
     saver.prune(["1"])
-    assert len([*saver.list(thread)]) == 1 and program.get_state(thread).values == before
+    assert len([*saver.list(thread)]) == 1
+    assert program.get_state(thread).values == before
     assert program.invoke({"messages": ["b"]}, thread)["messages"].count("b") == 1
     assert program.get_state(thread).values["messages"].count("b") == 1
 
 
 @pytest.mark.parametrize("checkpoint_id", [None, ""])
 def test_an_empty_checkpoint_id_means_the_newest(client, prefix, checkpoint_id) -> None:
-    thread, seen = {"configurable": {"thread_id": "1", "checkpoint_id": checkpoint_id}}, []
+    thread = {"configurable": {"thread_id": "1", "checkpoint_id": checkpoint_id}}
+    seen = []
     for saver in (DHTSaver(client, prefix=prefix), InMemorySaver()):
         program = StateGraph(State).add_node("a", lambda _: {}).add_edge(START, "a").compile(checkpointer=saver)
         results = [program.invoke({"total": 1, "messages": ["a"]}, thread) for _ in range(2)]
@@ -449,12 +469,14 @@ def test_an_empty_checkpoint_id_means_the_newest(client, prefix, checkpoint_id) 
 
 @pytest.mark.parametrize("deletes", range(3))
 def test_a_repeated_prune_finishes_an_interrupted_one(client, prefix, monkeypatch, deletes) -> None:
-    saver, place = DHTSaver(client, prefix=prefix), {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
+    saver = DHTSaver(client, prefix=prefix)
+    place = {"configurable": {"thread_id": "1", "checkpoint_ns": ""}}
     for number in range(3):
         checkpoint = generate_checkpoint(channel_values={"a": bytes(100_000)}, channel_versions={"a": number})
         place = saver.put(place, checkpoint, generate_metadata(), {"a": number})
         saver.put_writes(place, [("a", number)] * (number < 2), "task")
-    delete, left = type(saver._keys).delete_prefix, iter(range(deletes))
+    delete = type(saver._keys).delete_prefix
+    left = iter(range(deletes))
 
     async def interrupted(*arguments, **options):
         if next(left, None) is None:

@@ -46,7 +46,8 @@ def random_op(rng: random.Random, store: InMemoryStore):
 
 def test_random_calls_match_the_in_memory_store(client, prefix) -> None:
     rng = random.Random(5)
-    ours, theirs = DHTStore(client, prefix=prefix), InMemoryStore()
+    ours = DHTStore(client, prefix=prefix)
+    theirs = InMemoryStore()
     for _ in range(150):
         ops = [random_op(rng, theirs) for _ in range(rng.randint(1, 4))]
         for namespace in [each for each, items in theirs._data.items() if not items]:
@@ -78,13 +79,16 @@ def test_reading_renews_the_ttl(client, prefix) -> None:
         return [client.get_entry(f"{prefix}a:{key}").expires_at for key in ("default", "own", "never")]
 
     first = ends()
-    assert 49 * 60_000 < first[1] - first[0] < 51 * 60_000 and first[2] is None
+    assert 49 * 60_000 < first[1] - first[0] < 51 * 60_000
+    assert first[2] is None
     store.get(("a",), "default", refresh_ttl=False)
     assert ends() == first
     store.get(("a",), "default")
     store.search(("a",))
     later = ends()
-    assert later[0] > first[0] and later[1] > first[1] and later[2] is None
+    assert later[0] > first[0]
+    assert later[1] > first[1]
+    assert later[2] is None
 
 
 def test_invalid_input_raises_and_stores_nothing(client, prefix) -> None:
@@ -101,7 +105,8 @@ def test_invalid_input_raises_and_stores_nothing(client, prefix) -> None:
 
 def test_non_json_values_round_trip(client, prefix) -> None:
     """Even in an item that contains the marker string."""
-    ours, theirs = DHTStore(client, prefix=prefix), InMemoryStore()
+    ours = DHTStore(client, prefix=prefix)
+    theirs = InMemoryStore()
     when = datetime.now(UTC)
     values = [
         when,
@@ -131,7 +136,8 @@ def test_a_large_item_is_deleted_whole(client, prefix) -> None:
 
 @pytest.mark.parametrize("size", [1, 9_000_000])
 def test_a_read_refreshes_only_the_item_that_it_read(client, prefix, monkeypatch, size) -> None:
-    store, key = DHTStore(client, prefix=prefix, ttl={"refresh_on_read": True}), f"{prefix}a:k"
+    store = DHTStore(client, prefix=prefix, ttl={"refresh_on_read": True})
+    key = f"{prefix}a:k"
     store.put(("a",), "k", {"draft": "x" * size}, ttl=10)
     version = client.get_entry(key).version
     store.get(("a",), "k")

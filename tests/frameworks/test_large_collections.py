@@ -33,7 +33,8 @@ def near_centres(rng: np.random.Generator, count: int) -> np.ndarray:
 @pytest.mark.parametrize("metric", METRICS)
 def test_no_other_vector_is_above_the_bound(metric: str) -> None:
     """Vectors are replaced in the meantime, and some are far outside the quantizer's trained range."""
-    rng, held = np.random.default_rng(7), QuantizedIndex(DIMS, metric)
+    rng = np.random.default_rng(7)
+    held = QuantizedIndex(DIMS, metric)
     vectors = near_centres(rng, 2000)
     vectors = unit(vectors) if metric == "cosine" else vectors
     held.learn(vectors[:500])
@@ -44,28 +45,34 @@ def test_no_other_vector_is_above_the_bound(metric: str) -> None:
         if metric == "cosine":
             vectors[rows] = unit(vectors[rows])
         held.keep(rows, vectors[rows])
-        query, count = near_centres(rng, 1)[0], int(rng.integers(1000, 2001))
+        query = near_centres(rng, 1)[0]
+        count = int(rng.integers(1000, 2001))
         query = unit(query[None])[0] if metric == "cosine" else query
         fitting = rng.random(count) < 0.7
         named, bound = held.name(query, 10, count, np.packbits(fitting, bitorder="little"))
         others = np.setdiff1d(np.flatnonzero(fitting), named)
         assert compared(metric, vectors[others], query).max() <= bound
-        assert len(named) < 300 and fitting[named].all()
+        assert len(named) < 300
+        assert fitting[named].all()
 
 
 @pytest.mark.parametrize("metric", ["dot", "euclid"])
 @pytest.mark.parametrize("scale", [1e-12, 1, 1e16])
 def test_search_needs_one_pass_with_any_filter(metric: str, scale: float) -> None:
-    rng, held = np.random.default_rng(7), QuantizedIndex(DIMS, metric)
-    vectors, query = near_centres(rng, 20_000) * scale, near_centres(rng, 1)[0] * scale
+    rng = np.random.default_rng(7)
+    held = QuantizedIndex(DIMS, metric)
+    vectors = near_centres(rng, 20_000) * scale
+    query = near_centres(rng, 1)[0] * scale
     held.learn(vectors)
     held.keep(np.arange(20_000), vectors)
-    scores, draws = compared(metric, vectors, query).astype(float), rng.random(20_000)
+    scores = compared(metric, vectors, query).astype(float)
+    draws = rng.random(20_000)
     filters = [draws < share for share in (0.0002, 0.001, 0.07, 0.2, 0.5, 1)]
     for fitting in (*filters, np.arange(20_000) > 15_000, scores < np.quantile(scores, 0.99)):
         named, bound = held.name(query, 10, 20_000, np.packbits(fitting, bitorder="little"))
         others = np.setdiff1d(np.flatnonzero(fitting), named)
-        assert fitting[named].all() and scores[others].max(initial=-np.inf) <= bound
+        assert fitting[named].all()
+        assert scores[others].max(initial=-np.inf) <= bound
         if metric == "euclid" or scale >= 1:  # Smaller dot products are close to underflow.
             assert np.count_nonzero(scores[named] > bound) >= min(10, np.count_nonzero(fitting))
 
@@ -91,7 +98,8 @@ def is_same(mine: tuple[np.ndarray, np.ndarray] | None, exact: tuple[np.ndarray,
 @pytest.mark.parametrize("metric", METRICS)
 def test_results_match_the_exact_search(metric: str, small: None) -> None:
     rng = np.random.default_rng(7)
-    mine, exact = FaissVectors(Definition(DIMS, metric)), DenseVectors(Definition(DIMS, metric))
+    mine = FaissVectors(Definition(DIMS, metric))
+    exact = DenseVectors(Definition(DIMS, metric))
     rows = 3000
     for each in (mine, exact):
         each.put(range(rows), near_centres(np.random.default_rng(8), rows))
@@ -102,24 +110,29 @@ def test_results_match_the_exact_search(metric: str, small: None) -> None:
         for each in (mine, exact):
             each.put(changed, vectors)
         rows += 10
-        query, fitting = near_centres(rng, 1)[0], None if step % 2 else rng.random(rows) < 0.6
+        query = near_centres(rng, 1)[0]
+        fitting = None if step % 2 else rng.random(rows) < 0.6
         assert is_same(mine._found(query, 10, rows, fitting), exact.search(query, 10, rows, fitting)), step
 
 
 @pytest.mark.parametrize("copies", [30, 1500])
 def test_all_ties_are_returned_even_if_the_helper_cannot_name_them(copies: int, small: None) -> None:
-    rng, mine = np.random.default_rng(7), FaissVectors(Definition(DIMS))
-    vectors, tied = near_centres(rng, 3000), np.sort(rng.permutation(3000)[:copies])
+    rng = np.random.default_rng(7)
+    mine = FaissVectors(Definition(DIMS))
+    vectors = near_centres(rng, 3000)
+    tied = np.sort(rng.permutation(3000)[:copies])
     vectors[tied] = query = near_centres(rng, 1)[0]
     mine.put(range(3000), vectors)
     blocking_until(lambda: mine.search(query, 10, 3000, None) and mine.has_process, every_s=0.05)
-    assert mine.search(query, 10, 3000, None)[0].tolist() == tied.tolist() and mine.has_process
+    assert mine.search(query, 10, 3000, None)[0].tolist() == tied.tolist()
+    assert mine.has_process
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP])
 def test_helper_process_failure_fails_no_search(fault: signal.Signals, small: None, monkeypatch) -> None:
     rng = np.random.default_rng(7)
-    mine, exact = FaissVectors(Definition(DIMS)), DenseVectors(Definition(DIMS))
+    mine = FaissVectors(Definition(DIMS))
+    exact = DenseVectors(Definition(DIMS))
     for each in (mine, exact):
         each.put(range(3000), near_centres(np.random.default_rng(8), 3000))
         each.search(near_centres(rng, 1)[0], 10, 3000, None)  # The first search never uses the helper.
@@ -155,7 +168,8 @@ def helped(cluster: LocalCluster) -> int:
 
 async def test_searches_stay_right_while_the_processes_of_all_nodes_are_killed(tmp_path: Path) -> None:
     """Uses the real size threshold at which nodes start the helpers."""
-    dims, count = 16_384, 1_300
+    dims = 16_384
+    count = 1_300
     vectors = np.random.default_rng(5).normal(size=(count, dims)).astype(np.float32)
     vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
     async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient() as client:
@@ -173,7 +187,8 @@ async def test_searches_stay_right_while_the_processes_of_all_nodes_are_killed(t
         async with asyncio.timeout(60):
             number = 0
             while await asyncio.to_thread(helped, cluster) < 3:
-                await search(number := number + 1)
+                number = number + 1
+                await search(number)
         running = children(cluster)
         assert len(running) == 3
         searches = [asyncio.create_task(search(number)) for number in range(20)]

@@ -20,7 +20,8 @@ EMBEDDINGS = DeterministicFakeEmbedding(size=8)
 @pytest.mark.parametrize("query", [None, "text"])
 def test_langgraphs_store_compares_a_list_as_a_whole(client: Any, prefix: str, query: str | None) -> None:
     index = {"dims": 8, "embed": EMBEDDINGS, "fields": ["text"]}
-    ours, theirs = DHTStore(client, prefix=prefix, index=index), InMemoryStore(index=index)
+    ours = DHTStore(client, prefix=prefix, index=index)
+    theirs = InMemoryStore(index=index)
     for store in (ours, theirs):
         for number, tags in enumerate(TAGS):
             store.put(("a",), str(number), {"text": f"text {number}", "tags": tags})
@@ -29,7 +30,8 @@ def test_langgraphs_store_compares_a_list_as_a_whole(client: Any, prefix: str, q
         return {item.key for item in store.search(("a",), query=query, filter={"tags": condition})}
 
     for tags in TAGS:
-        assert len(equal := found(theirs, {"$eq": tags})) == 1
+        equal = found(theirs, {"$eq": tags})
+        assert len(equal) == 1
         assert found(ours, tags) == found(theirs, tags) == equal
         # LangGraph lacks $in and $nin, so they follow its $eq and $ne.
         assert found(ours, {"$eq": tags}) == found(ours, {"$in": [tags]}) == equal
@@ -37,14 +39,17 @@ def test_langgraphs_store_compares_a_list_as_a_whole(client: Any, prefix: str, q
 
 
 def test_langgraphs_checkpointer_compares_a_list_as_a_whole(client: Any, prefix: str) -> None:
-    ours, theirs = DHTSaver(client, prefix=prefix), InMemorySaver()
+    ours = DHTSaver(client, prefix=prefix)
+    theirs = InMemorySaver()
     for number, tags in enumerate(TAGS):
-        config, checkpoint = {"configurable": {"thread_id": str(number), "checkpoint_ns": ""}}, generate_checkpoint()
+        config = {"configurable": {"thread_id": str(number), "checkpoint_ns": ""}}
+        checkpoint = generate_checkpoint()
         for saver in (ours, theirs):
             saver.put(config, checkpoint, {"tags": tags}, {})
     for tags in TAGS:
         found = [[each.config for each in saver.list(None, filter={"tags": tags})] for saver in (ours, theirs)]
-        assert found[0] == found[1] and len(found[0]) == 1
+        assert found[0] == found[1]
+        assert len(found[0]) == 1
 
 
 def test_mem0_matches_list_elements_as_its_default_store_does(
@@ -57,7 +62,8 @@ def test_mem0_matches_list_elements_as_its_default_store_does(
     from mem0.vector_stores.qdrant import Qdrant
 
     ours = Langchain(DHTVectorStore(client, embedding=EMBEDDINGS, prefix=prefix))
-    theirs, vector = Qdrant("memories", 8, path=":memory:"), [1.0] * 8
+    theirs = Qdrant("memories", 8, path=":memory:")
+    vector = [1.0] * 8
     ids = [f"00000000-0000-0000-0000-{number:012}" for number in range(len(TAGS))]
     for store in (ours, theirs):
         store.insert([vector] * len(TAGS), [{"data": "text", "tags": tags} for tags in TAGS], ids)

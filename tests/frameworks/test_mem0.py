@@ -62,11 +62,14 @@ def test_memories_are_added_filtered_changed_and_deleted(memory: Any) -> None:
         assert found("Drinks tea", **matching) == listed(memory, "ada", **matching) == ["Drinks tea"], matching
         assert found("Drinks tea", **other) == listed(memory, "ada", **other) == [], other
     memory.update(tea["id"], "Has a dog")
-    assert found("Has a dog") == ["Has a dog"] == [memory.get(tea["id"])["memory"]] and not found("Drinks tea")
+    assert found("Has a dog") == ["Has a dog"] == [memory.get(tea["id"])["memory"]]
+    assert not found("Drinks tea")
     memory.delete(tea["id"])
-    assert listed(memory, "ada") == [] and listed(memory, "bob") == ["Drinks tea"]
+    assert listed(memory, "ada") == []
+    assert listed(memory, "bob") == ["Drinks tea"]
     memory.reset()
-    assert listed(memory, "bob") == [] and memory.add("hello", user_id="bob")["results"]
+    assert listed(memory, "bob") == []
+    assert memory.add("hello", user_id="bob")["results"]
 
 
 def test_the_asynchronous_reset_leaves_a_working_store(memory: Any, nodes: Any, prefix: str) -> None:
@@ -89,7 +92,8 @@ def test_user_with_more_than_a_page_of_memories_is_listed_and_deleted(memory: An
     memory.vector_store.insert([[1.0] * 32] * 1100, payloads, [str(n) for n in range(1100)])
     assert len({*listed(memory, "ada")}) == 1089
     memory.delete_all(user_id="ada")
-    assert listed(memory, "ada") == [] and len(listed(memory, "bob")) == 11
+    assert listed(memory, "ada") == []
+    assert len(listed(memory, "bob")) == 11
 
 
 def test_entity_linking_is_refused_and_changes_no_memory(
@@ -100,7 +104,8 @@ def test_entity_linking_is_refused_and_changes_no_memory(
     monkeypatch.setattr("mem0.memory.main.extract_entities", lambda _: entities)
     monkeypatch.setattr("mem0.memory.main.extract_entities_batch", lambda texts, **_: [entities] * len(texts))
     (tea,) = memory.add("hello", user_id="ada")["results"]
-    assert listed(memory, "ada") == ["Drinks tea"] and "does not support mem0's entity linking" in caplog.text
+    assert listed(memory, "ada") == ["Drinks tea"]
+    assert "does not support mem0's entity linking" in caplog.text
     memory.update(tea["id"], "Assam")
     assert listed(memory, "ada") == ["Assam"]
     assert [each["memory"] for each in memory.search("Assam", filters={"user_id": "ada"})["results"]] == ["Assam"]
@@ -114,7 +119,8 @@ def test_refused_update_keeps_the_memory(memory: Any) -> None:
         memory.vector_store.update(tea["id"], [1.0] * 16, {"data": "Has a dog", "user_id": "ada"})
     assert listed(memory, "ada", year=2026) == ["Drinks tea"]
     memory.vector_store.update(tea["id"], [1.0] * 32, {"data": "Has a dog", "user_id": "ada"})
-    assert listed(memory, "ada") == ["Has a dog"] and listed(memory, "ada", year=2026) == []
+    assert listed(memory, "ada") == ["Has a dog"]
+    assert listed(memory, "ada", year=2026) == []
 
 
 def test_time_ranges_compare_instants(memory: Any) -> None:

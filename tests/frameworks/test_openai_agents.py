@@ -54,7 +54,8 @@ async def test_a_run_continues_the_previous_conversation(client, prefix) -> None
     result = await Runner.run(Agent("guide", model=second), "What did I ask?", session=session)
     assert result.final_output == "You asked about Rome."
     asked = str(second.last_call.input)
-    assert "How is Rome?" in asked and "Rome is sunny" in asked
+    assert "How is Rome?" in asked
+    assert "Rome is sunny" in asked
     assert len(await session.get_items()) == 6
 
 

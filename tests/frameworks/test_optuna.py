@@ -47,7 +47,8 @@ def test_operation_codes_match_optuna():
 
 def test_workers_of_one_study_agree(nodes, prefix):
     def work(number: int) -> tuple[JournalStorage, optuna.Study]:
-        storage, draw = journal(nodes, prefix), random.Random(number)
+        storage = journal(nodes, prefix)
+        draw = random.Random(number)
         study = optuna.create_study(study_name="s", storage=storage, load_if_exists=True)
         for _ in range(12):
             trial = study.ask()
@@ -151,7 +152,8 @@ def test_workers_forked_during_a_trial(studies):
     def objective(trial):
         x = trial.suggest_float("x", 0, 1)
         for _ in range(2):
-            (worker := context.Process(target=work, args=(trial,))).start()
+            worker = context.Process(target=work, args=(trial,))
+            worker.start()
             worker.join(60)
             assert worker.exitcode == 0
             assert ids.get() == len(other.trials) - 1
@@ -279,12 +281,14 @@ def test_threads_can_create_a_journal_concurrently(client, prefix):
 
 
 def test_total_snapshot_cost_is_linear_in_the_last_snapshot(client, prefix):
-    backend, stored = DHTJournalBackend(client, prefix=prefix), set()
+    backend = DHTJournalBackend(client, prefix=prefix)
+    stored = set()
     optuna.create_study(storage=JournalStorage(backend))
     for size in range(100, 10_001, 100):
         backend.save_snapshot(bytes(size))
         stored.add(len(client.get(f"{prefix}snapshot")))
-    assert max(stored) >= 8000 and sum(stored) < 5 * 10_000
+    assert max(stored) >= 8000
+    assert sum(stored) < 5 * 10_000
 
 
 PREEMPTED = """
@@ -310,7 +314,8 @@ def test_a_storage_without_heartbeats_runs_trials(client, prefix):
     storage = DHTStorage(DHTJournalBackend(client, prefix=prefix), heartbeat_interval=None)
     study = optuna.create_study(storage=storage)
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=2)
-    assert storage.get_heartbeat_interval() is None and [trial.system_attrs for trial in study.trials] == [{}, {}]
+    assert storage.get_heartbeat_interval() is None
+    assert [trial.system_attrs for trial in study.trials] == [{}, {}]
 
 
 def test_importing_an_integration_patches_no_framework():
@@ -354,7 +359,8 @@ def test_a_preempted_trial_is_failed_and_retried_as_with_a_database(nodes, prefi
     study = pickle.loads(pickle.dumps(study))
     study.optimize(lambda trial: trial.suggest_float("x", 0, 1), n_trials=1)
     _, failed, retried = study.trials
-    assert retried.value == failed.params["x"] and RetryFailedTrialCallback.retried_trial_number(retried) == 1
+    assert retried.value == failed.params["x"]
+    assert RetryFailedTrialCallback.retried_trial_number(retried) == 1
 
 
 @pytest.mark.parametrize("is_shared", [False, True])
@@ -398,7 +404,8 @@ def test_a_study_continues_after_ctrl_c_during_a_write(is_buffered, studies, mon
 @pytest.mark.parametrize("call", ["ask", "tell"])
 def test_ctrl_c_cancels_a_call_that_waits_for_the_cluster(call, studies, monkeypatch):
     study, _ = studies
-    client, trial = study._storage._backend._dht, study.ask()
+    client = study._storage._backend._dht
+    trial = study.ask()
 
     async def interrupted(*arguments, **named):
         monkeypatch.undo()

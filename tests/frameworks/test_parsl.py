@@ -58,7 +58,8 @@ def test_an_unreadable_result_is_recomputed(client, prefix, task, caplog):
     client.put(prefix + task["hashsum"], b"broken")
     assert memoizer.check_memo(task) is None
     memoizer.update_memo_result(task, (each for each in "a"))
-    assert "cannot be read" in caplog.text and "was not stored" in caplog.text
+    assert "cannot be read" in caplog.text
+    assert "was not stored" in caplog.text
     memoizer.update_memo_exception(task, ValueError())
     assert memoizer.check_memo({**task, "memoize": False}) is None
 
@@ -68,7 +69,8 @@ def test_apps_run_without_the_cluster(nodes, task, caplog):
     memoizer.close()
     assert memoizer.check_memo(task) is None
     memoizer.update_memo_result(task, 1)
-    assert "cannot be read" in caplog.text and "was not stored" in caplog.text
+    assert "cannot be read" in caplog.text
+    assert "was not stored" in caplog.text
 
 
 def named_double(source):
@@ -80,15 +82,18 @@ def named_double(source):
 
 def test_apps_with_the_same_name_do_not_share_results(client, prefix, task):
     """Nor do apps whose arguments are different functions with the same name."""
-    mine, theirs = named_double("def double(n): return 2 * n"), named_double("def double(n): return n + n")
+    mine = named_double("def double(n): return 2 * n")
+    theirs = named_double("def double(n): return n + n")
     for prefixed in ({"prefix": prefix}, {}):
         memoizer = DHTMemoizer(client, **prefixed)
-        memoizer.check_memo(ada := {**task, "func": mine, "args": (prefix,)})
+        ada = {**task, "func": mine, "args": (prefix,)}
+        memoizer.check_memo(ada)
         memoizer.update_memo_result(ada, "ada's")
         assert memoizer.check_memo({**ada}).result() == "ada's"
         assert memoizer.check_memo({**ada, "func": theirs}) is None
         for call in ({"args": ([theirs], prefix)}, {"kwargs": {"call": theirs}}):
-            memoizer.check_memo(apply := {**task, **call})
+            apply = {**task, **call}
+            memoizer.check_memo(apply)
             memoizer.update_memo_result(apply, "theirs")
             assert memoizer.check_memo({**apply}).result() == "theirs"
             call = {"args": ([mine], prefix)} if "args" in call else {"kwargs": {"call": mine}}
@@ -105,11 +110,13 @@ def test_results_without_a_code_fingerprint_are_ignored(client, prefix, task):
 
 def test_results_are_keyed_by_constants_too(client, prefix, task, caplog):
     app = named_double("SCALE, SEEN = 2, {}\ndef double(n): return SEEN.setdefault(n, SCALE * n)")
-    memoizer, scope = DHTMemoizer(client, prefix=prefix), app.__globals__
+    memoizer = DHTMemoizer(client, prefix=prefix)
+    scope = app.__globals__
 
     def run(meanwhile=None):
         scope["SEEN"].clear()
-        found = memoizer.check_memo(record := {**task, "func": app})
+        record = {**task, "func": app}
+        found = memoizer.check_memo(record)
         if found is None:
             scope.update(meanwhile or {})
             memoizer.update_memo_result(record, app(1))
@@ -117,13 +124,15 @@ def test_results_are_keyed_by_constants_too(client, prefix, task, caplog):
 
     assert [run(), run()] == [None, 2]
     scope["SCALE"] = 3
-    assert run(meanwhile={"SCALE": 4}) is None and "changed after it was submitted" in caplog.text
+    assert run(meanwhile={"SCALE": 4}) is None
+    assert "changed after it was submitted" in caplog.text
     scope["SCALE"] = 3
     assert [run(), run()] == [None, 3]
 
 
 def test_a_hit_does_not_renew_the_ttl(client, prefix, task):
-    memoizer, versions = DHTMemoizer(client, prefix=prefix, ttl_seconds=600), set()
+    memoizer = DHTMemoizer(client, prefix=prefix, ttl_seconds=600)
+    versions = set()
     for _ in range(2):
         memoizer.check_memo(task)
         memoizer.update_memo_result(task, 2)  # As Parsl does, also after a hit.
@@ -132,7 +141,8 @@ def test_a_hit_does_not_renew_the_ttl(client, prefix, task):
 
 
 def test_parameter_names_count_for_an_app_with_keyword_arguments(client, prefix, task):
-    memoizer, task = DHTMemoizer(client, prefix=prefix), {**task, "args": (), "kwargs": {"a": 5, "b": 1}}
+    memoizer = DHTMemoizer(client, prefix=prefix)
+    task = {**task, "args": (), "kwargs": {"a": 5, "b": 1}}
     for app in (lambda a, b: a - b, lambda b, a: b - a):
         task["func"] = app
         assert memoizer.check_memo(task) is None
@@ -141,11 +151,13 @@ def test_parameter_names_count_for_an_app_with_keyword_arguments(client, prefix,
 
 @pytest.mark.parametrize("nested", [False, True])
 def test_functions_of_one_name_stay_with_their_keys(client, prefix, task, nested):
-    memoizer, functions = DHTMemoizer(client, prefix=prefix), (lambda: 1, lambda: 2)
+    memoizer = DHTMemoizer(client, prefix=prefix)
+    functions = (lambda: 1, lambda: 2)
 
     def hashed(keys):
         named = dict(zip(keys, functions, strict=True))
-        memoizer.check_memo(each := task | {"kwargs": {"steps": named} if nested else named})
+        each = task | {"kwargs": {"steps": named} if nested else named}
+        memoizer.check_memo(each)
         return each["hashsum"]
 
     assert hashed("ab") == hashed("ab") != hashed("ba")
@@ -210,5 +222,6 @@ def test_the_fingerprint_of_a_schema_changes_with_every_edit_and_nothing_else():
     ]
     assert first == second
     for unused, used, again, *edited in first.split()[::2], first.split()[1::2]:
-        assert unused == used == again and len(edited) == len(EDITS)
+        assert unused == used == again
+        assert len(edited) == len(EDITS)
         assert [edit for edit, each in zip(EDITS, edited, strict=True) if each == used] == []

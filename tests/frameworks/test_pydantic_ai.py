@@ -95,7 +95,9 @@ def test_invalid_limit_is_refused(client):
 
 
 async def test_a_lost_slot_does_not_outlast_its_call(client, prefix, monkeypatch):
-    limiter, locks, acquire = DHTConcurrencyLimiter(client, prefix=prefix, max_running=1), [], LockSlots.acquire
+    limiter = DHTConcurrencyLimiter(client, prefix=prefix, max_running=1)
+    locks = []
+    acquire = LockSlots.acquire
 
     async def recorded(slots):
         locks.append(await acquire(slots))

@@ -22,7 +22,8 @@ def recipe(heading: str) -> str:
 
 
 def functions(heading: str) -> dict[str, object]:
-    exec(recipe(heading), names := {"__name__": "recipe"})
+    names = {"__name__": "recipe"}
+    exec(recipe(heading), names)
     return names
 
 

@@ -33,7 +33,8 @@ def cluster(request, tmp_path_factory):
 
 @pytest.mark.parametrize(("cluster", "name", "prefix"), WRITTEN, indirect=["cluster"], scope="module")
 def test_integrations_read_the_data_of_released_versions(cluster, name: str, prefix: str | None, request) -> None:
-    case, version = CASES[name], request.node.callspec.params["cluster"]
+    case = CASES[name]
+    version = request.node.callspec.params["cluster"]
     with case.kind.connect(cluster.addresses[0], prefix=prefix, **case.settings) as made:
         expected = None if (version, name) == ("0.6.1", RUNS_AGAIN) else f"by {name} at {prefix}"
         assert case.find(made, "a") == expected
@@ -59,4 +60,5 @@ def test_redis_port_reads_the_data_of_a_released_version(cluster) -> None:
         **{name: (value, True) for name, value in expiring.items()},
     }
     with redis.Redis(port=port) as client:
-        assert client.rpush("long list", "more") == 501 and client.lrange("long list", 499, -1) == [b"499", b"more"]
+        assert client.rpush("long list", "more") == 501
+        assert client.lrange("long list", 499, -1) == [b"499", b"more"]

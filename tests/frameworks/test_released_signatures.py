@@ -19,4 +19,5 @@ was always refused."""
 @pytest.mark.parametrize("version", ["0.6.1", "0.7.1"])
 def test_released_integrations_keep_their_signatures(version: str) -> None:
     then = yaml.safe_load((HERE / version / "drop_ins.yaml").read_text("utf-8"))
-    assert then and set(lost(then, describe.python_names(describe.DROP_INS))) <= MEANT
+    assert then
+    assert set(lost(then, describe.python_names(describe.DROP_INS))) <= MEANT

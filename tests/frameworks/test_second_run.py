@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from importlib import import_module
 
 import pytest
+from common_failures_support import in_fork, use
 from rig import WRITE_S, Rig
 from second_run_cases import CASES, ROWS, Row, Subject
-from test_common_failures import in_fork, use
 
 from agi.core.dht import ConnectFailed, DHTError, InvalidRequest, cognitive, integrations
 from agi.core.dht.integrations import base, cache_base
@@ -27,7 +27,8 @@ USUAL = 6
 """The number of steps in a short conversation."""
 COPIES = 6
 """How many times a byte that a step adds may be sent, received or stored."""
-STEP_BYTES, HEAD_BYTES = 5000, 64_000
+STEP_BYTES = 5000
+HEAD_BYTES = 64_000
 """What the average step may cost besides. A history rewrites its newest entries, up to a fixed size."""
 COMPACTION_BYTES = 8 << 20
 """What any one step may cost besides."""
@@ -54,7 +55,10 @@ class Model:
     """A thread, session or value, and what a reader must see of it. Small and large steps alternate."""
 
     def __init__(self, rig: Rig, row: Row, name: str, ttl: float | None = None) -> None:
-        self.rig, self.row, self.name, self.ttl = rig, row, name, ttl if row.expires else None
+        self.rig = rig
+        self.row = row
+        self.name = name
+        self.ttl = ttl if row.expires else None
         self.expected: list[str] = []
         self._numbers = itertools.count()
         self.subject = self.new_process()
@@ -70,7 +74,8 @@ class Model:
         return f"{number} ".ljust(size or (20 if number % 2 else self.row.large), "x")
 
     def step(self, size: int | None = None) -> None:
-        self.subject.step(text := self.next_text(size))
+        text = self.next_text(size)
+        self.subject.step(text)
         self.rig.settle(self.subject.client)
         self.expected = self.after(text)
 
@@ -111,9 +116,11 @@ class Model:
 def test_every_integration_and_service_has_a_row() -> None:
     for module in pkgutil.walk_packages(integrations.__path__, f"{integrations.__name__}."):
         import_module(module.name)
-    found, left = set(), [base.Integration]
+    found = set()
+    left = [base.Integration]
     while left:
-        left += (kinds := left.pop().__subclasses__())
+        kinds = left.pop().__subclasses__()
+        left += kinds
         found |= {kind for kind in kinds if kind.__module__.startswith(integrations.__name__)}
     found -= {cache_base.KeepsValues, cache_base.CachesValues, PostgresCalls, PostgresStoreCalls}
     assert found == {case.kind for case in CASES.values()}, "add a case to second_run_cases.py"
@@ -150,7 +157,8 @@ def test_a_deleted_name_starts_clean_even_if_the_delete_was_interrupted(rig: Rig
         for _ in range(3):
             model.step()
         killed = model.kill_during(lambda victim: victim.delete(), messages)
-        model.expected, before = [], model.expected
+        before = model.expected
+        model.expected = []
         model.check(*[before] * killed)
         model.step()
         model.check()
@@ -203,7 +211,8 @@ def test_outage_raises_or_misses_and_service_resumes_afterwards(rig: Rig, row: R
             assert model.subject.read() == []
             durations.clear()
             model.subject.step("lost")
-            assert model.subject.read() == [] and sum(durations) < 0.1
+            assert model.subject.read() == []
+            assert sum(durations) < 0.1
         else:
             for call in [model.subject.read] * row.keeps + [lambda: model.subject.step("lost")]:
                 with pytest.raises(Exception) as caught:  # Each framework has its own exception types.
@@ -257,9 +266,12 @@ def test_a_service_refuses_to_be_pickled(client, row: Row) -> None:
 @rows(sizes=["small", "mixed"])
 def test_a_step_costs_no_more_at_a_hundred_times_the_length(rig: Rig, row: Row, sizes: str) -> None:
     """The cost is the bytes that are sent, received and stored. Without a history, each step uses a new name."""
-    model, costs, added = Model(rig, row, "name", TTL_S), [], 0
+    model = Model(rig, row, "name", TTL_S)
+    costs = []
+    added = 0
     for number in range(100 * USUAL):
-        before, size = rig.bytes, row.large if sizes == "mixed" and number % 4 == 2 else 200
+        before = rig.bytes
+        size = row.large if sizes == "mixed" and number % 4 == 2 else 200
         model.subject.name = "name" if row.history else f"name{number}"
         model.step(size)
         costs.append(rig.bytes - before)

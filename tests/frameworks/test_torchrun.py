@@ -52,7 +52,8 @@ def test_the_first_state_wins(backend):
 def test_set_state_requires_the_current_token(backend):
     _, first, _ = backend.set_state(b"1")
     _, second, is_ours = backend.set_state(b"2", first)
-    assert is_ours and second != first
+    assert is_ours
+    assert second != first
     for stale in (first, "no token", ()):
         assert backend.set_state(b"3", stale) == (b"2", second, False)
     assert backend.set_state(b"3", second)[::2] == (b"3", True)
@@ -61,13 +62,15 @@ def test_set_state_requires_the_current_token(backend):
 def test_basic_store_operations(store):
     assert not store.check(["a"])
     store.set("a", "1")
-    assert store.get("a") == b"1" and store.check(["a"])
+    assert store.get("a") == b"1"
+    assert store.check(["a"])
     assert [store.add("n", 2), store.add("n", 3)] == [2, 5]
     store.multi_set(["b", "c"], ["2", "3"])
     assert store.multi_get(["b", "c", "a"]) == [b"2", b"3", b"1"]
     store.append("a", "0")
     assert store.get("a") == b"10"
-    assert store.delete_key("a") and not store.check(["a"])
+    assert store.delete_key("a")
+    assert not store.check(["a"])
 
 
 def test_compare_set(store):
@@ -162,10 +165,12 @@ def test_jobs_without_an_id_are_isolated(nodes, prefix, monkeypatch, caplog):
 def test_an_agent_that_never_got_a_slot_reports_it(nodes, prefix):
     # No heartbeats, against which the late agent's conditional write could lose every time on a busy machine.
     job = RendezvousParameters("dht", nodes, "job", 1, 1, "127.0.0.1", prefix=prefix, keep_alive_interval=600)
-    first, late = get_rendezvous_handler(job), get_rendezvous_handler(job)
+    first = get_rendezvous_handler(job)
+    late = get_rendezvous_handler(job)
     first.next_rendezvous()
     with ThreadPoolExecutor(1) as pool:
-        joining, holder = pool.submit(late.next_rendezvous), first._state_holder
+        joining = pool.submit(late.next_rendezvous)
+        holder = first._state_holder
         try:  # `is_closed` refreshes the state.
             blocking_until(lambda: joining.done() or first.is_closed() or holder.state.redundancy_list, every_s=0.1)
             assert not joining.done()

@@ -22,12 +22,20 @@ from pathlib import Path
 SELF = Path("/dev/.proc/self")
 """Where scripts/as_macos has moved /proc/self."""
 FILES_MAX = 10_240
-F_GETPATH, F_FULLFSYNC = 50, 51
-SOL_LOCAL, LOCAL_PEERCRED, LOCAL_PEERPID = 0, 1, 2
+F_GETPATH = 50
+F_FULLFSYNC = 51
+SOL_LOCAL = 0
+LOCAL_PEERCRED = 1
+LOCAL_PEERPID = 2
 SO_PEERCRED = socket.SO_PEERCRED
-_fcntl, _fsync, _getsockopt, _waitid = fcntl.fcntl, os.fsync, socket.socket.getsockopt, os.waitid
+_fcntl = fcntl.fcntl
+_fsync = os.fsync
+_getsockopt = socket.socket.getsockopt
+_waitid = os.waitid
 _killpg = os.killpg
-_getrlimit, _setrlimit, _getrusage = resource.getrlimit, resource.setrlimit, resource.getrusage
+_getrlimit = resource.getrlimit
+_setrlimit = resource.setrlimit
+_getrusage = resource.getrusage
 
 
 def darwin_fcntl(file, command, argument=0):
@@ -152,9 +160,15 @@ def imitate():
             module.__all__ = [attribute for attribute in module.__all__ if attribute not in hidden]
     selectors = importlib.import_module("selectors")
     selectors.DefaultSelector = selectors.PollSelector  # instead of kqueue
-    fcntl.F_GETPATH, fcntl.F_FULLFSYNC, fcntl.fcntl = F_GETPATH, F_FULLFSYNC, darwin_fcntl
-    socket.socket.getsockopt, os.lchmod, ctypes.CDLL = darwin_getsockopt, lchmod, Library
-    resource.getrlimit, resource.setrlimit, resource.getrusage = darwin_getrlimit, darwin_setrlimit, darwin_getrusage
+    fcntl.F_GETPATH = F_GETPATH
+    fcntl.F_FULLFSYNC = F_FULLFSYNC
+    fcntl.fcntl = darwin_fcntl
+    socket.socket.getsockopt = darwin_getsockopt
+    os.lchmod = lchmod
+    ctypes.CDLL = Library
+    resource.getrlimit = darwin_getrlimit
+    resource.setrlimit = darwin_setrlimit
+    resource.getrusage = darwin_getrusage
     os.killpg = darwin_killpg
     sys.addaudithook(audit)
 

@@ -158,7 +158,8 @@ async def test_every_query_returns_data_while_a_node_is_down(tmp_path: Path) -> 
             names = set(await server.ask("/api/v1/label/__name__/values"))
             assert [rule["name"] for rule in rules["rules"] if rule["health"] != "ok"] == []
             known = {name for rule in rules["rules"] for name in _metrics(rule["query"])}
-            assert len(known) > 10 and known - ONLY_SOME <= names
+            assert len(known) > 10
+            assert known - ONLY_SOME <= names
 
 
 def _metrics(query: str) -> set[str]:

@@ -31,5 +31,7 @@ def test_every_alert_is_tested_and_has_a_runbook_entry() -> None:
     alerts = re.findall(r"- alert: (\w+)", RULES.read_text())
     tested = re.findall(r"alertname: (\w+)", Path(__file__).with_name("dht.rules.test.yml").read_text())
     actions = re.findall(r"^\| `(Dht\w+)` \|", (ROOT / "docs/operations.md").read_text(), re.M)
-    assert len(alerts) > 10 and set(alerts) == set(tested) and alerts == sorted(actions, key=alerts.index)
+    assert len(alerts) > 10
+    assert set(alerts) == set(tested)
+    assert alerts == sorted(actions, key=alerts.index)
     assert RULES.read_text().count("runbook: ") == len(alerts)

@@ -7,7 +7,8 @@ import os
 
 import redis
 
-URL, PROGRAM = os.environ["REDIS_URL"], os.environ["PROGRAM"]
+URL = os.environ["REDIS_URL"]
+PROGRAM = os.environ["PROGRAM"]
 CLIENT = redis.Redis.from_url(URL)
 TRIES = 10
 
@@ -63,4 +64,5 @@ if PROGRAM == "arq":
     class ArqSettings:
         functions = (arq_record,)
         redis_settings = RedisSettings.from_dsn(URL)
-        job_timeout, poll_delay = 30, 0.1
+        job_timeout = 30
+        poll_delay = 0.1

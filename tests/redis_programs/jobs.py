@@ -76,7 +76,9 @@ class ArqSettings:
 
     functions = (arq_note,)
     redis_settings = RedisSettings.from_dsn(URL)
-    job_timeout, max_jobs, poll_delay = 1, 2, 0.1
+    job_timeout = 1
+    max_jobs = 2
+    poll_delay = 0.1
 
 
 if "celery" in os.environ.get("PROGRAM", ""):

@@ -63,7 +63,8 @@ def server(request: pytest.FixtureRequest, scale: float, tmp_path: Path) -> Iter
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         try:
             redis.Redis(port=port, retry=PATIENT).ping()
-            yield Server(url := f"redis://127.0.0.1:{port}/1", url, lambda: None)
+            url = f"redis://127.0.0.1:{port}/1"
+            yield Server(url, url, lambda: None)
         finally:
             process.kill()
 
@@ -98,10 +99,12 @@ def produce(add: Callable[[int], object], numbers: range) -> None:
 
 def reach(workers: list[Worker], measure: Callable[[], int], goal: int) -> None:
     """Waits until `measure` reaches `goal`, as long as the workers live and make progress."""
-    best, since = -1, time.monotonic()
+    best = -1
+    since = time.monotonic()
     while (now := measure()) < goal:
         if now > best:
-            best, since = now, time.monotonic()
+            best = now
+            since = time.monotonic()
         assert all(each.poll() is None for each in workers), f"a worker exited at {now} of {goal}"
         assert time.monotonic() - since < STALL_S, f"no progress at {now} of {goal}"
         time.sleep(0.5)  # noqa: TID251  # The worker is another process.
@@ -136,13 +139,15 @@ def test_dramatiq(server: Server, scale: float) -> None:
 
 def test_celery(server: Server, scale: float) -> None:
     """A worker keeps all tasks with a countdown in one hash and one sorted set. These are due when it has them all."""
-    count, app = round(10_000 * scale), tasks_of("celery", server).app
+    count = round(10_000 * scale)
+    app = tasks_of("celery", server).app
     client = redis.Redis.from_url(server.producer, retry=PATIENT)
     produce(lambda number: app.send_task("record", (number, "x" * 500), countdown=86_400), range(count))
     options = ("worker", "--pool", "solo", "--loglevel", "warning", "--without-mingle", "--without-gossip")
     with worker(server, sys.executable, "-m", "celery", "-A", "backlog_jobs", *options) as process:
         reach([process], lambda: client.zcard("unacked_index"), count)
-        assert client.hlen("unacked") == count and not client.exists("done")
+        assert client.hlen("unacked") == count
+        assert not client.exists("done")
         server.kill_node()
         client.set("due", 1)
         reach([process], lambda: client.scard("done"), count)
@@ -152,7 +157,8 @@ def test_celery(server: Server, scale: float) -> None:
 def test_rq(server: Server, scale: float) -> None:
     from rq import Queue
 
-    count, tasks = round(20_000 * scale), tasks_of("rq", server)
+    count = round(20_000 * scale)
+    tasks = tasks_of("rq", server)
     queue = Queue(connection=redis.Redis.from_url(server.producer))
     for first in range(0, count, 100):
         queue.enqueue_many([Queue.prepare_data(tasks.record, (number,)) for number in range(count)[first:][:100]])
@@ -164,7 +170,8 @@ def test_rq(server: Server, scale: float) -> None:
 def test_arq(server: Server, scale: float) -> None:
     from arq import create_pool
 
-    count, tasks = round(20_000 * scale), tasks_of("arq", server)
+    count = round(20_000 * scale)
+    tasks = tasks_of("arq", server)
 
     async def add() -> None:
         pool = await create_pool(tasks.ArqSettings.redis_settings)

@@ -51,9 +51,11 @@ def test_flask_caching_and_sessions(url: str, client: redis.Redis) -> None:
     browser = app.test_client()
     assert [browser.get("/").text for _ in range(3)] == ["1", "2", "3"]
     with app.app_context():
-        assert [doubled(2), doubled(2), doubled(3)] == [4, 4, 6] and calls == [2, 3]
+        assert [doubled(2), doubled(2), doubled(3)] == [4, 4, 6]
+        assert calls == [2, 3]
         cache.delete_memoized(doubled, 2)
-        assert doubled(2) == 4 and calls == [2, 3, 2]
+        assert doubled(2) == 4
+        assert calls == [2, 3, 2]
         cache.set_many({"a": 1, "b": 2})
         assert cache.get_many("a", "b") == [1, 2]
         cache.clear()
@@ -67,14 +69,17 @@ async def test_aiocache_with_its_lock(port: int, client: redis.Redis) -> None:
         async with RedLock(cache, "a", lease=10):
             assert client.keys("*lock*")
         assert not client.keys("*lock*")
-        assert await cache.increment("n", 2) == 2 and await cache.delete("a") and await cache.clear(namespace="a")
+        assert await cache.increment("n", 2) == 2
+        assert await cache.delete("a")
+        assert await cache.clear(namespace="a")
 
 
 def test_langchain_cache_and_history(url: str, client: redis.Redis) -> None:
     cache = RedisCache(client, ttl=50)
     cache.update("prompt", "model", [Generation(text="answer")])
     found = cache.lookup("prompt", "model")
-    assert found is not None and found[0].text == "answer"
+    assert found is not None
+    assert found[0].text == "answer"
     history = RedisChatMessageHistory("session", url=url, ttl=50)
     history.add_user_message("hello")
     history.add_ai_message("good day")
@@ -82,7 +87,8 @@ def test_langchain_cache_and_history(url: str, client: redis.Redis) -> None:
 
 
 def test_locks_of_redis_py(client: redis.Redis) -> None:
-    inside, most = 0, 0
+    inside = 0
+    most = 0
 
     def work() -> None:
         nonlocal inside, most
@@ -97,7 +103,8 @@ def test_locks_of_redis_py(client: redis.Redis) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    assert most == 1 and not client.exists("lock")
+    assert most == 1
+    assert not client.exists("lock")
 
 
 def test_proxystore(port: int) -> None:
@@ -120,7 +127,9 @@ def test_huey(url: str) -> None:
 
     result = add(1, 2)
     job = huey.dequeue()
-    assert job is not None and huey.execute(job) == 3 and result(blocking=True, timeout=20) == 3
+    assert job is not None
+    assert huey.execute(job) == 3
+    assert result(blocking=True, timeout=20) == 3
 
 
 @pytest.fixture

@@ -67,7 +67,8 @@ def survive(
     def until(count: int, worker: subprocess.Popen[bytes]) -> None:
         end = time.monotonic() + LONGEST_S
         while client.scard("done") < count:
-            assert worker.poll() is None and time.monotonic() < end, sorted(map(int, client.smembers("done")))
+            assert worker.poll() is None, sorted(map(int, client.smembers("done")))
+            assert time.monotonic() < end, sorted(map(int, client.smembers("done")))
             later()
             time.sleep(0.05)  # noqa: TID251  # The workers are other processes.
 
@@ -120,7 +121,8 @@ def test_rq(cluster: ClusterOfThreads, url: str) -> None:
     def give_back() -> None:  # A worker normally does this when another's lease expires, after 90 s.
         StartedJobRegistry(queue=queue).cleanup(time.time() + 80)
         # It also recovers jobs whose worker died before starting them, a minute after it first sees them.
-        looks.update(left := between.get_job_ids())
+        left = between.get_job_ids()
+        looks.update(left)
         if stuck := [job for job in left if looks[job] > 40]:
             queue.connection.mset(dict.fromkeys(map(between.get_first_seen_key, stuck), 0))
             between.cleanup(Worker([queue], connection=queue.connection), queue)
@@ -173,7 +175,8 @@ def test_limits_library_enforces_a_rate_limit(url: str, strategy: type[strategie
 
 def test_python_redis_lock(url: str) -> None:
     client = redis.StrictRedis.from_url(url)
-    inside, most = 0, 0
+    inside = 0
+    most = 0
 
     def work() -> None:
         nonlocal inside, most

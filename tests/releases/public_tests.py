@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import hashlib
 import re
 from collections.abc import Collection, Iterator
 from pathlib import Path
@@ -91,11 +92,12 @@ class Module:
         return statements, names
 
     def fingerprint(self, test: Statement) -> str:
-        """Returns the code of a test, without its name, and of everything in this file that it uses."""
+        """Returns a hash of the code of a test, without its name, and of everything in this file that it uses."""
         parts = [test, *self._autouse_fixtures]
         for part in parts:
             parts += [each for each in self._statements if each.defines & part.uses and each not in parts]
-        return "\n".join(part.code for part in parts if part.code).replace(test.name, "", 1)
+        code = "\n".join(part.code for part in parts if part.code).replace(test.name, "", 1)
+        return hashlib.sha256(code.encode()).hexdigest()[:12]
 
     def source_with_only(self, tests: Collection[Statement]) -> str:
         """Returns the source without the other tests and the internal statements. Lines keep their numbers."""

@@ -23,6 +23,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
+import restyled
 from public_tests import Suite, public_modules
 from tests.selection import part_of
 
@@ -60,7 +61,8 @@ RENAMED = {"integration": "end_to_end", "released": "upgrades"}
 def rename_directories(folder: Path) -> None:
     """Gives a release's test directories today's names, by which the harness imports and marks them."""
     for old, new in RENAMED.items():
-        if (directory := folder / "tests/core/dht" / old).is_dir():
+        directory = folder / "tests/core/dht" / old
+        if directory.is_dir():
             directory.rename(directory.with_name(new))
     imports = re.compile(rf"^( *from )({'|'.join(RENAMED)})\b(?=[\w.]* import )", re.M)
     for path in (folder / "tests").rglob("*.py"):
@@ -158,6 +160,7 @@ def prepare_releases(parent: Path) -> Iterator[Checkout]:
     public = public_modules(ROOT)
     today = Suite(ROOT, public)
     covered = {module.fingerprint(test) for module in today.modules.values() for test in module.tests}
+    covered |= restyled.earlier_forms(covered)
     covered.update(page_fingerprints(ROOT).values())
     for name in PROGRAMS:
         covered.update(programs_run_by(ROOT, name))

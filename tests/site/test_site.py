@@ -94,7 +94,8 @@ def test_the_reference_has_every_integration() -> None:
         if name.startswith("DHT")
     }
     rows = re.findall(r"^\| \[.*\| `(\w+)` \|$", (ROOT / "docs/integrations.md").read_text("utf-8"), re.M)
-    assert len(names) > 10 and len(rows) > 10
+    assert len(names) > 10
+    assert len(rows) > 10
     assert sorted({*names, *(f"agi.core.dht.integrations.{name}" for name in rows)} - _documented()) == []
 
 

@@ -23,7 +23,8 @@ from bench.peers.loads import BATCH_KEYS, CELL_GRACE_S, FILL_TIMEOUT_S
 from bench.peers.processes import HOST, ROOT, START_TIMEOUT_S, STOP_TIMEOUT_S, Servers
 
 LAUNCHER = "dragon"
-SEGMENTS, SEGMENT = Path("/dev/shm"), "DD*"
+SEGMENTS = Path("/dev/shm")
+SEGMENT = "DD*"
 CALLERS_MAX = 32
 """Limits the callers. Each attaches by itself, which takes almost a second."""
 LINE_BYTES_MAX = 1 << 20

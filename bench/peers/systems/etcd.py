@@ -39,10 +39,12 @@ async def leader(directory: Path) -> AsyncIterator[tuple[Servers, int]]:
     """Starts three nodes, and yields the client port of their leader."""
     async with Servers(directory) as servers:
         ports = free_ports(2 * NODES)
-        clients, peers = ports[:NODES], ports[NODES:]
+        clients = ports[:NODES]
+        peers = ports[NODES:]
         members = ",".join(f"n{number}=http://{HOST}:{port}" for number, port in enumerate(peers))
         for number in range(NODES):
-            client, peer = f"http://{HOST}:{clients[number]}", f"http://{HOST}:{peers[number]}"
+            client = f"http://{HOST}:{clients[number]}"
+            peer = f"http://{HOST}:{peers[number]}"
             await servers.spawn(
                 f"etcd-{number}", "etcd", "--name", f"n{number}", "--data-dir", directory / f"n{number}",
                 "--listen-client-urls", client, "--advertise-client-urls", client,

@@ -29,7 +29,8 @@ class Nats:
     async def running(self, directory: Path) -> AsyncIterator[Running]:
         async with Servers(directory) as servers:
             ports = free_ports(2 * NODES)
-            clients, routes = ports[:NODES], ports[NODES:]
+            clients = ports[:NODES]
+            routes = ports[NODES:]
             for number in range(NODES):
                 config = directory / f"n{number}.conf"
                 config.write_text(_config(number, clients[number], routes[number], routes, directory))

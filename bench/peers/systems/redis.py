@@ -23,7 +23,8 @@ from bench.peers.loads import BATCH_KEYS
 from bench.peers.processes import HOST, START_TIMEOUT_S, Servers, free_ports
 from bench.peers.systems.redis_clients import Command, Pipelines, glide_calls
 
-PRIMARIES, REPLICAS = 3, 1
+PRIMARIES = 3
+REPLICAS = 1
 BUS_ABOVE = 10_000
 """A cluster's nodes talk to each other on their port plus this."""
 NODE_TIMEOUT_MS = 5000
@@ -32,7 +33,9 @@ LOCK_TTL_S = 10.0
 CONNECTIONS_MAX = 2 * CALLERS_MAX
 """Connections to each node of a cluster. redis-py raises if a pool is used up."""
 POLL_S = 0.1
-PLAIN, PIPELINED, GLIDE = "", "pipelined", "glide"
+PLAIN = ""
+PIPELINED = "pipelined"
+GLIDE = "glide"
 """The clients, as they appear in the names of peers."""
 SWAP = "if redis.call('GET', KEYS[1]) == ARGV[1] then redis.call('SET', KEYS[1], ARGV[2]) return 1 end return 0"
 """Compare-and-set as a script, as Redis documents it, because there is no command for it."""
@@ -285,7 +288,8 @@ KINDS = {
 
 def _peer(kind: str, client: str, fsync: str) -> Standalone | Cluster:
     title, guarantee, where = KINDS[kind]
-    alone, wait = kind == "standalone", kind == "cluster-wait"
+    alone = kind == "standalone"
+    wait = kind == "cluster-wait"
     facts = Facts(
         name="-".join(filter(None, ("redis", kind, client, fsync))),
         title=", ".join(filter(None, (title, client, fsync))),

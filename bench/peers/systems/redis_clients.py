@@ -25,14 +25,16 @@ class Pipelines:
 
     def call(self, *command: Any) -> asyncio.Future[Any]:
         if not self._waiting:
-            self._tasks.add(task := asyncio.create_task(self._flush()))
+            task = asyncio.create_task(self._flush())
+            self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         future = asyncio.get_running_loop().create_future()
         self._waiting[future] = command
         return future
 
     async def _flush(self) -> None:
-        calls, self._waiting = self._waiting, {}
+        calls = self._waiting
+        self._waiting = {}
         try:
             for future, reply in zip(calls, await self._send(list(calls.values())), strict=True):
                 if not future.done():

@@ -69,7 +69,8 @@ class Tarantool:
 
     async def _spawn(self, servers: Servers, port: int, role: str, program: str) -> None:
         name = f"tarantool-{port}"
-        data, script = servers.folder / name, servers.folder / f"{name}.lua"
+        data = servers.folder / name
+        script = servers.folder / f"{name}.lua"
         data.mkdir()
         script.write_text(
             f"box.cfg{{listen = '{HOST}:{port}', work_dir = '{data}', wal_mode = '{self.wal_mode}',"
@@ -91,7 +92,8 @@ async def _connect(port: int, followers: int) -> Any:
             await client.connect()
             while True:
                 try:
-                    if (state := (await client.call("followers"))[0]) == followers:
+                    state = (await client.call("followers"))[0]
+                    if state == followers:
                         return client
                 except TarantoolDatabaseError as error:  # The schema is not complete yet.
                     state = error

@@ -34,7 +34,8 @@ class ZooKeeper:
 
         async with Servers(directory) as servers:
             ports = free_ports(3 * NODES)
-            clients, members = ports[:NODES], list(zip(ports[NODES::2], ports[NODES + 1 :: 2], strict=True))
+            clients = ports[:NODES]
+            members = list(zip(ports[NODES::2], ports[NODES + 1 :: 2], strict=True))
             for number in range(NODES):
                 await asyncio.to_thread(_configure, directory, number, clients[number], members)
                 await servers.spawn(

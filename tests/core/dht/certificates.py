@@ -54,7 +54,8 @@ def site_authority(
     of days creates an expired certificate."""
     key = key or ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"site {id(key)}")])
-    now, signer = datetime.now(UTC), above[0] if above else key
+    now = datetime.now(UTC)
+    signer = above[0] if above else key
     made = (
         x509.CertificateBuilder()
         .subject_name(name)
@@ -83,4 +84,5 @@ def shake_hands(node: Identity, user: Identity) -> None:
             ways[2].write(ways[1].read())
             ways[0].write(ways[3].read())
     known = sides[1].getpeercert()
-    assert known is not None and peer_principal(known) == user.principal
+    assert known is not None
+    assert peer_principal(known) == user.principal

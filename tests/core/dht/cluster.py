@@ -110,7 +110,8 @@ class Wire:
         self.heard.append(message)
 
     def link_closed(self, link: Link, error: DHTError | None) -> None:
-        self.closed, self.error = True, error
+        self.closed = True
+        self.error = error
 
     async def ask(self, message: Any) -> Any:
         """Returns the reply to a message. If the message has id 0, it gets a new one."""
@@ -340,7 +341,8 @@ class Cluster:
 
     async def renewed(self, i: int) -> ClusterNode:
         """Starts a node that is down, on an empty disk. Does not wait for anything."""
-        old, self.stores[i] = self.stores[i], KeptStore(token_bytes("xxh3"))
+        old = self.stores[i]
+        self.stores[i] = KeptStore(token_bytes("xxh3"))
         await MemoryStore.close(cast(KeptStore, old))
         return await self.up(i, wait=False)
 
@@ -487,7 +489,8 @@ class Cluster:
         it is `tracked`, the node's Merkle trees do not learn of it."""
         raw = key.encode()
         record = pack(raw, value, from_ms(at_ms), writer or writer_id(self.names[i], 1), at_ms, expires_ms, flags)
-        store, node = self.stores[i], self.nodes[i]
+        store = self.stores[i]
+        node = self.nodes[i]
         before = store.read([raw])
         inserts = [raw] if before[0] is None else []
         if tracked and node is not None and node.replica.on_change is not None:

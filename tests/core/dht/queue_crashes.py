@@ -48,7 +48,8 @@ def cut_off(cluster: Cluster, host: str) -> Callable[[], None]:
 @in_virtual_time()
 async def only_the_culprit_is_dead_lettered(cluster: Cluster, seed: int) -> None:
     """A process works on two queues, and is restarted after each crash. Jobs may outlast their isolation."""
-    rng, observer = random.Random(seed), await cluster.client()
+    rng = random.Random(seed)
+    observer = await cluster.client()
     seconds = {b"%d" % number: rng.choice((0.01, 0.3, 1.5)) for number in range(5)}
     seconds |= {b"culprit": (0.05, 1.2)[seed % 2], b"lone": 1.5}
     done: set[bytes] = set()
@@ -66,11 +67,10 @@ async def only_the_culprit_is_dead_lettered(cluster: Cluster, seed: int) -> None
 
     with mock.patch.object(isolation, "ISOLATION_MAX_S", 0.5):
         for life in itertools.count():
-            client, crashed = await cluster.client(host=f"life{life}"), asyncio.get_running_loop().create_future()
-            function, queues = (
-                functools.partial(run, crashed, f"life{life}"),
-                ("other", "mixed")[:: -1 if seed % 4 == 3 else 1],
-            )
+            client = await cluster.client(host=f"life{life}")
+            crashed = asyncio.get_running_loop().create_future()
+            function = functools.partial(run, crashed, f"life{life}")
+            queues = ("other", "mixed")[:: -1 if seed % 4 == 3 else 1]
             calls = []
             for name in queues:  # The second call begins when the first has a job.
                 queue = client.queue(name, lease=1, tries=1)
@@ -99,7 +99,8 @@ async def order(queue: Queue, client: DHTClient, job: Any = None) -> None:
 
 @in_virtual_time()
 async def a_worker_crashes_after_completing_a_job_in_a_transaction(cluster: Cluster, _: int) -> None:
-    crashing, client = await cluster.client(host="crashing"), await cluster.client()
+    crashing = await cluster.client(host="crashing")
+    client = await cluster.client()
     queue = crashing.queue("jobs", lease=1)
     await queue.add(b"job")
     job = await queue.take()
@@ -115,7 +116,8 @@ async def a_worker_crashes_after_completing_a_job_in_a_transaction(cluster: Clus
 @in_virtual_time()
 async def two_deliveries_of_a_job_are_completed_in_transactions(cluster: Cluster, _: int) -> None:
     client = await cluster.client()
-    first, second = client.queue("jobs"), client.queue("jobs")
+    first = client.queue("jobs")
+    second = client.queue("jobs")
     await first.add(b"job")
     jobs = [await first.take()]
     assert first._consumer.worker is not None
@@ -134,8 +136,10 @@ async def a_queue_is_used_while_it_is_retired(cluster: Cluster, _: int) -> None:
     for number, (retired, step, kind) in enumerate(
         itertools.product((0, 1), ("count", "replace", "remove"), ("waiting", "delayed", "dead"))
     ):
-        queue, user = client.queue(f"jobs {number}"), client.queue(f"jobs {number}", tries=1)
-        steps, used = queue._adding, False
+        queue = client.queue(f"jobs {number}")
+        user = client.queue(f"jobs {number}", tries=1)
+        steps = queue._adding
+        used = False
         await steps.now_ms()  # This creates the head record.
         if retired:
             await admin.retire(steps, math.inf)
@@ -160,14 +164,16 @@ async def a_queue_is_used_while_it_is_retired(cluster: Cluster, _: int) -> None:
         assert not admin.is_finished(await steps.head(), steps.store.wall_ms(), math.inf)
         await user.retry_dead()
         job = await user.take(timeout=1)
-        assert job is not None and job.body == b"job"
+        assert job is not None
+        assert job.body == b"job"
         await job.done()
 
 
 @in_virtual_time()
 async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None:
     """A sweep or `retry_dead` stalls before one of its steps, while another client moves a different set of jobs."""
-    client, bodies = await cluster.client(), [b"%d" % number for number in range(5)]
+    client = await cluster.client()
+    bodies = [b"%d" % number for number in range(5)]
     for source, step in itertools.product(("delayed", "dead"), ("append", "delete")):
         stalling, other = (client.queue(f"{source} {step}", tries=1) for _ in range(2))
 
@@ -178,8 +184,10 @@ async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None
             await asyncio.sleep(0.1)
 
         await store(bodies)
-        owner, resume = stalling._adding if step == "append" else stalling._adding.store, asyncio.Event()
-        call, change = getattr(owner, step), stalling._adding.store.change
+        owner = stalling._adding if step == "append" else stalling._adding.store
+        resume = asyncio.Event()
+        call = getattr(owner, step)
+        change = stalling._adding.store.change
 
         async def late(*arguments: Any, call: Any = call, resume: asyncio.Event = resume, **options: Any) -> Any:
             await resume.wait()
@@ -198,4 +206,5 @@ async def a_move_into_the_queue_is_interrupted(cluster: Cluster, _: int) -> None
                 resume.set()
                 await moving
         assert sorted(await run_all(other)) == [*bodies, b"last"]
-        assert (await other._adding.head()).swept_keys is None and not (await other.status()).dead
+        assert (await other._adding.head()).swept_keys is None
+        assert not (await other.status()).dead

@@ -16,7 +16,8 @@ from agi.core.dht import Transaction
 @in_virtual_time()
 async def a_client_closes_during_its_relay(cluster: Cluster, _: int) -> None:
     """The first entry's delayed job runs before that entry is deleted, and the second entry is left to others."""
-    client, other = await cluster.client(), (await cluster.client()).queue("jobs")
+    client = await cluster.client()
+    other = (await cluster.client()).queue("jobs")
     queue = client.queue("jobs")
     remove = queue._adding.store.remove
 
@@ -31,7 +32,8 @@ async def a_client_closes_during_its_relay(cluster: Cluster, _: int) -> None:
     with mock.patch.object(queue._adding.store, "remove", slow):
         await client.transact(order)
         job = await other.take(timeout=0.5)
-        assert job is not None and job.body == b"first"
+        assert job is not None
+        assert job.body == b"first"
         await job.done()
         await client.close()
     assert not (await other.status()).delayed

@@ -37,7 +37,8 @@ class PiecesAndHead:
     """One head and its pieces. Each command comes once, or twice as after a lost answer."""
 
     def __init__(self, seed: int, *, faults: bool = True) -> None:
-        self.rng, self.faults = random.Random(seed), faults
+        self.rng = random.Random(seed)
+        self.faults = faults
         self.value: bytes | None = None
         self.pieces: dict[bytes, bytes] = {}
         self.now_ms = 1000
@@ -87,7 +88,8 @@ class PiecesAndHead:
         if not apart:
             self._add(AddJobs(self.new_id(), list(jobs)))
             return
-        self.pieces[piece := self.new_id()] = encode_chunk(list(jobs))
+        piece = self.new_id()
+        self.pieces[piece] = encode_chunk(list(jobs))
         self._add(AddJobs(self.new_id(), runs=[Segment(len(jobs), PIECE, piece)]))
 
     def _add(self, command: AddJobs) -> None:
@@ -132,7 +134,8 @@ def do_all_jobs(seed: int) -> None:
     done: list[bytes] = []
     held: dict[str, dict[JobClaim, bytes]] = {}
     numbers = iter(range(1 << 40))
-    batch, adding = rng.choice([1, 5, 30]), rng.choice([0.4, 0.6, 0.9])
+    batch = rng.choice([1, 5, 30])
+    adding = rng.choice([0.4, 0.6, 0.9])
     largest = 0
 
     def step(worker: str) -> bool:
@@ -151,7 +154,8 @@ def do_all_jobs(seed: int) -> None:
             store.do(NextJobs(worker, back=unknown))
         return bool(mine)
 
-    for _ in range(steps := max(300, 2400 // batch)):
+    steps = max(300, 2400 // batch)
+    for _ in range(steps):
         if rng.random() < adding:
             jobs = [store.new_id() + b"x" * rng.choice([10, 300]) for _ in range(rng.randint(1, batch))]
             if added and rng.random() < 0.1:  # Its producer had no answer, and adds it again.
@@ -163,17 +167,21 @@ def do_all_jobs(seed: int) -> None:
         if rng.random() < 4 / steps:
             added += store.load()
         if rng.random() < 0.01 and held:
-            held.pop(dead := rng.choice(list(held)))
+            dead = rng.choice(list(held))
+            held.pop(dead)
             store.do(WorkersLeft([dead]))
         largest = max(largest, len(store.value or b""))
     held.clear()
     for _ in range(5 * len(added) + 100):
-        if not (left := head_of(store.value)).ready and not left.taken:
+        left = head_of(store.value)
+        if not left.ready and not left.taken:
             break
         if others := {taken.worker for taken in left.taken} - {"last"}:
             store.do(WorkersLeft(sorted(others)))
         step("last")
     head = head_of(store.value)
     assert sorted(done) == sorted(added)
-    assert not head.runs and not head.taken and not head.again
+    assert not head.runs
+    assert not head.taken
+    assert not head.again
     assert largest < 100_000

@@ -51,12 +51,14 @@ async def fail_next(queue: Queue, delay: float = 0.0) -> None:
 @scenario
 async def a_dead_workers_lease_does_not_expire(client: DHTClient) -> None:
     """Nodes that do not know which of their clocks is right let records expire hours later."""
-    dead, living = client.queue("jobs", lease=1), client.queue("jobs", lease=1)
+    dead = client.queue("jobs", lease=1)
+    living = client.queue("jobs", lease=1)
     await dead.add(b"job")
     assert await dead._working.take("dies", 1)
     await client.put(dead._keys.worker("dies"), new_lease("there", 1, bytes(8)), ttl_seconds=3600)
     job = await living.take(timeout=WAIT_S)
-    assert job is not None and job.tries == 1
+    assert job is not None
+    assert job.tries == 1
 
 
 @scenario
@@ -83,7 +85,8 @@ async def a_retried_job_fails_again_at_once(client: DHTClient) -> None:
 
 @scenario
 async def a_chunk_is_missing(client: DHTClient) -> None:
-    queue, large = client.queue("jobs"), b"large" * 200
+    queue = client.queue("jobs")
+    large = b"large" * 200
     await queue.add(large)
     await queue.add(b"small")
     [chunk] = [entry async for entry in client.iterate_entries("queue:jobs:piece:")]
@@ -99,7 +102,9 @@ async def a_chunk_is_missing(client: DHTClient) -> None:
 
 def stall_additions(queue: Queue) -> tuple[asyncio.Event, asyncio.Event]:
     """Returns an event for when the queue object is about to enqueue a job, and one that lets it continue."""
-    stalled, resume, append = asyncio.Event(), asyncio.Event(), queue._adding.append
+    stalled = asyncio.Event()
+    resume = asyncio.Event()
+    append = queue._adding.append
 
     async def slow(*arguments: Any, **options: Any) -> None:
         stalled.set()
@@ -125,7 +130,8 @@ async def producers_contend_for_a_key(client: DHTClient) -> None:
 
 @scenario
 async def a_stalled_producer_is_taken_over(client: DHTClient) -> None:
-    first, second = client.queue("jobs"), client.queue("jobs")
+    first = client.queue("jobs")
+    second = client.queue("jobs")
     stalled, resume = stall_additions(first)
     adding = asyncio.create_task(first.add(b"first", key="key"))
     await stalled.wait()
@@ -133,7 +139,8 @@ async def a_stalled_producer_is_taken_over(client: DHTClient) -> None:
     resume.set()
     await adding
     job = await second.take(timeout=0)
-    assert job is not None and job.body == b"second"
+    assert job is not None
+    assert job.body == b"second"
     assert await second.take(timeout=0) is None
 
 
@@ -181,7 +188,8 @@ async def a_worker_crashes_with_several_jobs(client: DHTClient) -> None:
 
 @scenario
 async def jobs_come_back_after_the_idle_timeout(client: DHTClient) -> None:
-    queue, attempts = client.queue("jobs"), list[bytes]()
+    queue = client.queue("jobs")
+    attempts = list[bytes]()
     await queue.add(b"next week", delay=7 * 86400)
     await queue.add(b"job")
     await queue._working.renew("crashes", "there", 60)
@@ -202,7 +210,9 @@ async def jobs_come_back_after_the_idle_timeout(client: DHTClient) -> None:
 
 @scenario
 async def a_worker_is_stopped(client: DHTClient) -> None:
-    queue, started, stopped = client.queue("jobs"), asyncio.Barrier(3), asyncio.Event()
+    queue = client.queue("jobs")
+    started = asyncio.Barrier(3)
+    stopped = asyncio.Event()
     await queue.add_many([b"short", b"long", b"next"])
 
     async def function(body: bytes) -> None:
@@ -213,7 +223,8 @@ async def a_worker_is_stopped(client: DHTClient) -> None:
     await started.wait()
     queue.stop()
     stopped.set()
-    assert await working == 1 and await queue.work(function) == 0
+    assert await working == 1
+    assert await queue.work(function) == 0
     jobs = [await client.queue("jobs").take(timeout=1) for _ in range(2)]
     assert {job and (job.body, job.tries) for job in jobs} == {(b"long", 0), (b"next", 0)}
 
@@ -270,7 +281,8 @@ async def a_dump_is_loaded_into_a_queue_in_use(client: DHTClient) -> None:
     await queue.add_many([b"done since", b"in both"])
     dumped = await client.get(queue._keys.head)
     job = await queue.take()
-    assert job is not None and dumped is not None
+    assert job is not None
+    assert dumped is not None
     await job.done()
     await queue.add(b"new")
     await restore_head(queue, dumped)

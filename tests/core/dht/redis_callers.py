@@ -75,7 +75,8 @@ class Caller:
         queue = deque(map(words_of, commands))
         replies: list[Any] = []
         while queue:
-            if not (some := await run_pipelined(self.session, queue)):
+            some = await run_pipelined(self.session, queue)
+            if not some:
                 words = queue.popleft()
                 some = [await run_alone(self.session, words[0].upper().decode(), words)]
             replies += some

@@ -106,7 +106,9 @@ class StillLoop(asyncio.SelectorEventLoop):
 
     def _watch_threads(self) -> None:
         """Notices each thread when it starts. Whether a short one is alive during a wait would be a matter of luck."""
-        start, owner, waits = threading.Thread.start, threading.current_thread(), self._waits
+        start = threading.Thread.start
+        owner = threading.current_thread()
+        waits = self._waits
 
         def watched(thread: threading.Thread) -> None:
             parent = threading.current_thread()
@@ -151,7 +153,8 @@ class StillLoop(asyncio.SelectorEventLoop):
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Lets a test's timeout end the loop. It mostly interrupts a callback, because this loop never waits."""
-        if isinstance(error := context.get("exception"), pytest.fail.Exception):
+        error = context.get("exception")
+        if isinstance(error, pytest.fail.Exception):
             raise error
         super().call_exception_handler(context)
 

@@ -75,7 +75,8 @@ async def test_a_failed_condition_puts_a_key_under_consensus_with_its_value_and_
             await FAILING[call](client)
         assert await under_consensus(cluster, "k")
         entry = await client.get_entry("k")
-        assert entry is not None and (entry.value, entry.version) == (b"1", version)
+        assert entry is not None
+        assert (entry.value, entry.version) == (b"1", version)
 
 
 CONVERTING: dict[str, Call] = {
@@ -182,7 +183,8 @@ async def test_no_read_returns_a_state_that_may_still_be_undone(level: str) -> N
 @pytest.mark.parametrize("level", LEVELS[1:])
 async def test_plain_writes_of_a_key_under_consensus_are_ordered_and_unconditional(level: str) -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         for write, value in (
             (partial(client.put, "k", b"put"), b"put"),
             (partial(client.put_many, {"k": b"put_many"}), b"put_many"),
@@ -191,7 +193,8 @@ async def test_plain_writes_of_a_key_under_consensus_are_ordered_and_uncondition
         ):
             version = await other.put("k", b"1", consistency="LINEARIZABLE")
             await write(consistency=level)
-            assert await under_consensus(cluster, "k") and await other.get("k") == value
+            assert await under_consensus(cluster, "k")
+            assert await other.get("k") == value
             with pytest.raises(VersionConflict):
                 await other.put("k", b"2", if_version=version)
 
@@ -218,7 +221,8 @@ async def test_collection_slows_conditional_puts_and_commits_but_not_writes_with
         assert await seconds(client.transact(write)) >= 1
         assert await seconds(client.put("k", b"2", if_version=version)) < 0.1
         entry = await client.get_entry("k")
-        assert entry is not None and await seconds(client.delete("k", if_version=entry.version)) < 0.1
+        assert entry is not None
+        assert await seconds(client.delete("k", if_version=entry.version)) < 0.1
 
 
 async def test_exempt_calls_are_not_slowed_by_concurrent_increments() -> None:
@@ -234,7 +238,8 @@ async def test_exempt_calls_are_not_slowed_by_concurrent_increments() -> None:
         ):
             calls = (client.incr("a"), client.incr("b"), exempt(), client.incr("c"))
             took = await asyncio.gather(*map(seconds, calls))
-            assert took[2] < 0.1 and max(took) >= 1, (exempt, took)
+            assert took[2] < 0.1, (exempt, took)
+            assert max(took) >= 1, (exempt, took)
 
 
 async def test_a_read_only_transaction_leaves_its_keys_plain() -> None:
@@ -245,7 +250,8 @@ async def test_a_read_only_transaction_leaves_its_keys_plain() -> None:
         client = await cluster.client()
         await client.put_many({"a": b"1", "b": b"2"}, consistency="ALL")
         assert await client.transact(read) == [b"1", b"2"]
-        assert not await under_consensus(cluster, "a") and not await under_consensus(cluster, "b")
+        assert not await under_consensus(cluster, "a")
+        assert not await under_consensus(cluster, "b")
 
 
 # --- docs/backup.md
@@ -311,7 +317,8 @@ async def test_reads_of_other_keys_do_not_wait_for_a_paused_write(level: str) ->
 @pytest.mark.real_time
 def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: Path) -> None:
     async def main() -> None:
-        value, backup = random.Random(1).randbytes(200_000), tmp_path / "backup"
+        value = random.Random(1).randbytes(200_000)
+        backup = tmp_path / "backup"
         store = RocksStore(tmp_path / "node", token_bytes("xxh3"), wal_sync=WalSync.NONE)
         async with Cluster(1, factor=1, store=lambda _: store) as cluster:
             client = await cluster.client()
@@ -329,7 +336,8 @@ def test_the_next_backup_reuses_the_files_of_an_interrupted_transfer(tmp_path: P
             taken = await client.snapshot(
                 backup, max_pause=5, on_progress=lambda *_: left.extend(map(Path.exists, obsolete))
             )
-            assert left and not any(left), "obsolete files must make room before the transfer"
+            assert left, "obsolete files must make room before the transfer"
+            assert not any(left), "obsolete files must make room before the transfer"
             assert taken["transferred"] <= taken["bytes"] - len(value)
 
     asyncio.run(main())  # In real time, because virtual time could skip ahead of the store's threads.
@@ -386,7 +394,8 @@ def test_a_first_start_that_ran_out_of_disk_space_is_completed(tmp_path: Path) -
 
 async def test_a_partitioned_watcher_sees_no_change_until_it_reconnects() -> None:
     async with Cluster(3) as cluster:
-        client, writer = await cluster.client(host="watcher"), await cluster.client()
+        client = await cluster.client(host="watcher")
+        writer = await cluster.client()
         await writer.put_many({"changed": b"1", "deleted": b"1"})
         await writer.put("expired", b"1", ttl_seconds=5)
         async with client.copy("") as copy, client.watch(prefix="") as watch:
@@ -399,6 +408,7 @@ async def test_a_partitioned_watcher_sees_no_change_until_it_reconnects() -> Non
                 await watch.next(30)
             assert dict(copy) == {"changed": b"1", "deleted": b"1", "expired": b"1"}
             heal()
-            events = {(event := await watch.next(10)).key: event.value for _ in range(4)}
+            received = [await watch.next(10) for _ in range(4)]
+            events = {event.key: event.value for event in received}
             assert events == {"changed": b"2", "created": b"2", "deleted": None, "expired": None}
             await until(lambda: dict(copy) == {"changed": b"2", "created": b"2"})

@@ -159,17 +159,20 @@ def test_wire_round_trip(kind: type[DHTError]) -> None:
     again = from_wire(*error.to_wire())
     assert type(again) is kind
     assert (again.message, again.needed, again.answered) == ("disk é", 2, 1)
-    assert again.to_wire() == error.to_wire() and str(again) == str(error)
+    assert again.to_wire() == error.to_wire()
+    assert str(again) == str(error)
 
 
 def test_an_undecodable_file_name_survives_the_wire() -> None:
     error = StorageFull("cannot write /data/\udcff: é")
-    assert str(error) == "cannot write /data/\\udcff: é" and error.to_wire()[1].encode()
+    assert str(error) == "cannot write /data/\\udcff: é"
+    assert error.to_wire()[1].encode()
 
 
 def test_a_code_of_a_newer_version_is_still_an_error() -> None:
     error = from_wire(9999, "new", 3, 2)
-    assert type(error) is DHTError and not error.retryable
+    assert type(error) is DHTError
+    assert not error.retryable
     assert (error.message, error.needed, error.answered) == ("new", 3, 2)
 
 
@@ -182,10 +185,12 @@ def test_messages_state_the_shortfall() -> None:
 def test_batch_error_names_each_key() -> None:
     failed: dict[str, DHTError] = {"a": StorageFull("full"), "b": Unavailable("down", needed=2, answered=1)}
     error = BatchError(failed)
-    assert error.failed == failed and error.failed is not failed
+    assert error.failed == failed
+    assert error.failed is not failed
     assert str(error) == "2 keys failed, first 'a': full"
     again = from_wire(*error.to_wire())  # Per-key errors are sent separately, so this one is decoded as a plain error.
-    assert type(again) is DHTError and again.message == str(error)
+    assert type(again) is DHTError
+    assert again.message == str(error)
 
 
 def test_every_exported_error_can_be_sent_to_another_process_and_copied() -> None:
@@ -201,11 +206,14 @@ def test_every_exported_error_can_be_sent_to_another_process_and_copied() -> Non
             error.version = 7
         error.add_note("in the second round")
         for again in (pickle.loads(pickle.dumps(error)), copy.copy(error), copy.deepcopy(error)):
-            assert type(again) is kind and str(again) == str(error) and again.to_wire() == error.to_wire()
+            assert type(again) is kind
+            assert str(again) == str(error)
+            assert again.to_wire() == error.to_wire()
             assert again.__notes__ == error.__notes__
             assert getattr(again, "version", None) == getattr(error, "version", None)
             if isinstance(again, BatchError):
-                assert list(again.failed) == ["a", "b"] and again.failed["a"].version == 7  # type: ignore[attr-defined]
+                assert list(again.failed) == ["a", "b"]
+                assert again.failed["a"].version == 7  # type: ignore[attr-defined]
 
 
 def test_a_command_leaves_the_environment_as_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -217,7 +225,8 @@ def test_a_command_leaves_the_environment_as_it_was(monkeypatch: pytest.MonkeyPa
     monkeypatch.setenv("KEPT", "1")
     monkeypatch.delenv("AGI_DHT_IDENTITY", raising=False)
     assert run(get, [], name="get") == 0
-    assert os.environ["KEPT"] == "1" and "AGI_DHT_IDENTITY" not in os.environ
+    assert os.environ["KEPT"] == "1"
+    assert "AGI_DHT_IDENTITY" not in os.environ
 
 
 @pytest.mark.parametrize(
@@ -257,7 +266,8 @@ def test_older_node_is_caught_under_each_former_name_and_is_not_retried(name: st
 def test_older_node_keeps_the_codes_that_released_callers_expect(kind) -> None:
     sent = errors.OlderNode.sent_as(kind, "n1 is too old")
     for error in (sent, from_wire(*sent.to_wire()), pickle.loads(pickle.dumps(sent))):
-        assert type(error) is errors.OlderNode and not error.retryable
+        assert type(error) is errors.OlderNode
+        assert not error.retryable
         assert error.to_wire() == (kind.code, "n1 is too old: finish the upgrade", 0, 0)
         assert (error.exit_code, to_status(error)[0]) == (kind.exit_code, status_of(kind))
     assert type(from_wire(kind.code, "another reason")) is kind

@@ -33,7 +33,8 @@ from agi.core.dht.storage.rocksdb.store import RocksStore
 
 pytestmark = pytest.mark.timeout(600)  # Filling a disk with jobs takes 15 s of CPU time, and more with coverage.
 
-AT_ONCE, SETTLE_TRIES = 16, 20
+AT_ONCE = 16
+SETTLE_TRIES = 20
 SETTINGS = {"dht.reclaim.interval_ms": 0, "dht.reclaim.lag_ms": 0}
 """The test runs garbage collection itself, so that it cannot hide what refused writes leave behind."""
 
@@ -42,7 +43,8 @@ class Shop:
     """Writes through a client, and keeps the model. A job's body starts with its number."""
 
     def __init__(self, client: DHTClient, size: int) -> None:
-        self.client, self.size = client, size
+        self.client = client
+        self.size = size
         self.queue = client.queue("orders")
         self.keys: set[str] = set()
         self.jobs: set[int] = set()
@@ -61,7 +63,8 @@ class Shop:
         self.keys.add(f"order:{number}")
 
     async def incr(self, number: int) -> None:
-        await self.client.incr(key := f"order:{self.value(number, 450).hex()}")
+        key = f"order:{self.value(number, 450).hex()}"
+        await self.client.incr(key)
         self.keys.add(key)
 
     async def transact(self, number: int) -> None:
@@ -255,14 +258,16 @@ async def test_a_collection_can_be_dropped_from_a_full_store() -> None:
 @in_virtual_time
 async def test_completion_marks_never_keep_a_worker_from_updating_its_orders() -> None:
     async with tiny_cluster() as cluster:
-        client, keys = await cluster.client(), [f"order:{number}" for number in range(500)]
+        client = await cluster.client()
+        keys = [f"order:{number}" for number in range(500)]
         queue = client.queue("orders", tries=1)
         await client.put_many(dict.fromkeys(keys, b"new"))
         await queue.add_many([key.encode() for key in keys])
         await fill(client)
 
         async def book(tx: Transaction) -> None:
-            tx.put((job := queue.current_job()).body.decode(), b"done")
+            job = queue.current_job()
+            tx.put(job.body.decode(), b"done")
             await job.done(tx=tx)
 
         assert await queue.work(lambda _: client.transact(book), idle=0) == len(keys)
@@ -271,8 +276,10 @@ async def test_completion_marks_never_keep_a_worker_from_updating_its_orders() -
 @in_virtual_time
 async def test_delayed_jobs_of_a_transaction_that_has_filled_the_store_run_once() -> None:
     async with tiny_cluster() as cluster:
-        client, runs = await cluster.client(), list[bytes]()
-        queue, bodies = client.queue("orders"), [b"%3000d" % number for number in range(20)]
+        client = await cluster.client()
+        runs = list[bytes]()
+        queue = client.queue("orders")
+        bodies = [b"%3000d" % number for number in range(20)]
         await fill(client)
         await client.delete_many([f"fill:{number}" for number in range(5)])
         await client.transact(lambda tx: queue.add_many(bodies, delay=0.5, tx=tx))
@@ -296,7 +303,8 @@ class RedisShop:
     }
 
     def __init__(self, client: DHTClient, size: int) -> None:
-        self.ask, self.size = Caller(client), size
+        self.ask = Caller(client)
+        self.size = size
         self.held: dict[str, list[bytes]] = {kind: [] for kind in self.ADD}
         self.numbers = itertools.count(1)
 
@@ -319,9 +327,11 @@ class RedisShop:
 
     async def take(self, kind: str, count: int, how: str, *, in_order: bool) -> None:
         """Removes members from the front or the middle of a collection, and checks the replies."""
-        held, run = self.held[kind], functools.partial(self.run, how=how)
+        held = self.held[kind]
+        run = functools.partial(self.run, how=how)
         gone = (held if in_order or kind == "stream" else held[len(held) // 2 :])[:count]
-        names, scores = b" ".join(gone).decode(), [member.partition(b":")[0].decode() for member in gone]
+        names = b" ".join(gone).decode()
+        scores = [member.partition(b":")[0].decode() for member in gone]
         match kind, in_order:
             case "hash", _:
                 assert await run(f"HDEL hash {names}") == len(gone)
@@ -357,7 +367,8 @@ class RedisShop:
 
 
 async def fill_and_drain_through_redis(client: DHTClient, kinds: list[str], keep_full: bool) -> None:
-    shop, rng = RedisShop(client, 100), random.Random(0)
+    shop = RedisShop(client, 100)
+    rng = random.Random(0)
     await shop.ask("XGROUP CREATE stream workers 0 MKSTREAM")
     for kind in kinds:
         assert await shop.add(kind, 300) == 300
@@ -369,7 +380,8 @@ async def fill_and_drain_through_redis(client: DHTClient, kinds: list[str], keep
     await shop.check()
     for kind in kinds:
         while shop.held[kind]:
-            count, how = rng.choice([1, 1, 3, 20, 70]), rng.choice(["alone", "alone", "in a transaction"])
+            count = rng.choice([1, 1, 3, 20, 70])
+            how = rng.choice(["alone", "alone", "in a transaction"])
             await shop.take(kind, count, how, in_order=rng.random() < 0.5)
             if keep_full:
                 await fill(client, f"more:{rng.random()}:")
@@ -393,7 +405,8 @@ async def test_a_redis_collection_can_be_drained_from_a_store_that_stays_full(
 @in_virtual_time
 async def test_a_redis_consumer_neither_lets_producers_into_a_full_store_nor_fails_with_them() -> None:
     async with tiny_cluster() as cluster:
-        shop = RedisShop(client := await cluster.client(), 100)
+        client = await cluster.client()
+        shop = RedisShop(client, 100)
         await shop.add("list", 300)
         await quiet(shop.ask)
         await fill(client)
@@ -401,14 +414,16 @@ async def test_a_redis_consumer_neither_lets_producers_into_a_full_store_nor_fai
         for member in shop.held["list"][:20]:
             pushes = [ask(f"RPUSH list {'x' * 1000}") for ask in callers]
             *refused, popped = await asyncio.gather(*pushes, shop.ask("LPOP list"), return_exceptions=True)
-            assert popped == member and all(isinstance(each, StorageFull) for each in refused)
+            assert popped == member
+            assert all(isinstance(each, StorageFull) for each in refused)
 
 
 @pytest.mark.parametrize("kind", RedisShop.ADD)
 @in_virtual_time
 async def test_refused_writes_of_a_large_redis_collection_leave_nothing(kind: str) -> None:
     async with tiny_cluster() as cluster:
-        shop = RedisShop(client := await cluster.client(), 100)
+        client = await cluster.client()
+        shop = RedisShop(client, 100)
         await shop.add(kind, 1000)
         await quiet(shop.ask)
         await fill(client)
@@ -427,7 +442,8 @@ async def test_a_stream_in_a_full_store_can_be_delivered_without_acknowledgement
 ) -> None:
     monkeypatch.setattr(chunks, "LARGE_BYTES", 4000)  # The command itself then stores chunks of pending entries.
     async with tiny_cluster() as cluster:
-        shop = RedisShop(client := await cluster.client(), 10)
+        client = await cluster.client()
+        shop = RedisShop(client, 10)
         await shop.ask("XGROUP CREATE stream workers 0 MKSTREAM")
         await shop.add("stream", 1000)
         await quiet(shop.ask)

@@ -14,6 +14,8 @@ DESCRIBED = runpy.run_path(str(REPOSITORY / "scripts/metadata.py"))["described"]
 def test_readme_links_point_to_the_repository_or_are_removed() -> None:
     page = "https://example.org/agi-hpc"
     links = re.findall(r"\]\(([^)]+)\)", DESCRIBED(README, page, "1.2"))
-    assert len(links) > 20 and all(link.startswith(f"{page}/blob/v1.2/") for link in links)
+    assert len(links) > 20
+    assert all(link.startswith(f"{page}/blob/v1.2/") for link in links)
     alone = DESCRIBED(README, "", "1.2")
-    assert "](" not in alone and "docs/installing.md" in alone
+    assert "](" not in alone
+    assert "docs/installing.md" in alone

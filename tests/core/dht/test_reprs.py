@@ -52,7 +52,8 @@ def test_repr_of_a_batch_shows_its_possible_outcome() -> None:
 
 def test_repr_of_rings() -> None:
     nodes = [Node(f"n{number}", "127.0.0.1", 7000) for number in range(9)]
-    before, after = Ring(nodes[:2], factor=2), Ring(nodes, factor=2)
+    before = Ring(nodes[:2], factor=2)
+    after = Ring(nodes, factor=2)
     assert repr(before) == "<Ring: 2 replicas on n0, n1>"
     assert repr(after) == "<Ring: 2 replicas on n0, n1, n2, n3, n4, n5, n6, n7 and 1 more>"
     assert repr(HashRing()) == "<HashRing: 3 replicas on no node>"

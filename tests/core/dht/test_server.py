@@ -57,7 +57,8 @@ def around() -> dict[str, object]:
 @pytest.mark.fresh_interpreter
 def test_server_startup(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
-        before, frozen = around(), gc.get_freeze_count()
+        before = around()
+        frozen = gc.get_freeze_count()
         server = server_at(tmp_path)
         for turn in range(3):
             await server.start()
@@ -72,12 +73,14 @@ def test_server_startup(run: Run, tmp_path: Path) -> None:
                 reserved = RecordBatch({TABLE_KEY: pack(TABLE_KEY, b"", 1, 1, 1, 0)}, [TABLE_KEY] * (not turn))
                 await server._stop_requests.node.store.apply(reserved)
                 assert await server.storage.scan("", 10) == await client.scan()
-                assert await server.storage.count() == 2 and (await server.storage.get("plain")).value == b"1"
+                assert await server.storage.count() == 2
+                assert (await server.storage.get("plain")).value == b"1"
                 with pytest.raises(InvalidRequest, match="through a client"):
                     await server.storage.delete("plain")
             await server.stop()
             await server.stop()
-            assert server.address == "" and around() == before
+            assert server.address == ""
+            assert around() == before
             assert gc.get_freeze_count() <= frozen
 
     run(main())
@@ -102,7 +105,8 @@ def test_failed_or_cancelled_start_leaks_nothing(run: Run, tmp_path: Path) -> No
             starting.cancel()
             await asyncio.wait([starting])
             await server.stop()
-            assert around() == {**before, "tasks": asyncio.all_tasks()} and len(asyncio.all_tasks()) == 1
+            assert around() == {**before, "tasks": asyncio.all_tasks()}
+            assert len(asyncio.all_tasks()) == 1
         await server.start()
         await server.stop()
 
@@ -150,8 +154,10 @@ async def test_node_restarts_after_a_sync_failed_on_a_full_disk(
 ) -> None:
     """Network file systems and quotas may report a full disk only then."""
     monkeypatch.setattr(process, "ROOM_S", 0.01)
-    sync, opened = ValueFiles.sync, RocksStore.open
-    full, refused = threading.Event(), asyncio.Event()
+    sync = ValueFiles.sync
+    opened = RocksStore.open
+    full = threading.Event()
+    refused = asyncio.Event()
 
     def synced(files: ValueFiles) -> bytes:
         if full.is_set():

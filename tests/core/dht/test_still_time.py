@@ -15,16 +15,19 @@ from waiting import HANG_S, VIRTUAL_S, blocking_until, until
 
 def take_reasons() -> list[str]:
     """Returns why the running test would fail, and lets it pass."""
-    reasons, REAL_TIME.unmarked_uses = REAL_TIME.unmarked_uses, []
+    reasons = REAL_TIME.unmarked_uses
+    REAL_TIME.unmarked_uses = []
     return reasons
 
 
 async def test_hours_pass_at_once_and_work_in_a_thread_takes_no_time() -> None:
-    loop, began = asyncio.get_running_loop(), time.monotonic()
+    loop = asyncio.get_running_loop()
+    began = time.monotonic()
     before = loop.time()
     await asyncio.to_thread(threading.Event().wait, 0.1)
     await asyncio.sleep(7200)
-    assert loop.time() - before == pytest.approx(7200, abs=0.01) and time.monotonic() - began < HANG_S
+    assert loop.time() - before == pytest.approx(7200, abs=0.01)
+    assert time.monotonic() - began < HANG_S
 
 
 async def test_a_socket_needs_the_marker() -> None:
@@ -36,7 +39,8 @@ async def test_a_socket_needs_the_marker() -> None:
 
 
 async def test_a_thread_needs_the_marker_however_short_it_is() -> None:
-    (thread := threading.Thread(name="brief")).start()
+    thread = threading.Thread(name="brief")
+    thread.start()
     thread.join()
     assert take_reasons() == ["it starts the thread 'brief'"]
 
@@ -51,7 +55,9 @@ async def test_work_that_waits_for_the_loop_needs_the_marker(monkeypatch: pytest
 
 @pytest.mark.real_time
 async def test_a_marked_test_waits_for_its_threads() -> None:
-    (timer := threading.Timer(0.05, (done := threading.Event()).set)).start()
+    done = threading.Event()
+    timer = threading.Timer(0.05, done.set)
+    timer.start()
     await until(done.is_set)
     timer.join()
 

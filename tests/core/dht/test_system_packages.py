@@ -24,4 +24,5 @@ def test_a_missing_package_is_named_with_its_command(tmp_path, options, code):
     environment = {**os.environ, "PATH": str(tmp_path)}
     ended = subprocess.run([SCRIPT, *options, "nodejs"], env=environment, capture_output=True, text=True, timeout=30)
     assert ended.returncode == code
-    assert "packages: nodejs npm." in ended.stderr and 'make system-packages FOR="nodejs"' in ended.stderr
+    assert "packages: nodejs npm." in ended.stderr
+    assert 'make system-packages FOR="nodejs"' in ended.stderr

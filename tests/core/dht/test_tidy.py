@@ -47,7 +47,8 @@ def test_architecture_doc_cites_existing_functions() -> None:
     pages = [ROOT / "ARCHITECTURE.md", *(ROOT / "docs").glob("design-*.md")]
     text = "".join(page.read_text(encoding="utf-8") for page in pages)
     named = set(re.findall(r"`([A-Z]\w+\.\w+)`", text))
-    assert named and named <= known
+    assert named
+    assert named <= known
 
 
 def _lines() -> Iterator[tuple[str, str]]:

@@ -159,12 +159,14 @@ def test_a_role_change_reaches_every_open_connection_within_two_seconds(
 
 async def test_a_connection_ends_within_a_second_after_its_certificate_expires(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "time", CLOCK.monotonic)
-    admissions, ended = Admissions(SimIdentity(Principal("dht", NODE, "n0"))), []
+    admissions = Admissions(SimIdentity(Principal("dht", NODE, "n0")))
+    ended = []
     expiry = time.time() + 0.1
     admissions.add(Admission(lambda _: ended.append(time.time()), Principal("dht", USER, "ann", until=expiry)))
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(admissions.keep(), 1.1)
-    assert ended and ended[0] > expiry
+    assert ended
+    assert ended[0] > expiry
 
 
 @pytest.mark.parametrize("breaks_links", [True, False], ids=["killed", "power loss"])
@@ -192,7 +194,8 @@ async def test_a_node_that_waits_for_its_peers_stops_immediately() -> None:
     cluster.rule(lambda src, dst, message: LOST)
     async with cluster:
         await asyncio.sleep(1)
-        node, began = cluster.node(0), CLOCK.monotonic()
+        node = cluster.node(0)
+        began = CLOCK.monotonic()
         assert not node.formed.is_set()
         await node.stop(drain_s=30)
         assert CLOCK.monotonic() - began < 0.1
@@ -200,7 +203,8 @@ async def test_a_node_that_waits_for_its_peers_stops_immediately() -> None:
 
 async def test_a_redis_port_that_is_cut_off_goes_down_within_twenty_seconds() -> None:
     async with Cluster(3) as cluster:
-        client, down = await cluster.client(), asyncio.Event()
+        client = await cluster.client()
+        down = asyncio.Event()
         ports = PortDirectory("n0", PortAddress("n0", 6379), mock.AsyncMock(return_value=client))
         advertising = asyncio.create_task(ports.advertise(down.set))
         await asyncio.sleep(0.2)  # The worst moment is just after an announcement.
@@ -214,7 +218,8 @@ async def test_a_redis_port_that_is_cut_off_goes_down_within_twenty_seconds() ->
 @pytest.mark.parametrize("idle_s", [1, 4, 7, 10])
 async def test_a_committed_job_of_a_crashed_client_starts_within_twenty_seconds(idle_s: int) -> None:
     async with Cluster(3) as cluster:
-        client, worker = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        worker = await cluster.client()
         queue = client.queue("jobs")
         taking = asyncio.create_task(worker.queue("jobs").take(timeout=idle_s + 20))
         await asyncio.sleep(idle_s)

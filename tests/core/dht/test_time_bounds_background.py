@@ -29,7 +29,8 @@ from agi.core.dht.replica.committer import Committer
 from agi.core.dht.testing.network import SimIdentity
 from agi.core.dht.transport.busy import BusyNodes
 
-MINUTE, HOUR = 60, 3600
+MINUTE = 60
+HOUR = 3600
 DEFAULTS = load_config(None, {}, {})
 REPAIRS = {"dht.repair.interval_ms": DEFAULTS.repair.interval_ms}
 SWEEPS = {"dht.expiry.sweep_interval_ms": DEFAULTS.expiry.sweep_interval_ms}
@@ -81,14 +82,16 @@ async def test_old_chunks_last_two_minutes_and_at_most_two_checks_more(is_delete
         await asyncio.sleep(51)  # The worst moment is just after a check.
         await (client.delete("k") if is_deleted else client.put("k", b"small"))
         await asyncio.sleep(120)
-        assert chunks and all([await client.exists(key) for key in chunks])
+        assert chunks
+        assert all([await client.exists(key) for key in chunks])
         await asyncio.sleep(2 * 50)
         assert not any([await client.exists(key) for key in chunks])
 
 
 async def test_an_orphaned_part_lasts_six_to_twelve_hours() -> None:
     async with Cluster(1, settings={"dht.reclaim.interval_ms": 0}) as cluster:
-        client, part = await cluster.client(), "session-part:gone:0123456789abcdef:0000000000-0000000040"
+        client = await cluster.client()
+        part = "session-part:gone:0123456789abcdef:0000000000-0000000040"
         for _ in range(2):  # The second part just misses a scan.
             await client.put(part, b"turns")
             assert await seconds_until(lambda: b"turns" not in cluster.held(part)[0], limit_s=12.25 * HOUR) > 6 * HOUR
@@ -146,7 +149,8 @@ async def test_certificates_are_reloaded_every_minute_and_on_request(error: Exce
 
 async def test_a_growing_audit_log_is_signed_once_a_minute() -> None:
     auditor = mock.Mock(last_event=1000, **{"log.synced.number": 1})
-    witnesses, told_at = AuditWitnesses(mock.Mock(), auditor), [CLOCK.monotonic()]
+    witnesses = AuditWitnesses(mock.Mock(), auditor)
+    told_at = [CLOCK.monotonic()]
 
     async def tell(_: object) -> int:
         told_at.append(CLOCK.monotonic())
@@ -195,7 +199,9 @@ async def test_background_work_pauses_as_long_as_it_ran_while_requests_arrive() 
 
 
 async def test_background_work_holds_a_saturated_loop_for_fifty_milliseconds() -> None:
-    pace, loop, others = BackgroundPace(lambda: 0, CLOCK, 1), asyncio.get_running_loop(), mock.Mock()
+    pace = BackgroundPace(lambda: 0, CLOCK, 1)
+    loop = asyncio.get_running_loop()
+    others = mock.Mock()
     pace.share = lambda: 1
     loop.call_soon(loop.take, 1)
     await pace.turn()
@@ -208,7 +214,8 @@ async def test_background_work_holds_a_saturated_loop_for_fifty_milliseconds() -
 
 @pytest.mark.parametrize(("sync_s", "pause_s"), [(0.0006, 0.0003), (0.1, 0.001)])
 def test_a_group_commit_pauses_for_half_a_sync_and_at_most_a_millisecond(sync_s: float, pause_s: float) -> None:
-    Committer._commit_next(committer := mock.Mock(_suspended=False, _average_sync_s=sync_s, depart=lambda _: Pause(1)))
+    committer = mock.Mock(_suspended=False, _average_sync_s=sync_s, depart=lambda _: Pause(1))
+    Committer._commit_next(committer)
     committer._store.pause.assert_called_once_with(pause_s, mock.ANY)
 
 

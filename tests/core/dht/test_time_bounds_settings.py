@@ -31,7 +31,8 @@ from agi.core.dht.protocol.wire.messages import Put
 from agi.core.dht.protocol.wire.node_messages import Claim, Gossip, IndirectProbe, Probe, ViewDigest
 from agi.core.dht.types import Consistency
 
-HOUR, DAY = 3600, 86_400
+HOUR = 3600
+DAY = 86_400
 
 
 def times_sent(cluster: Cluster, kind: type, to: str = "n1") -> list[float]:
@@ -96,7 +97,8 @@ async def test_a_dead_member_is_probed_at_the_recovery_interval() -> None:
 async def test_an_indirect_probe_follows_at_the_probe_timeout() -> None:
     async with Cluster(3, settings={"dht.health.probe_timeout_ms": 70}) as cluster:
         cluster.rule(lambda src, dst, message: LOST if (src, dst) == ("n0", "n1") else None)
-        direct, indirect = times_sent(cluster, Probe), times_sent(cluster, IndirectProbe, "n2")
+        direct = times_sent(cluster, Probe)
+        indirect = times_sent(cluster, IndirectProbe, "n2")
         await until(lambda: indirect)
         assert indirect[0] - direct[0] == pytest.approx(0.07, rel=0.1)
 
@@ -104,7 +106,8 @@ async def test_an_indirect_probe_follows_at_the_probe_timeout() -> None:
 async def test_an_update_is_repeated_at_the_gossip_interval() -> None:
     async with Cluster(2, settings={"dht.health.gossip_interval_ms": 70}) as cluster:
         cluster.rule(lambda src, dst, message: LOST)
-        node, times = cluster.node(0), times_sent(cluster, Gossip)
+        node = cluster.node(0)
+        times = times_sent(cluster, Gossip)
         known = node.detector.core.view.get("n1")
         update = Claim("n1", known.disk, known.boot, known.incarnation + 1, MemberStatus.ALIVE)
         node.detector.reply(node.peers.all["n1"], Gossip([update]))
@@ -126,7 +129,8 @@ async def test_a_hint_is_kept_until_its_maximum_age(age_s: int, kept: int) -> No
 @pytest.mark.real_time
 async def test_the_log_is_synced_at_the_interval(tmp_path: Path) -> None:
     config = load_config(None, {}, {"storage.wal_sync": "interval", "storage.wal_sync_interval_ms": 70})
-    store, loop = process._store(config, tmp_path, "n0"), asyncio.get_running_loop()
+    store = process._store(config, tmp_path, "n0")
+    loop = asyncio.get_running_loop()
 
     def delays() -> list[float]:
         return [call.args[0] for call in timers.call_args_list if call.args[1] == store._syncer._interval_sync]
@@ -143,14 +147,16 @@ async def test_the_log_is_synced_at_the_interval(tmp_path: Path) -> None:
 async def test_a_start_waits_for_its_directory_until_the_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(data_dir, "in_use", lambda _: True)
     store = mock.Mock(folder=str(tmp_path), **{"open.side_effect": FolderUnusable("in use")})
-    config, began = load_config(None, {}, {"storage.lock_wait_ms": 7000}), CLOCK.monotonic()
+    config = load_config(None, {}, {"storage.lock_wait_ms": 7000})
+    began = CLOCK.monotonic()
     with contextlib.ExitStack() as stack, pytest.raises(FolderUnusable):
         await process._Startup._open_store(mock.Mock(_config=config, _stack=stack), store, "n0:7000")
     assert CLOCK.monotonic() - began == pytest.approx(7, abs=0.5)
 
 
 async def test_a_stopping_process_gives_its_node_the_drain_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
-    started, shutdown = mock.Mock(stop=mock.AsyncMock()), process.ShutdownRequests(False)
+    started = mock.Mock(stop=mock.AsyncMock())
+    shutdown = process.ShutdownRequests(False)
     monkeypatch.setattr(process, "_start", mock.AsyncMock(return_value=started))
     config = load_config(None, {}, {"network.drain_timeout_ms": 7000})
     await process._run_once(config, shutdown, lambda *_: shutdown.stop.set(), 0, None, None)
@@ -177,7 +183,8 @@ async def test_a_ttl_or_lease_is_accepted_only_within_its_range(
     call: Callable[[DHTClient, float], Any], least_s: float, most_s: float
 ) -> None:
     async def attempt(seconds: float) -> None:
-        if asyncio.iscoroutine(result := call(client, seconds)) or asyncio.isfuture(result):
+        result = call(client, seconds)
+        if asyncio.iscoroutine(result) or asyncio.isfuture(result):
             await result
 
     async with Cluster(1) as cluster:

@@ -76,7 +76,8 @@ async def test_a_new_link_has_five_seconds_for_its_handshake() -> None:
 
 @pytest.mark.parametrize(("awaits_reply", "pinged_s", "closed_s"), [(True, 1, 6), (False, 15, None)])
 def test_a_silent_link_is_pinged_and_closed_on_time(awaits_reply: bool, pinged_s: int, closed_s: int | None) -> None:
-    keepalive, first_at = NativeTransport().keepalive(0), {}
+    keepalive = NativeTransport().keepalive(0)
+    first_at = {}
     for now in range(30):
         first_at.setdefault(keepalive.judge(0, now, now, unanswered=awaits_reply), now)
     assert (first_at.get(KeepaliveAction.ASK), first_at.get(KeepaliveAction.GONE)) == (pinged_s, closed_s)
@@ -90,7 +91,8 @@ async def test_a_flooded_link_yields_to_the_others_after_five_milliseconds(monke
 
 
 def test_a_link_waits_ten_seconds_for_a_message_over_ucx() -> None:
-    UcxLink._await(link := mock.Mock(), mock.Mock(), iter(()))
+    link = mock.Mock()
+    UcxLink._await(link, mock.Mock(), iter(()))
     link.loop.call_later.assert_called_once_with(10, link._give_up)
 
 
@@ -106,7 +108,8 @@ async def test_a_silent_grpc_stream_ends_after_a_minute() -> None:
 
 @pytest.mark.parametrize("sent", [b"", b"GET / HTTP/1.1\r\nHost: n0\r\n\r\n"], ids=["sends nothing", "reads nothing"])
 async def test_a_silent_http_connection_is_closed_after_thirty_seconds(sent: bytes) -> None:
-    reader, writer = asyncio.StreamReader(), mock.Mock(drain=never, get_extra_info=lambda _: None)
+    reader = asyncio.StreamReader()
+    writer = mock.Mock(drain=never, get_extra_info=lambda _: None)
     reader.feed_data(sent)
     async with takes(30):
         await HttpServer({})._accept(None, reader, writer)
@@ -136,7 +139,8 @@ def test_a_slow_message_is_reported_after_twenty_five_milliseconds(arriving_s: f
 
 
 def test_new_links_use_tcp_for_a_minute_after_ucx_fails() -> None:
-    transport, link = mock.Mock(_distrusted={}, _endpoints={}), mock.Mock(**{"loop.time.return_value": 100})
+    transport = mock.Mock(_distrusted={}, _endpoints={})
+    link = mock.Mock(**{"loop.time.return_value": 100})
     UcxTransport.distrust(transport, link, b"peer", "a message was lost")
     assert transport._distrusted == {b"peer": 160}
 
@@ -147,7 +151,8 @@ def test_new_links_use_tcp_for_a_minute_after_ucx_fails() -> None:
 @pytest.mark.parametrize("timeout_ms", [600, 1400])
 async def test_a_read_without_a_hedge_budget_is_hedged_after_150_milliseconds(timeout_ms: int) -> None:
     async with Cluster(3, settings={"dht.requests.hedge_budget": 0}) as cluster:
-        wire, fates = await cluster.wire(0), iter([LOST])
+        wire = await cluster.wire(0)
+        fates = iter([LOST])
         cluster.rule(lambda src, dst, message: next(fates, None) if isinstance(message, ReplicaRead) else None)
         async with takes(0.15):
             assert (await wire.ask(Get(0, Consistency.QUORUM, timeout_ms, [b"k"]))).error is None
@@ -155,7 +160,8 @@ async def test_a_read_without_a_hedge_budget_is_hedged_after_150_milliseconds(ti
 
 async def test_a_small_batch_waits_a_millisecond_for_the_one_in_flight() -> None:
     async with Cluster(1) as cluster:
-        client, sent_at = await cluster.client(), []
+        client = await cluster.client()
+        sent_at = []
         client._core.live().cluster.write_s.value = 0.1  # Fast writes shorten the wait.
         cluster.rule(lambda src, dst, message: (0.05,))
         first = asyncio.ensure_future(client.put("a", b"v"))
@@ -167,7 +173,8 @@ async def test_a_small_batch_waits_a_millisecond_for_the_one_in_flight() -> None
 
 
 async def test_a_group_of_transactions_waits_fifty_milliseconds_for_a_function() -> None:
-    member, began = mock.Mock(writes=asyncio.Future(), called=asyncio.Event(), reads=0, read_s=0), CLOCK.monotonic()
+    member = mock.Mock(writes=asyncio.Future(), called=asyncio.Event(), reads=0, read_s=0)
+    began = CLOCK.monotonic()
     await GroupQueue._give_turn(mock.Mock(_steps=CLOCK), member)
     assert CLOCK.monotonic() - began == pytest.approx(0.05, abs=0.002)
 
@@ -241,7 +248,8 @@ async def test_an_integration_tries_an_unreachable_cluster_every_ten_seconds(mon
 @pytest.mark.parametrize(("producer_exits", "seconds"), [(False, 2), (True, 13)])
 async def test_a_dead_idle_worker_delays_a_job_by_a_second_or_one_poll(producer_exits: bool, seconds: int) -> None:
     async with Cluster(1) as cluster:
-        producer, taking = await cluster.client(), []
+        producer = await cluster.client()
+        taking = []
         for host in ("dead", "alive"):
             queue = (await cluster.client(host=host)).queue("jobs", lease=600)  # A renewal would find the job too.
             taking.append(asyncio.create_task(queue.take(timeout=60)))
@@ -260,7 +268,8 @@ async def test_a_dead_idle_worker_delays_a_job_by_a_second_or_one_poll(producer_
 
 async def test_a_crashed_waiter_delays_a_semaphores_line_by_up_to_five_seconds() -> None:
     async with Cluster(1) as cluster:
-        client, crashing = await cluster.client(), await cluster.client(host="crashing")
+        client = await cluster.client()
+        crashing = await cluster.client(host="crashing")
         async with client.semaphore("s", 1, ttl=60):
             waiting = asyncio.create_task(crashing.semaphore("s", 1, ttl=60).__aenter__())
             await asyncio.sleep(0.1)
@@ -276,7 +285,8 @@ async def test_callers_share_a_place_in_a_semaphores_line_only_within_ten_millis
     apart_s: float, places: int
 ) -> None:
     async with Cluster(1) as cluster:
-        semaphore, waiting = (await cluster.client()).semaphore("s", 1), []
+        semaphore = (await cluster.client()).semaphore("s", 1)
+        waiting = []
         with mock.patch.object(semaphore, "_serve", side_effect=never) as serve:
             for _ in range(2):
                 waiting.append(asyncio.create_task(semaphore.__aenter__()))
@@ -302,7 +312,8 @@ async def test_a_caller_waits_ten_minutes_for_anothers_plan() -> None:
 
 async def test_a_failed_job_is_retried_after_a_second_and_then_two() -> None:
     async with Cluster(1) as cluster:
-        queue, job = (await cluster.client()).queue("jobs"), mock.AsyncMock(side_effect=ValueError)
+        queue = (await cluster.client()).queue("jobs")
+        job = mock.AsyncMock(side_effect=ValueError)
         await queue.add(b"job")
         working = asyncio.create_task(queue.work(job))
         await until(lambda: job.called)
@@ -354,7 +365,8 @@ async def test_a_worker_waits_for_its_lease_keeper_if_its_lease_is_below_ten_sec
 @pytest.mark.parametrize(("members", "seconds"), [(1, 3), (3, 0.5)], ids=["needed for a quorum", "needed for ALL"])
 async def test_a_topology_waits_only_briefly_for_an_unreachable_joiner(members: int, seconds: float) -> None:
     async with Cluster(members) as cluster:
-        node, asked_at = cluster.node(0), CLOCK.monotonic()
+        node = cluster.node(0)
+        asked_at = CLOCK.monotonic()
         cluster.rule(lambda src, dst, message: LOST if node.coming and f"n{members}" in (src, dst) else None)
         await cluster.add(wait=False)
         await until(lambda: node.coming)
@@ -377,7 +389,8 @@ async def test_a_stopping_node_waits_up_to_two_seconds_for_its_clients(drain_s: 
 
 async def test_a_node_that_cannot_leave_stops_at_its_leave_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leave, "_try_leave", never)
-    requested, stop = asyncio.Event(), asyncio.Event()
+    requested = asyncio.Event()
+    stop = asyncio.Event()
     asyncio.get_running_loop().call_later(100, requested.set)
     async with takes(100 + 600):
         await leave.leave_on_request(mock.Mock(), requested, stop, 600, lambda: range(1))
@@ -399,7 +412,8 @@ def test_a_local_node_stays_on_standby_for_two_seconds() -> None:
 
 
 def test_a_critical_line_waits_a_tenth_of_a_second_to_be_written() -> None:
-    logs._LogLines(writer := mock.Mock()).critical(b"line")
+    writer = mock.Mock()
+    logs._LogLines(writer).critical(b"line")
     writer.flush.assert_called_once_with(0.1)
 
 

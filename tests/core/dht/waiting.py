@@ -50,7 +50,8 @@ async def result_of(call: Callable[[], Awaitable[Any]], accepted: Callable[[Any]
 
     async def is_accepted() -> object:
         nonlocal result
-        return accepted(result := await call())
+        result = await call()
+        return accepted(result)
 
     try:
         await until(is_accepted, "an accepted result", every_s=0.02)

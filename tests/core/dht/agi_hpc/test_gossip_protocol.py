@@ -49,21 +49,26 @@ async def test_failure_detection() -> None:
     gossip, changes = group("a", "b", "c", dead_timeout=10)
     await gossip.start(network.ping)
     await asyncio.sleep(20)
-    assert changes == [] and set(network.pinged) == {"a", "b", "c"}
+    assert changes == []
+    assert set(network.pinged) == {"a", "b", "c"}
     network.silent.add("b")
     await asyncio.sleep(40)
     (name, suspect, suspected_s), (other, dead, died_s) = changes
     assert (name, suspect, other, dead) == ("b", SUSPECT, "b", DEAD)
-    assert 24 < suspected_s < 35 and died_s - suspected_s == pytest.approx(10, abs=1)
-    assert gossip.nodes["b"].status is DEAD and gossip.nodes["b"].suspect_time > gossip.nodes["b"].last_heartbeat
+    assert 24 < suspected_s < 35
+    assert died_s - suspected_s == pytest.approx(10, abs=1)
+    assert gossip.nodes["b"].status is DEAD
+    assert gossip.nodes["b"].suspect_time > gossip.nodes["b"].last_heartbeat
     network.silent.clear()
     await asyncio.sleep(10)
-    assert changes[2][:2] == ("b", ALIVE) and gossip.nodes["b"].suspicions == set()
+    assert changes[2][:2] == ("b", ALIVE)
+    assert gossip.nodes["b"].suspicions == set()
     assert gossip.nodes["b"].incarnation == 1
     await gossip.stop()
     count = len(network.pinged)
     await asyncio.sleep(10)
-    assert len(network.pinged) == count and len(asyncio.all_tasks()) == 1
+    assert len(network.pinged) == count
+    assert len(asyncio.all_tasks()) == 1
 
 
 async def test_successful_indirect_probe_prevents_suspicion() -> None:
@@ -87,25 +92,29 @@ async def test_suspect_timeout() -> None:
         await asyncio.sleep(60)
         times.append(changes[0][2])
         await gossip.stop()
-    assert times[0] < 3 and 14 < times[1] < 18
+    assert times[0] < 3
+    assert 14 < times[1] < 18
 
 
 async def test_incarnation_ordering() -> None:
     """Only a newer incarnation refutes a suspicion, and the suspected node itself raises it."""
     gossip, changes = group("a", "b")
     gossip.receive_suspect("a", "b", 4)
-    assert gossip.nodes["a"].status is SUSPECT and gossip.nodes["a"].suspicions == {"b"}
+    assert gossip.nodes["a"].status is SUSPECT
+    assert gossip.nodes["a"].suspicions == {"b"}
     gossip.receive_heartbeat("a", 5)
     assert (gossip.nodes["a"].status, gossip.nodes["a"].incarnation) == (ALIVE, 5)
     gossip.receive_suspect("a", "b", 4)
-    assert gossip.nodes["a"].status is ALIVE and gossip.nodes["a"].suspicions == set()
+    assert gossip.nodes["a"].status is ALIVE
+    assert gossip.nodes["a"].suspicions == set()
     gossip.receive_suspect("me", "b", 3)
     assert gossip.incarnation == 4
     gossip.receive_heartbeat("new")
     assert gossip.nodes["new"].status is ALIVE
     gossip.remove_node("new")
     gossip.receive_suspect("new", "b", 0)
-    assert "new" not in gossip.nodes and [status for _, status, _ in changes] == [SUSPECT, ALIVE]
+    assert "new" not in gossip.nodes
+    assert [status for _, status, _ in changes] == [SUSPECT, ALIVE]
 
 
 async def test_a_stalled_process_accuses_no_peer() -> None:
@@ -132,7 +141,8 @@ async def test_failing_callbacks_are_logged_and_detection_continues(caplog) -> N
     gossip.on_status_change(lambda node_id, status: 1 / 0)
     await gossip.start(ping)
     await asyncio.sleep(10)
-    assert changes[0][:2] == ("a", SUSPECT) and "a callback failed" in caplog.text
+    assert changes[0][:2] == ("a", SUSPECT)
+    assert "a callback failed" in caplog.text
     with pytest.raises(InvalidRequest, match="is already running"):
         await gossip.start(ping)
     await gossip.stop()

@@ -98,18 +98,20 @@ async def test_a_node_joins_and_leaves(stores, known: bool) -> None:
 
 
 async def test_join_plan_matches_the_ranges_and_keys_of_the_new_node() -> None:
-    ring, store = HashRing([NODES["a"]]), Plain()
+    ring = HashRing([NODES["a"]])
+    store = Plain()
     for i in range(100):
         await store.put(DHTEntry(f"k{i}", b""))
     [plan] = await DataMigrator(ring, store).plan_join(NODES["b"])
     ring.add_node(NODES["b"])
-    assert sorted(plan.key_ranges) == sorted(ring.get_partition("b")) and plan.estimated_keys == sum(
-        ring.get_node(key).node_id == "b" for key in store.entries
-    )
+    assert sorted(plan.key_ranges) == sorted(ring.get_partition("b"))
+    assert plan.estimated_keys == sum(ring.get_node(key).node_id == "b" for key in store.entries)
 
 
 async def test_concurrent_changes_are_migrated() -> None:
-    ring, source, target = HashRing([NODES["a"]]), Plain(), Plain()
+    ring = HashRing([NODES["a"]])
+    source = Plain()
+    target = Plain()
     ring.add_node(NODES["b"])
     moving = [f"k{i}" for i in range(100) if ring.get_node(f"k{i}").node_id == "b"][:2]
     for key in moving:
@@ -118,11 +120,13 @@ async def test_concurrent_changes_are_migrated() -> None:
     changes = {moving[1]: DHTEntry(moving[1], b"changed", 2)}
     source.on_get = lambda key: source.entries.update({key: changes.pop(key)} if key in changes else {})
     await DataMigrator(ring, source, stores={"a": source, "b": target}).on_node_join(NODES["b"])
-    assert source.entries == {} and [target.entries[key].value for key in moving] == [b"newest", b"changed"]
+    assert source.entries == {}
+    assert [target.entries[key].value for key in moving] == [b"newest", b"changed"]
     await source.put(DHTEntry(moving[1], b"again", 3))
     source.on_get = lambda key: source.entries.pop(key, None)  # It is deleted while it moves.
     await DataMigrator(ring, source, stores={"a": source, "b": target}).on_node_join(NODES["b"])
-    assert source.entries == {} and set(target.entries) == {moving[0]}
+    assert source.entries == {}
+    assert set(target.entries) == {moving[0]}
 
 
 async def test_invalid_calls_are_refused() -> None:
@@ -140,7 +144,9 @@ class Steps:
     """Numbers the moments before and after each call that a migration makes to a store, and acts at chosen ones."""
 
     def __init__(self, *stores: StorageBackend) -> None:
-        self.actions, self.count, self.active = {}, 0, False
+        self.actions = {}
+        self.count = 0
+        self.active = False
         for store, name in itertools.product(stores, ("get", "put", "delete", "scan")):
             setattr(store, name, self._counted(getattr(store, name), name, store is stores[0]))
 
@@ -167,7 +173,9 @@ class Steps:
 
     async def migrate(self, source, target, actions) -> bool:
         """Runs a new migrator, as after a crash. Returns whether it finished."""
-        self.actions, self.count, self.active = actions, 0, True
+        self.actions = actions
+        self.count = 0
+        self.active = True
         try:
             await DataMigrator(HashRing([NODES["b"]]), source, stores={"b": target}).on_node_leave(NODES["a"])
         except Interrupted:
@@ -180,7 +188,10 @@ class Steps:
 class Stamping(ClusterBackend, Plain):
     """Assigns its own versions and timestamps, as a cluster does."""
 
-    get, delete, scan, count = Plain.get, Plain.delete, Plain.scan, Plain.count
+    get = Plain.get
+    delete = Plain.delete
+    scan = Plain.scan
+    count = Plain.count
 
     def __init__(self, now) -> None:
         Plain.__init__(self)
@@ -195,15 +206,19 @@ class Application:
     """The model: the value that the application wrote last must end up in the target."""
 
     def __init__(self, edits: bool, clustered: bool) -> None:
-        self._edits, self._now = edits, itertools.count(1_800_000_000).__next__
-        self.source, self.target = Plain(), Stamping(self._now) if clustered else Plain()
+        self._edits = edits
+        self._now = itertools.count(1_800_000_000).__next__
+        self.source = Plain()
+        self.target = Stamping(self._now) if clustered else Plain()
         self.steps = Steps(self.source, self.target)
-        self.last, self._version = b"", 0
+        self.last = b""
+        self._version = 0
 
     async def write(self, store=None) -> None:
         store = store or self.source
         self._version += 1
-        self.last, at = b"%d" % self._version, self._now()
+        self.last = b"%d" % self._version
+        at = self._now()
         if self._edits and (entry := await store.get("k")) is not None:
             entry.value = self.last  # The version and timestamps stay.
         else:
@@ -255,18 +270,21 @@ async def test_a_migration_into_a_cluster_and_back_resumes_at_every_step() -> No
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for step in STEPS:
-            own, theirs = Plain(), ClusterBackend(client)
+            own = Plain()
+            theirs = ClusterBackend(client)
             for source, target in (own, theirs), (theirs, own):
                 steps = Steps(source, target)
                 if source is own:
                     await source.put(DHTEntry("k", b"old"))
                 await steps.migrate(source, target, {step: Interrupted})
-                if (entry := await source.get("k")) is not None:
+                entry = await source.get("k")
+                if entry is not None:
                     entry.value += b" and new"
                     await source.put(entry)
                 expected = (entry or await target.get("k")).value
                 assert await steps.migrate(source, target, {})
-                assert await target.scan("", 9) == [("k", expected)] and await source.scan("", 9) == []
+                assert await target.scan("", 9) == [("k", expected)]
+                assert await source.scan("", 9) == []
 
 
 async def test_a_write_over_the_copy_wins_whatever_its_version() -> None:
@@ -296,7 +314,8 @@ async def test_entry_refused_by_the_target_stays_at_the_source() -> None:
 
 
 async def test_a_stale_entry_that_expires_does_not_delete_the_newer_one() -> None:
-    source, target = Plain(), Plain()
+    source = Plain()
+    target = Plain()
     await source.put(DHTEntry("k", b"old", 1))
     await target.put(DHTEntry("k", b"new", 2))
     source.on_get = lambda key: source.entries.pop(key, None)
@@ -305,22 +324,27 @@ async def test_a_stale_entry_that_expires_does_not_delete_the_newer_one() -> Non
 
 
 async def test_nothing_moves_between_two_handles_of_one_store() -> None:
-    source, target = Plain(), Plain()
+    source = Plain()
+    target = Plain()
     target.entries = source.entries
-    await source.put(entry := DHTEntry("k", b"only copy"))
+    entry = DHTEntry("k", b"only copy")
+    await source.put(entry)
     assert await DataMigrator(HashRing(), source, stores={"a": target}).on_node_join(NODES["a"]) == 0
     assert source.entries == {"k": entry}
 
 
 async def test_a_key_created_again_after_its_move_is_not_lost(stores, caplog) -> None:
-    source, target = stores["a"], stores["b"]
+    source = stores["a"]
+    target = stores["b"]
     migrator = DataMigrator(HashRing([NODES["b"]]), source, stores=stores)
     await source.put(DHTEntry("k", b"old", 5, 0, 1e9, 1e9))
     assert await migrator.on_node_leave(NODES["a"]) == 1
     await source.put(DHTEntry("k", b"new"))
     assert await migrator.on_node_leave(NODES["a"]) == 0
-    assert (await source.get("k")).value == b"new" and (await target.get("k")).value == b"old"
+    assert (await source.get("k")).value == b"new"
+    assert (await target.get("k")).value == b"old"
     assert "'k' stays in the source" in caplog.text
     await target.delete("k")
     assert await migrator.on_node_leave(NODES["a"]) == 1
-    assert await source.scan("", 9) == [] and (await target.get("k")).value == b"new"
+    assert await source.scan("", 9) == []
+    assert (await target.get("k")).value == b"new"

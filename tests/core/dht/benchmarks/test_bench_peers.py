@@ -79,7 +79,9 @@ class Fake:
     """A peer without processes."""
 
     def __init__(self, about: Facts, calls: Calls | None = None, error: Exception | None = None) -> None:
-        self._facts, self._calls, self._error = about, calls or in_memory(), error
+        self._facts = about
+        self._calls = calls or in_memory()
+        self._error = error
         self.turns = 0
 
     @property
@@ -203,17 +205,20 @@ def test_quick_run_is_a_subset_of_the_full_run() -> None:
 
 
 async def test_every_workload_reports_operations_and_latencies() -> None:
-    calls, plan = in_memory(), Plan(ALL, BATCH_KEYS, SHORT_S)
+    calls = in_memory()
+    plan = Plan(ALL, BATCH_KEYS, SHORT_S)
     await fill(calls, facts(), plan)
     for cell in (*ALL, Cell("a", SMALL, 8)):
         found = await measure(calls, (os.getpid(),), plan, cell, 0)
-        assert found.operations > 0 and not found.errors, cell.name
+        assert found.operations > 0, cell.name
+        assert not found.errors, cell.name
         assert found.operations % (BATCH_KEYS if cell.workload in ("batch_put", "batch_get", "scan") else 1) == 0
         assert 0 <= found.p50_ms <= found.p99_ms
 
 
 async def test_keys_are_stored_one_by_one_where_a_client_has_no_batch() -> None:
-    whole, plan = in_memory(), Plan((Cell("c", SMALL, 1),), BATCH_KEYS, SHORT_S)
+    whole = in_memory()
+    plan = Plan((Cell("c", SMALL, 1),), BATCH_KEYS, SHORT_S)
     await fill(Calls(whole.get, whole.put), facts(), plan)
     assert len(await whole.get(plan.names(SMALL)[-1]) or b"") == SMALL
 
@@ -243,7 +248,9 @@ async def test_rounds_are_interleaved_and_samples_kept_by_round() -> None:
     said: list[str] = []
     chosen = options()
     found = await run(peers, Options(chosen.plan, 2, 3600.0, 30.0, say=said.append))
-    assert found.rounds == 2 and not found.skipped and not found.failed
+    assert found.rounds == 2
+    assert not found.skipped
+    assert not found.failed
     assert [line.split()[4].rstrip(",") for line in said] == ["one", "two", "two", "one"]
     assert {cell: len(samples) for cell, samples in found.peers["one"].cells.items()} == {c.name: 2 for c in ALL}
 
@@ -252,13 +259,15 @@ async def test_a_peer_that_cannot_start_is_skipped_and_the_others_run() -> None:
     broken = Fake(facts("broken"), error=PeerFailed("it does not listen"))
     found = await run([broken, Fake(facts("sound"))], options(rounds=1))
     assert list(found.peers) == ["sound"]
-    assert found.skipped == {"broken": "PeerFailed: it does not listen"} and not found.failed
+    assert found.skipped == {"broken": "PeerFailed: it does not listen"}
+    assert not found.failed
 
 
 async def test_uninstalled_peer_is_skipped_without_running() -> None:
     absent = Fake(facts("absent", programs=("no-such-server",), packages=("a-package",)))
     found = await run([absent], options(rounds=1))
-    assert absent.turns == 0 and "no-such-server" in found.skipped["absent"]
+    assert absent.turns == 0
+    assert "no-such-server" in found.skipped["absent"]
 
 
 async def test_failed_cell_is_reported_and_the_others_still_run() -> None:
@@ -268,7 +277,8 @@ async def test_failed_cell_is_reported_and_the_others_still_run() -> None:
     calls = in_memory()
     broken = Calls(calls.get, calls.put, calls.get_many, calls.put_many, lock=fail, scan=calls.scan)
     found = await run([Fake(facts("half"), broken)], options(rounds=1))
-    assert "lock/100/1" not in found.peers["half"].cells and "a/100/1" in found.peers["half"].cells
+    assert "lock/100/1" not in found.peers["half"].cells
+    assert "a/100/1" in found.peers["half"].cells
     assert "no lock lock.1-0" in found.failed["half"][0]
     assert found.peers["half"].lacks == {"cas/100/1": "not offered"}
 
@@ -276,7 +286,8 @@ async def test_failed_cell_is_reported_and_the_others_still_run() -> None:
 async def test_peer_is_skipped_when_the_time_budget_is_exhausted() -> None:
     late = Fake(facts("late"))
     found = await run([late], options(budget_s=1.0))
-    assert late.turns == 0 and found.skipped == {"late": "no time left"}
+    assert late.turns == 0
+    assert found.skipped == {"late": "no time left"}
 
 
 # --- processes
@@ -395,14 +406,16 @@ def test_the_report_shows_which_is_faster_and_what_is_missing() -> None:
 def test_empty_report_has_no_tables() -> None:
     found = results()
     found.skipped["etcd"] = "etcd not found"
-    assert "|" not in report.text(found) and "- etcd: etcd not found" in report.text(found)
+    assert "|" not in report.text(found)
+    assert "- etcd: etcd not found" in report.text(found)
 
 
 def test_report_warns_if_the_machine_was_busy() -> None:
     found = compared()
     assert "Provisional" not in report.text(found)
     found.load_per_core = 5.4
-    assert "**Provisional**" in report.text(found) and "5.4 a core" in report.text(found)
+    assert "**Provisional**" in report.text(found)
+    assert "5.4 a core" in report.text(found)
 
 
 def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None:
@@ -425,7 +438,8 @@ def test_headline_names_the_fastest_replicated_peer_and_its_guarantees() -> None
         "| fsync every 100 ms | 0.25 (Tarantool 1+2, write) | 0.80 (Tarantool 1+2, write)"
         " | 2.00 (Redis Cluster 3+3, glide, everysec) |"
     ) in text
-    assert "- Tarantool 1+2, write: may lose writes (some)." in text and MEASURED in text
+    assert "- Tarantool 1+2, write: may lose writes (some)." in text
+    assert MEASURED in text
 
 
 def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_path: Path) -> None:
@@ -446,9 +460,11 @@ def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_p
     headline, _, peers = (block[2] for _, block in pages.blocks(tmp_path))
     assert "| operations per second | 100 | 100 | 100 |\n| relative to etcd | 0.40 | 0.40 | 0.40 |" in headline
     assert "| relative to Redis Cluster | 0.50 | 0.50 | 0.50 |\n| relative to Tarantool | 1.00 |" in headline
-    assert "throughput is 0.25 to 0.25\n" in headline and "| may lose writes (some) |" in peers
+    assert "throughput is 0.25 to 0.25\n" in headline
+    assert "| may lose writes (some) |" in peers
     assert "| Redis Cluster, valkey-glide | 10.00 | 10.00 | 10.00 | - | - | 10 + 5 | some (some) |" in peers
-    assert "(docs/benchmarks/callers.svg)" in peers and MEASURED in peers
+    assert "(docs/benchmarks/callers.svg)" in peers
+    assert MEASURED in peers
     assert 'id="callers-etcd"' in (tmp_path / "docs/benchmarks/callers.svg").read_text()
     del found.peers["tarantool-write"].cells[report.MIXED[0]]
     with pytest.raises(ValueError, match="too few of tarantool-write"):
@@ -489,7 +505,8 @@ async def test_concurrent_calls_share_a_pipeline_and_its_failure() -> None:
     call = Pipelines(send).call
     assert await asyncio.gather(call("GET", "a"), call("GET", "b")) == ["A", "B"]
     failed = await asyncio.gather(call("GET", "c"), call("GET", "d"), return_exceptions=True)
-    assert [type(each) for each in failed] == [ConnectionError] * 2 and [len(each) for each in sent] == [2, 2]
+    assert [type(each) for each in failed] == [ConnectionError] * 2
+    assert [len(each) for each in sent] == [2, 2]
 
 
 def test_results_round_trip_through_json() -> None:

@@ -38,8 +38,10 @@ def test_a_block_is_replaced_wherever_it_is_and_gets_a_label(tmp_path: Path) -> 
     for _ in range(2):
         pages.write(tmp_path, "b", "new\n", "Measured with version 1.2.3 on 2026-01-01: a machine.")
     (_, kept), (_, written) = pages.blocks(tmp_path)
-    assert kept[2] == "kept\n" and _minor_version(kept[2]) is None
-    assert written[2].startswith("\nnew\n\n*") and _minor_version(written[2]) == (1, 2)
+    assert kept[2] == "kept\n"
+    assert _minor_version(kept[2]) is None
+    assert written[2].startswith("\nnew\n\n*")
+    assert _minor_version(written[2]) == (1, 2)
     assert page.read_text() == f"before\n{written[0]}\nafter\n"
     with pytest.raises(LookupError, match="figures: c -->; got 0"):
         pages.write(tmp_path, "c", "new")
@@ -54,5 +56,6 @@ def test_a_failed_benchmark_fails_the_run_but_not_the_others(
     monkeypatch.setattr(pages, "ROOT", tmp_path)
     benchmarks = {name: figures.Benchmark(name, "", "", (), 0.1 if name == "hangs" else 60) for name in programs}
     assert figures.run_all(benchmarks, tmp_path, smoke=False) == 1
-    assert (tmp_path / "ran").exists() and "make figures ONLY=fails,hangs\n" in capsys.readouterr().out
+    assert (tmp_path / "ran").exists()
+    assert "make figures ONLY=fails,hangs\n" in capsys.readouterr().out
     assert figures.run_all({"works": benchmarks["works"]}, tmp_path, smoke=False) == 0

@@ -23,7 +23,8 @@ BASE = Base()
 
 def test_linear_fit_finds_intercept_and_slope() -> None:
     found = fit([1, 2, 3, 5], [12, 22, 32, 52])
-    assert found.fixed == pytest.approx(2) and found.share == pytest.approx(10)
+    assert found.fixed == pytest.approx(2)
+    assert found.share == pytest.approx(10)
     assert found.at(4) == pytest.approx(42)
 
 
@@ -40,7 +41,8 @@ def test_fit_coefficients_are_never_negative(
     works: list[float], figures: list[float], fixed: float | None, share: float | None
 ) -> None:
     found = fit(works, figures)
-    assert found.fixed >= 0 and found.share >= 0
+    assert found.fixed >= 0
+    assert found.share >= 0
     assert fixed is None or found.fixed == fixed
     assert share is None or found.share == share
     assert min(figures) <= found.at(works[len(works) // 2]) <= max(figures)
@@ -50,7 +52,8 @@ def test_a_fit_counts_relative_errors() -> None:
     """Otherwise the largest value would dominate the fit."""
     works = [16.0, 4096.0, 4_194_304.0]
     found = fit(works, [100, 139, 40_000])
-    assert found.at(16) == pytest.approx(100, rel=0.1) and found.at(works[-1]) == pytest.approx(40_000, rel=0.1)
+    assert found.at(16) == pytest.approx(100, rel=0.1)
+    assert found.at(works[-1]) == pytest.approx(40_000, rel=0.1)
 
 
 @pytest.mark.parametrize(("works", "figures"), [([], []), ([1], [1, 2]), ([1, 2], [0, 1])])
@@ -81,34 +84,47 @@ def _rounds(figures: list[float], scatter: float = 0.02) -> list[tuple[int, list
 
 def test_cost_proportional_to_work_matches_the_theory() -> None:
     verdict = judge(Rule("put CPU", itself), BASE, _rounds([12, 22, 32, 52]), None)
-    assert verdict is not None and not verdict.faster
+    assert verdict is not None
+    assert not verdict.faster
     assert verdict.factor == pytest.approx(52 / 12) == pytest.approx(verdict.theory)
-    assert verdict.strain == pytest.approx(1) and verdict.fitted == pytest.approx((12, 22, 32, 52))
+    assert verdict.strain == pytest.approx(1)
+    assert verdict.fitted == pytest.approx((12, 22, 32, 52))
 
 
 def test_growth_above_the_model_is_detected_and_located() -> None:
     verdict = judge(Rule("put CPU", itself), BASE, _rounds([12, 24, 48, 130]), None)
-    assert verdict is not None and verdict.faster and verdict.where[1] == 5
+    assert verdict is not None
+    assert verdict.faster
+    assert verdict.where[1] == 5
     level = judge(Rule("get CPU", constant), BASE, _rounds([50, 51, 50, 80]), None)
-    assert level is not None and level.faster and level.where == (1, 5)
-    assert level.theory == pytest.approx(1) and level.strain == pytest.approx(1.6)
+    assert level is not None
+    assert level.faster
+    assert level.where == (1, 5)
+    assert level.theory == pytest.approx(1)
+    assert level.strain == pytest.approx(1.6)
 
 
 def test_non_monotonic_growth_is_detected() -> None:
     verdict = judge(Rule("put CPU", constant), BASE, _rounds([100, 40, 40, 80]), None)
-    assert verdict is not None and verdict.faster and verdict.factor < 1
+    assert verdict is not None
+    assert verdict.faster
+    assert verdict.factor < 1
 
 
 def test_variation_between_rounds_is_not_growth() -> None:
     verdict = judge(Rule("get CPU", constant), BASE, _rounds([50, 51, 50, 80], scatter=0.4), None)
-    assert verdict is not None and not verdict.faster and verdict.strain == pytest.approx(1.6)
+    assert verdict is not None
+    assert not verdict.faster
+    assert verdict.strain == pytest.approx(1.6)
 
 
 def test_model_allows_for_smaller_frames_only_if_their_cost_is_known() -> None:
     rule = Rule("get CPU", constant, thinned=True)
     assert judge(rule, BASE, _rounds([50, 50, 50, 90]), None) is None
     verdict = judge(rule, BASE, _rounds([50, 50, 50, 90]), lambda nodes: 1.8 if nodes > 3 else 1.0)
-    assert verdict is not None and not verdict.faster and verdict.theory == pytest.approx(1.8)
+    assert verdict is not None
+    assert not verdict.faster
+    assert verdict.theory == pytest.approx(1.8)
 
 
 def test_too_few_samples_give_no_verdict() -> None:
@@ -123,7 +139,8 @@ def test_replica_and_quorum_counts_in_the_cost_model() -> None:
 
 def test_memory_model_grows_more_slowly_once_bounded_structures_are_full() -> None:
     known = [theory.kept_in_memory(keys, BASE) for keys in (0, 10**4, 10**6, 10**7)]
-    assert known[0] == 0 and known[1] == 10**4 * (100 + 18 + 40 + 210 + 2)
+    assert known[0] == 0
+    assert known[1] == 10**4 * (100 + 18 + 40 + 210 + 2)
     assert known[3] - known[2] == 2 * 9 * 10**6
 
 
@@ -138,7 +155,8 @@ def test_every_dimension_has_a_cost_model() -> None:
 @pytest.mark.parametrize("quick", [True, False])
 def test_one_dimension_varies_at_a_time_around_the_base_point(quick: bool) -> None:
     scoped = scope(quick=quick, keys_max=1_000_000)
-    base, chosen = scoped.base, sites(scoped, DIMENSIONS)
+    base = scoped.base
+    chosen = sites(scoped, DIMENSIONS)
     assert {cell.dimension for site in chosen for cell in site.cells} == DIMENSIONS.keys()
     for site in chosen:
         assert site.factor <= site.nodes
@@ -150,7 +168,9 @@ def test_one_dimension_varies_at_a_time_around_the_base_point(quick: bool) -> No
                 cell.callers != base.callers and cell.dimension != "nodes-scaled",
             ]
             assert sum(varied) <= 1 or cell.dimension in ("memory", "per-host")
-    assert max(scoped.nodes) == 8 and max(scoped.factors) == 5 and max(scoped.callers) == 1024
+    assert max(scoped.nodes) == 8
+    assert max(scoped.factors) == 5
+    assert max(scoped.callers) == 1024
     assert (min(scoped.value_bytes), max(scoped.value_bytes)) == (16, 4 << 20)
 
 
@@ -185,7 +205,8 @@ def test_working_set_is_spread_evenly_over_all_keys() -> None:
     some = Cell("keys-in-use", 10**6, data, 32, used=10**4)
     assert [some.key(n) for n in (0, 1, 9_999)] == [data.key(n) for n in (0, 100, 999_900)]
     every = Cell("keys", 10**6, data, 32)
-    assert every.keys == 10**6 and every.key(7) == data.key(7)
+    assert every.keys == 10**6
+    assert every.key(7) == data.key(7)
 
 
 # --- the report
@@ -236,7 +257,8 @@ def test_report_shows_every_dimension_and_flags_growth_above_its_model() -> None
     assert "No metric grows faster than its model." in sound
     for dimension in DIMENSIONS:
         assert SENTENCES[dimension] in sound
-    assert "6 Overloaded" not in sound and "12 Overloaded" in sound  # two rounds of gets and puts
+    assert "6 Overloaded" not in sound
+    assert "12 Overloaded" in sound  # two rounds of gets and puts
     lines = sound.splitlines()
     assert all(a.count("|") == b.count("|") for a, b in pairwise(lines) if a.startswith("|") and b.startswith("|"))
     strained = _results(put_us=250.0)
@@ -257,12 +279,14 @@ def test_node_count_verdicts_need_the_measured_cost_of_smaller_frames() -> None:
 
 
 def test_the_documentation_gets_the_resources_per_node_and_the_cost_per_call(tmp_path: Path) -> None:
-    page, results = tmp_path / "README.md", _results(put_us=250.0)
+    page = tmp_path / "README.md"
+    results = _results(put_us=250.0)
     page.write_text("".join(f"<!-- figures: {name} -->\n<!-- /figures -->\n" for name in ("capacity", "growth")))
     summary.write(results, tmp_path)
     said = page.read_text()
     assert "| 100,000 | 87 MiB | 9.54 MiB | 100 bytes | 0.43 | 1.5 s |" in said
-    assert "| put, all keys in use | 100 | 250 |" in said and said.count("version 1.2.3") == 2
+    assert "| put, all keys in use | 100 | 250 |" in said
+    assert said.count("version 1.2.3") == 2
     assert "growth-nodes-3" in _series(tmp_path / "docs/benchmarks/growth.svg")
     del results.dimensions["memory"]
     with pytest.raises(ValueError, match="got no memory"):
@@ -305,14 +329,18 @@ async def test_a_small_run_measures_every_point(tmp_path: Path) -> None:
 
     results = await run(scoped, [kept, forgets], tmp_path, 600.0, said.append, keep)
     assert turns == [[1, 0, 1, 1], [1, 1, 1, 1]], "what has been measured can be kept before the end"
-    assert results.rounds == 1 and [point.x for point in results.dimensions["callers"]] == [1, 4]
+    assert results.rounds == 1
+    assert [point.x for point in results.dimensions["callers"]] == [1, 4]
     for point in results.dimensions["callers"] + results.dimensions["keys-in-use"]:
         for sample in [*point.get, *point.put]:
-            assert sample.operations > 0 and not sample.refused and sample.node_cpu_us >= 0
+            assert sample.operations > 0
+            assert not sample.refused
+            assert sample.node_cpu_us >= 0
         assert len(point.get) == len(point.put) == len(point.starts) == len(point.killed) == 1
         assert all(start.listens_s <= start.ready_s <= (start.trees_s or 0) for start in point.starts)
         assert min(point.disk_bytes) > data.bytes
     (memory,) = results.dimensions["memory"]
-    assert len(memory.rss_bytes) == len(memory.filled) == 1 and not memory.get
+    assert len(memory.rss_bytes) == len(memory.filled) == 1
+    assert not memory.get
     assert any("300 keys stored" in each for each in said)
     assert list(tmp_path.iterdir()) == []  # nothing is left

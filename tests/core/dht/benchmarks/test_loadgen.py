@@ -29,6 +29,7 @@ async def test_operation_counts_match_the_node_metrics() -> None:
         await cluster.down(2)
         # On a busy machine, the time can be over before the first call.
         failing = await result_of(lambda: measure(client, load, "c", 2, 0.1), lambda run: run.operations or run.errors)
-        assert failing.operations == 0 and failing.errors.keys() == {"Unavailable"}
+        assert failing.operations == 0
+        assert failing.errors.keys() == {"Unavailable"}
         with pytest.raises(ConfigError, match="unknown workload"):
             await measure(client, load, "z", 1, 0.1)

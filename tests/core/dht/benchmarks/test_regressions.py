@@ -28,5 +28,6 @@ def test_the_spread_is_that_of_equal_copies_however_the_machine_drifts():
 @pytest.mark.skipif(sys.platform != "linux", reason="needs real-time signals")
 def test_bytecodes_are_counted_in_the_client_and_the_nodes():
     counts = bytecodes_per_call(ROOT)
-    assert len(counts) == 4 and min(counts.values()) > 100
+    assert len(counts) == 4
+    assert min(counts.values()) > 100
     assert counts["put, nodes"] > counts["get, nodes"]

@@ -31,9 +31,12 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
     assert run_cli("certs", "user", "bob", "--role", "reader", "--certs", str(tmp_path / "x")).err.startswith(
         f"{tmp_path / 'x'} was empty, so a new CA was created."
     )
-    assert made["file"] == str(tmp_path / "c/ann.pem") and made["roles"] == ["reader", "agent"] and not made["ended"]
+    assert made["file"] == str(tmp_path / "c/ann.pem")
+    assert made["roles"] == ["reader", "agent"]
+    assert not made["ended"]
     node = run_cli("certs", "node", "n3", "--host", "10.0.0.3", *certs)
-    assert node.text.startswith(f"{tmp_path / 'c/n3.pem'}: node n3,") and not node.err
+    assert node.text.startswith(f"{tmp_path / 'c/n3.pem'}: node n3,")
+    assert not node.err
     shown = run_cli("certs", "show", *certs, "--json").json
     assert [(each["kind"], each["name"]) for each in shown if each["kind"] != "authority"] == [
         ("user", "admin"),
@@ -46,7 +49,8 @@ def test_certs_makes_and_shows_identities(run_cli: Any, tmp_path: Path) -> None:
 def test_a_log_that_a_dropped_ca_signed_is_intact_but_not_signed(run_cli: Any, tmp_path: Path) -> None:
     certs = ("--certs", str(tmp_path / "c"))
     log = AuditLog(tmp_path / "audit", 1 << 30)
-    auditor, node = Auditor(log, "access", SystemClock()), node_identity(tmp_path / "c", "dht", "n0", [], plain=False)
+    auditor = Auditor(log, "access", SystemClock())
+    node = node_identity(tmp_path / "c", "dht", "n0", [], plain=False)
     auditor.start("n0")
     auditor.keep_head(sign(SignedHead("n0", log.name, *log.head), node.parts), "n0")
     auditor.stop()
@@ -64,16 +68,20 @@ def test_certs_prints_the_next_step_of_a_ca_rotation(run_cli: Any, tmp_path: Pat
     certs = ("--certs", str(tmp_path / "c"))
     assert run_cli("certs", "node", "n3", *certs).code == 0
     first = run_cli("certs", "rotate", *certs).text
-    assert "Copy ca.crt" in first and "Then reissue all user identities and passwords, and run this again." in first
+    assert "Copy ca.crt" in first
+    assert "Then reissue all user identities and passwords, and run this again." in first
     assert run_cli("certs", "rotate", "--drop-old", *certs).code == 11
     assert "Then run this again with --drop-old" in run_cli("certs", "rotate", *certs).text
     assert "still trusts an earlier CA" in run_cli("certs", "rotate", *certs).err
     early = run_cli("certs", "rotate", "--drop-old", *certs)
-    assert early.code == 0 and "an old CA issued n3.pem in" in early.err and "except by nodes" in early.text
+    assert early.code == 0
+    assert "an old CA issued n3.pem in" in early.err
+    assert "except by nodes" in early.text
     assert "an old CA issued n3.pem in" in run_cli("certs", "rotate", "--drop-old", *certs).err
     assert run_cli("certs", "node", "n3", *certs).code == 0
     last = run_cli("certs", "rotate", "--drop-old", *certs).text
-    assert "only the new CA is trusted." in last and "Then reissue all user identities once more" in last
+    assert "only the new CA is trusted." in last
+    assert "Then reissue all user identities once more" in last
     assert len(run_cli("certs", "show", *certs, "--json").json) == 3
 
 
@@ -84,8 +92,10 @@ def test_a_password_follows_the_last_revocation_and_precedes_the_next(run_cli: A
         assert who is not None
         return who.since
 
-    identity, mark = tmp_path / "ann.pem", since() + 300
-    assert latest_issue_time(identity) >= mark - 301 and not identity.with_suffix(".revoked").exists()
+    identity = tmp_path / "ann.pem"
+    mark = since() + 300
+    assert latest_issue_time(identity) >= mark - 301
+    assert not identity.with_suffix(".revoked").exists()
     remember(identity, mark)
     assert mark < since() <= latest_issue_time(identity)
     assert run_cli("certs", "user", "ann", "--role", "reader", "--certs", str(tmp_path)).code == 0
@@ -103,7 +113,8 @@ def test_a_password_follows_the_last_revocation_and_precedes_the_next(run_cli: A
 )
 def test_invalid_names_are_refused(run_cli: Any, tmp_path: Path, arguments: tuple[str, ...], why: str) -> None:
     done = run_cli("certs", *arguments, "--certs", str(tmp_path / "none"))
-    assert done.code in (10, 11) and why in done.err
+    assert done.code in (10, 11)
+    assert why in done.err
     assert not (tmp_path / "none").exists()
 
 
@@ -111,21 +122,26 @@ def test_unusable_certificate_files_give_a_clear_error(run_cli: Any, tmp_path: P
     certs = ("--certs", str(tmp_path / "c"))
     assert run_cli("certs", "node", "n3", "--host", "b\u00fccher.example", "--days", "1e12", *certs).code == 0
     refused = run_cli("certs", "node", "n3", "--host", "\u00fc" * 70, *certs)
-    assert refused.code == 10 and "is not a valid host name or IP address" in refused.err
+    assert refused.code == 10
+    assert "is not a valid host name or IP address" in refused.err
     (tmp_path / "file").touch()
     for command in (("user", "ann", "--role", "reader"), ("rotate",), ("show",)):
         done = run_cli("certs", *command, "--certs", str(tmp_path / "file"))
-        assert done.code == 11 and str(tmp_path / "file") in done.err
+        assert done.code == 11
+        assert str(tmp_path / "file") in done.err
     (tmp_path / "c/ca.crt").write_text("nonsense")
     done = run_cli("certs", "user", "ann", "--role", "reader", *certs)
-    assert done.code == 11 and "ca.crt holds no certificate" in done.err
+    assert done.code == 11
+    assert "ca.crt holds no certificate" in done.err
 
 
 def test_roles_shown_without_a_quorum_are_marked_as_stale(run_cli: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = [Unavailable("too few replicas"), [1, {"agent": [["skill:"], [], []]}]]
     monkeypatch.setattr("agi.core.dht.cli.node_queries.ask_any", mock.Mock(side_effect=answers))
     shown = run_cli("access", "show", "--connect", "127.0.0.1:1")
-    assert shown.code == 0 and "skill:" in shown.text and "may be stale: too few replicas" in shown.err
+    assert shown.code == 0
+    assert "skill:" in shown.text
+    assert "may be stale: too few replicas" in shown.err
 
 
 def test_commands_authenticate_with_an_identity_and_admins_define_roles(
@@ -137,7 +153,8 @@ def test_commands_authenticate_with_an_identity_and_admins_define_roles(
     with helpers.local_cluster(1, tmp_path / "node", start=1, per_node=settings) as started:
         connect = ("--connect", started.connect)
         refused = run_cli("get", "k", *connect)
-        assert refused.code == 17 and "speaks TLS only: provide an identity with --identity" in refused.err
+        assert refused.code == 17
+        assert "speaks TLS only: provide an identity with --identity" in refused.err
         admin = ("--identity", str(certs / "admin.pem"))
         helpers.until(lambda: run_cli(*admin, "put", "skill:a", "1", *connect).code == 0)
         roles = run_cli("access", "show", *connect, *admin).text
@@ -176,9 +193,12 @@ def test_identities_are_for_the_cluster_of_their_directory(run_cli: Any, tmp_pat
         (tmp_path / "admin.pem").unlink()
     for command in ("user ann --role writer", "node n1", "user admin --role admin"):
         done = run_cli("certs", *command.split(), *certs)
-        assert done.json["cluster"] == "files-1" and not done.err
+        assert done.json["cluster"] == "files-1"
+        assert not done.err
     password = run_cli("certs", "password", "bob", "--role", "reader", *certs).json["password"]
-    assert (bob := user_of(password, (tmp_path / "ca.crt").read_bytes())) and bob.cluster == "files-1"
+    bob = user_of(password, (tmp_path / "ca.crt").read_bytes())
+    assert bob
+    assert bob.cluster == "files-1"
     assert run_cli("certs", "node", "n2", "--cluster", "dht", *certs).json["cluster"] == "dht"
 
 

@@ -19,7 +19,8 @@ def size_of(folder: Path) -> int:
 @pytest.mark.heavy
 def test_a_directory_shrinks_to_its_live_data(run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.cli.commands.compact.PROGRESS_S", 0.0)
-    rng, folder = random.Random(1), tmp_path / "store"
+    rng = random.Random(1)
+    folder = tmp_path / "store"
     values = {f"k{n}": rng.randbytes(100_000 if n < 30 else 2000) for n in range(1500)}
     with SyncDHTClient.open(str(folder)) as client:
         client.put_many(values)
@@ -28,11 +29,14 @@ def test_a_directory_shrinks_to_its_live_data(run_cli: Any, tmp_path: Path, monk
             client.incr(f"rate:{n}", ttl_seconds=0.01)
     before = size_of(folder)
     told = run_cli("compact", "--connect", str(folder), "--json")
-    assert told.code == 0 and "comparing replicas; 0 keys removed so far" in told.err
+    assert told.code == 0
+    assert "comparing replicas; 0 keys removed so far" in told.err
     [node] = told.json["nodes"]
     assert (node["error"], node["removed"], node["keys"]) == (None, 1518, 2)
-    assert told.json["complete"] and told.json["freed_bytes"] == pytest.approx(before - size_of(folder), rel=0.05)
-    assert node["bytes_after"] < 300_000 and size_of(folder) < 300_000
+    assert told.json["complete"]
+    assert told.json["freed_bytes"] == pytest.approx(before - size_of(folder), rel=0.05)
+    assert node["bytes_after"] < 300_000
+    assert size_of(folder) < 300_000
     with SyncDHTClient.open(str(folder)) as client:
         assert (client.get("k0"), client.get("k100")) == (values["k0"], values["k100"])
 
@@ -44,9 +48,11 @@ async def test_a_cluster_is_compacted_and_a_dead_node_is_reported(run_cli: Any) 
         assert run_cli("incr", "counter", "--connect", connect).code == 0
         assert run_cli("delete", "counter", "plain", "--connect", connect).code == 0
         told = run_cli("compact", "--connect", connect)
-        assert told.code == 0 and " freed in " in told.text
+        assert told.code == 0
+        assert " freed in " in told.text
         assert [line.split()[2] for line in told.text.splitlines()[1:4]] == ["0"] * 3
         await cluster.stop_node(2)
         told = run_cli("compact", "--connect", connect, "--json")
-        assert told.code == 26 and not told.json["complete"]
+        assert told.code == 26
+        assert not told.json["complete"]
         assert all("n2" in node["error"] for node in told.json["nodes"])

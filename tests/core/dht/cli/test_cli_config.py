@@ -18,13 +18,16 @@ def test_check_prints_ok_or_the_offending_line(run_cli: Any, tmp_path: Path, mon
     assert run_cli("config", "check", "--config", str(file), "--json").json == {"ok": True, "settings": 1}
     file.write_text("dht:\n  network:\n    port: 7100\n    prot: 1\n")
     wrong = run_cli("config", "check", "--config", str(file))
-    assert wrong.code == 11 and wrong.out == b"" and wrong.err.count("\n") == 1
+    assert wrong.code == 11
+    assert wrong.out == b""
+    assert wrong.err.count("\n") == 1
     assert wrong.err.startswith(f"error: {file}:4: unknown key dht.network.prot")
     for bad in (tmp_path, tmp_path / "none.yaml"):
         assert run_cli("config", "check", "--config", str(bad)).err.startswith(f"error: {bad}: cannot be read: ")
     monkeypatch.setenv("DHT_PORT", "seven")
     wrong = run_cli("config", "check")
-    assert wrong.code == 11 and wrong.err.startswith("error: environment variable DHT_PORT: dht.network.port must be")
+    assert wrong.code == 11
+    assert wrong.err.startswith("error: environment variable DHT_PORT: dht.network.port must be")
 
 
 def test_show_gives_each_value_with_its_source(run_cli: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -37,9 +40,11 @@ def test_show_gives_each_value_with_its_source(run_cli: Any, tmp_path: Path, mon
     assert shown["dht.network.port"] == {"value": "7100", "source": f"{file}:3"}
     assert shown["dht.cluster.name"] == {"value": "mine", "source": "environment variable DHT_CLUSTER_NAME"}
     text = run_cli("config", "show", "--config", str(file)).text
-    assert "secret" not in text and "redis://***@host/1" in text
+    assert "secret" not in text
+    assert "redis://***@host/1" in text
     lines = text.splitlines()
-    assert len(lines) == len(described) + 1 and lines[0].split() == ["setting", "value", "source"]
+    assert len(lines) == len(described) + 1
+    assert lines[0].split() == ["setting", "value", "source"]
     given = run_cli("config", "show", "--config", str(file), "--given", "--json").json
     assert set(given) == {"dht.network.port", "dht.storage.redis_url", "dht.cluster.name"}
 
@@ -48,7 +53,8 @@ def test_key_file_command_creates_and_rotates_keys(run_cli: Any, tmp_path: Path)
     file = tmp_path / "node.key"
     [first] = run_cli("key-file", str(file), "--json").json["keys"]
     again = run_cli("key-file", str(file))
-    assert again.code == 2 and "already exists: use --rotate to add a new key" in again.err
+    assert again.code == 2
+    assert "already exists: use --rotate to add a new key" in again.err
     second, *others = run_cli("key-file", str(file), "--rotate", "--json").json["keys"]
     assert others == [first] != [second]
     assert run_cli("key-file", str(file), "--drop-old").text == f"{file}: {second} encrypts\n"

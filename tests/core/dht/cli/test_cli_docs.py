@@ -46,7 +46,8 @@ def test_the_index_lists_every_page_once(capfdbinary):
 def test_only_a_terminal_gets_group_headings(capfdbinary, monkeypatch):
     assert main(["docs"]) == 0
     rows = [line.split("\t") for line in capfdbinary.readouterr().out.decode().splitlines()]
-    assert rows[0] == ["quickstart", "Quickstart"] and sorted(name for name, _ in rows) == sorted(pages())
+    assert rows[0] == ["quickstart", "Quickstart"]
+    assert sorted(name for name, _ in rows) == sorted(pages())
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert main(["docs"]) == 0
     shown = capfdbinary.readouterr().out.decode()

@@ -44,7 +44,8 @@ async def test_a_commit_that_only_a_crashed_node_has_must_be_resolved_first(run_
         await asyncio.gather(*map(cluster.start_node, (1, 2)))
         await cluster.wait_ready(40)
         told = check("0.9.1", "0.1")
-        assert told.code == 13 and told.json["obstacles"][0].startswith("n0 cannot be checked")
+        assert told.code == 13
+        assert told.json["obstacles"][0].startswith("n0 cannot be checked")
         await cluster.start_node(0)
         assert check("0.9", "60").json == {"safe": True, "obstacles": []}
         async with DHTClient.open(cluster.addresses[0]) as client:
@@ -57,7 +58,8 @@ async def test_a_commit_that_only_a_crashed_node_has_must_be_resolved_first(run_
             paying = asyncio.create_task(pay_forever())
             busy, later = [await asyncio.to_thread(check, version, "0.1") for version in ("0.9.1", "0.10.3")]
             paying.cancel()
-        assert "of unfinished commits" in busy.json["obstacles"][0] and later.json["safe"]
+        assert "of unfinished commits" in busy.json["obstacles"][0]
+        assert later.json["safe"]
     assert "0.7.0 or later" in check("0.6", "1").err + check("0.6", "1").text
 
 
@@ -68,7 +70,8 @@ def test_a_node_that_was_not_upgraded_hinders_only_a_return_to_versions_with_old
 
 async def test_a_snapshot_says_which_version_it_needs(run_cli, tmp_path) -> None:
     async def needs(name: str) -> tuple[int, str]:
-        await client.snapshot(folder := tmp_path / "missing" / name, max_pause=5)
+        folder = tmp_path / "missing" / name
+        await client.snapshot(folder, max_pause=5)
         manifest = json.loads(next((folder / "snapshots").iterdir()).read_bytes())
         assert run_cli("verify-backup", str(folder)).code == 0
         return manifest["format"], manifest["needs"]

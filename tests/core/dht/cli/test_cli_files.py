@@ -83,7 +83,8 @@ def test_unusable_paths_are_refused_with_a_reason(tmp_path: Path, name: str, why
 
 
 def test_links_in_the_directory_are_not_followed(tmp_path: Path) -> None:
-    folder, outside = tmp_path / "out", tmp_path / "outside"
+    folder = tmp_path / "out"
+    outside = tmp_path / "outside"
     folder.mkdir()
     outside.mkdir()
     (outside / "precious").write_bytes(b"1")
@@ -99,7 +100,8 @@ def test_links_in_the_directory_are_not_followed(tmp_path: Path) -> None:
         writer.write("old", b"3")
         with pytest.raises(UnusablePath):
             writer.write("old/deep", b"x")
-    assert _tree(outside) == {"precious": b"1"} and _tree(folder) == {"file": b"2", "old": b"3"}
+    assert _tree(outside) == {"precious": b"1"}
+    assert _tree(folder) == {"file": b"2", "old": b"3"}
     with pytest.raises(InvalidRequest, match=r"old: File exists|old: Not a directory"):
         DirectoryWriter(folder / "old", overwrite=True)
 
@@ -190,14 +192,16 @@ def test_export_closes_directories_that_it_has_finished(tmp_path: Path) -> None:
         for i in range(300):
             writer.write(f"d{i}/e/f", b"")
         assert _open_files() <= before + 3
-        writer.write(deep := "/".join("d" * 400), b"")
+        deep = "/".join("d" * 400)
+        writer.write(deep, b"")
     assert _open_files() == before
     (tmp_path / "out" / deep).unlink()  # pytest would need an open file for each level to delete this.
     os.removedirs((tmp_path / "out" / deep).parent)
 
 
 def test_walk_yields_files_in_order_and_reports_skipped_entries(tmp_path: Path) -> None:
-    root, outside = tmp_path / "root", tmp_path / "outside"
+    root = tmp_path / "root"
+    outside = tmp_path / "outside"
     (root / "b" / "deep").mkdir(parents=True)
     outside.mkdir()
     (outside / "secret").write_bytes(b"s")
@@ -263,12 +267,14 @@ def test_reading_is_bounded_and_replacing_is_all_or_nothing(tmp_path: Path, monk
     with pytest.raises(RuntimeError), files.replacing(target) as file:
         file.write(b"half")
         raise RuntimeError
-    assert _tree(tmp_path).keys() == {"big", "target"} and target.read_bytes() == b"old"
+    assert _tree(tmp_path).keys() == {"big", "target"}
+    assert target.read_bytes() == b"old"
     with monkeypatch.context() as patched:
         _interrupted(patched)
         with pytest.raises(KeyboardInterrupt), files.replacing(target) as file:
             file.write(b"new")
-    assert _tree(tmp_path).keys() == {"big", "target"} and target.read_bytes() == b"old"
+    assert _tree(tmp_path).keys() == {"big", "target"}
+    assert target.read_bytes() == b"old"
 
 
 @pytest.mark.linux

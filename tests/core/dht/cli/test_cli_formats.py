@@ -88,7 +88,8 @@ def test_top_level_json_object_is_loaded_as_key_value_pairs() -> None:
     assert told == ["the input is a single object, so each of its names becomes a key"]
     many = b"{" + b",".join(b'"k%06d": "%s"' % (i, b"v" * 20) for i in range(40_000)) + b"}"
     found = read(many)
-    assert len(found) == 40_000 and found[-1] == ("k039999", b"v" * 20, None)
+    assert len(found) == 40_000
+    assert found[-1] == ("k039999", b"v" * 20, None)
 
 
 def test_non_string_values_are_stored_as_json() -> None:
@@ -116,7 +117,8 @@ def test_an_ignored_field_is_reported_once() -> None:
         "line 5: the key ' b' is stored with its surrounding whitespace",
     ]
     told.clear()
-    assert read(b" \n", told=told) == [] and told == ["the input is empty"]
+    assert read(b" \n", told=told) == []
+    assert told == ["the input is empty"]
 
 
 @pytest.mark.parametrize(
@@ -150,7 +152,9 @@ def test_an_ignored_field_is_reported_once() -> None:
 def test_unparsable_input_gives_one_error_message(data: bytes, said: str) -> None:
     with pytest.raises(InvalidRequest) as caught:
         read(data)
-    assert said in str(caught.value) and str(caught.value).startswith("f:") and "\n" not in str(caught.value)
+    assert said in str(caught.value)
+    assert str(caught.value).startswith("f:")
+    assert "\n" not in str(caught.value)
 
 
 def test_a_dot_may_be_a_thousands_separator_in_a_semicolon_table() -> None:
@@ -175,10 +179,13 @@ def test_legacy_code_page_is_reported_and_never_guessed() -> None:
 def test_one_bad_row_does_not_stop_the_others() -> None:
     rows = "key,value,ttl_seconds\n\xe9,1,\n,2,\nc,3,soon\nd,4,,5\ne,5,\n".encode() + b"\xff,6,\ng,7,"
     found = read(rows)
-    assert [key for key, value, _ in found if value] == ["\xe9", "e", "g"] and len(found) == 7
+    assert [key for key, value, _ in found if value] == ["\xe9", "e", "g"]
+    assert len(found) == 7
     errors = [key for key, value, _ in found if not value]
-    assert errors[0] == "key must not be empty" and errors[1] == "ttl_seconds must be a number; got 'soon'"
-    assert errors[2] == "the row has 4 cells, but the header has 3" and "--encoding" in errors[3]
+    assert errors[0] == "key must not be empty"
+    assert errors[1] == "ttl_seconds must be a number; got 'soon'"
+    assert errors[2] == "the row has 4 cells, but the header has 3"
+    assert "--encoding" in errors[3]
     over = f'{{"key": "old", "value": "v", "expires_at": {int(NOW - 1) * 1000}}}'
     assert read(over.encode()) == [("'old' has expired", b"v", None)]
 
@@ -209,7 +216,9 @@ class Endless(io.RawIOBase):
     """Yields rows forever, and counts how much was read."""
 
     def __init__(self, begin: bytes, rows: Iterator[bytes]) -> None:
-        self._left, self._rows, self.given = begin, rows, 0
+        self._left = begin
+        self._rows = rows
+        self.given = 0
 
     def readable(self) -> bool:
         return True

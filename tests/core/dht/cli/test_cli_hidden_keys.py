@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from repair.test_damage import SETTINGS, VALUE, damage, on_disk
+from repair.damage_support import SETTINGS, VALUE, damage, on_disk
 from waiting import until
 
 from agi.core.dht.errors import AccessDenied, DHTError
@@ -42,7 +42,8 @@ async def test_status_shows_no_key_that_its_reader_may_not_list(
     async with Cluster(
         1, factor=1, loopback=True, settings=SETTINGS, store=store, certificates=certificates
     ) as cluster:
-        admin, node = await cluster.client(), cluster.node(0)
+        admin = await cluster.client()
+        node = cluster.node(0)
         await admin._core.live().query("n0", "access", pack(RoleCommand("set", "agent", Role(("ann:",), (), ()))))
         await admin.put_many(dict.fromkeys(KEYS, VALUE))
         for key in KEYS:
@@ -57,14 +58,16 @@ async def test_status_shows_no_key_that_its_reader_may_not_list(
         assert (await run("scan secret: --keys-only")).code == AccessDenied.exit_code
         for command in ("status", "status --json", "top --once --json"):
             shown = await run(command)
-            assert "has damaged data" in shown.text and "secret" not in shown.text + shown.err, command
+            assert "has damaged data" in shown.text, command
+            assert "secret" not in shown.text + shown.err, command
 
 
 @pytest.mark.real_time
 async def test_statistics_hide_the_key_that_blocks_collection(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.repair.reclaim.leader.REPORT_FAILURES_AFTER_S", 0)
     async with on_disk(tmp_path, 2, factor=2) as cluster:
-        client, node = await cluster.client(), cluster.node(0)
+        client = await cluster.client()
+        node = cluster.node(0)
         await client.put("secret", VALUE, consistency="ALL")
         await client.delete("garbage", consistency="ALL")
         newer = record.pack(b"secret", VALUE[::-1], record.hlc_of(cluster.held("secret")[0]) + 1, 7)
@@ -76,7 +79,8 @@ async def test_statistics_hide_the_key_that_blocks_collection(tmp_path: Path, mo
         page = await Console(NodeSource(node), node.clock)(PageRequest("/console/state", "", {}, "127.0.0.1"))
         assert page is not None
         for shown in (page.body, await node.queries.answer("stats", b"")):
-            assert b"fails its checksum" in shown and b"secret" not in shown
+            assert b"fails its checksum" in shown
+            assert b"secret" not in shown
 
 
 @pytest.mark.real_time
@@ -93,5 +97,7 @@ async def test_load_stores_the_permitted_keys_after_any_number_of_denied_ones(ru
         loaded = await asyncio.to_thread(
             run_cli, "load", str(tmp_path / "keys.csv"), "--connect", cluster.node(0).address
         )
-        assert loaded.code and "30 of the" in loaded.err and "stopped" not in loaded.err
+        assert loaded.code
+        assert "30 of the" in loaded.err
+        assert "stopped" not in loaded.err
         assert await admin.get("ann:1") == b"1"

@@ -48,7 +48,9 @@ def tree():
 )
 def test_refused_command_reports_the_cause_and_creates_no_files(command, said, dht):
     done = dht(*shlex.split(command))
-    assert done.code and said in done.err and not tree()
+    assert done.code
+    assert said in done.err
+    assert not tree()
 
 
 @pytest.mark.parametrize(
@@ -66,7 +68,9 @@ def test_an_option_without_effect_causes_one_warning(command, option, dht, clust
     Path("map.json").write_text('{"name": 1}')
     assert dht("certs", "node", "n0").code == 0
     done = dht(*command.format(connect=cluster.connect).split())
-    assert done.code == 0 and done.err.count("has no effect") == 1 and f"warning: {option} has no effect" in done.err
+    assert done.code == 0
+    assert done.err.count("has no effect") == 1
+    assert f"warning: {option} has no effect" in done.err
 
 
 def test_a_later_setting_overrides_an_earlier_one(dht, cluster):
@@ -75,7 +79,8 @@ def test_a_later_setting_overrides_an_earlier_one(dht, cluster):
 
 def test_a_subcommand_uses_the_options_of_its_group(dht):
     done = dht("topology", "--connect", "no:port", "recover", "--lost", "n0")
-    assert done.code and "no:port" in done.err
+    assert done.code
+    assert "no:port" in done.err
 
 
 BENCH = "bench", "--workload", "a,cas", "--callers", "1", "--seconds", "0.01", "--keys", "10"
@@ -86,8 +91,10 @@ def test_bench_leaves_existing_keys_unchanged(dht):
         dht("put", key, "mine")
     before = dht("scan", "bench", "--json").lines
     done = dht(*BENCH)
-    assert done.code == 0 and "measuring the running cluster" in done.err
-    assert dht("scan", "bench", "--json").lines == before and len(before) == 2
+    assert done.code == 0
+    assert "measuring the running cluster" in done.err
+    assert dht("scan", "bench", "--json").lines == before
+    assert len(before) == 2
     assert dht("delete", "bench:00000007", "bench-cas:00000000").code == 0  # Other tests share the cluster.
 
 
@@ -96,7 +103,8 @@ def test_bench_starts_the_nodes_that_it_was_asked_for(run_cli, monkeypatch):
     monkeypatch.setenv("AGI_DHT_CONNECT", "no:port")
     monkeypatch.setenv(IDENTITY_VARIABLE, "of-another-cluster.pem")
     done = run_cli(*BENCH, "--storage", "memory", "--nodes", "1", "--json")
-    assert done.code == 0 and [list(row["nodes"]) for row in done.json] == [["n0"]] * 2
+    assert done.code == 0
+    assert [list(row["nodes"]) for row in done.json] == [["n0"]] * 2
 
 
 @pytest.mark.parametrize(
@@ -181,7 +189,9 @@ def stored(tmp_path_factory):
 def test_the_wrong_kind_of_input_is_refused_with_the_right_command(command, kind, advice, stored, run_cli, monkeypatch):
     monkeypatch.setenv("AGI_DHT_CONNECT", "./new")
     done = run_cli(*command.split(), str(stored / kind))
-    assert done.code and advice in done.err and not tree()
+    assert done.code
+    assert advice in done.err
+    assert not tree()
 
 
 @pytest.mark.heavy
@@ -195,7 +205,8 @@ def test_a_directory_with_a_backup_among_its_files_is_loaded_with_a_warning(stor
     shutil.copytree(stored / "backups", "project")
     Path("project/notes.txt").write_text("mine")
     done = dht("load", "project", "--prefix", "io:project:")
-    assert done.code == 0 and "project/one is a backup" in done.err
+    assert done.code == 0
+    assert "project/one is a backup" in done.err
     assert dht("get", "io:project:notes.txt").text == "mine"
 
 
@@ -234,12 +245,14 @@ def test_a_replaced_file_keeps_its_mode_and_owner(command, name, linked, dht):
     real.chmod(0o400 if name.endswith("key") else 0o640)
     if os.geteuid() == 0:
         os.chown(real, 12345, 54321)
-    before, old = real.stat(), real.read_bytes()
+    before = real.stat()
+    old = real.read_bytes()
     assert dht(*command.format(name).split()).code == 0
     after = real.stat()
     assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
     if "--overwrite" not in command or not linked:  # A dump into a directory follows no symlink.
-        assert real.read_bytes() != old and path.is_symlink() == linked
+        assert real.read_bytes() != old
+        assert path.is_symlink() == linked
 
 
 @pytest.mark.parametrize("command", [command for command in WRITERS if "io:" in command])
@@ -251,7 +264,9 @@ def test_a_file_whose_owner_cannot_be_copied_is_overwritten_in_place(command, dh
     inode = path.stat().st_ino
     monkeypatch.setattr(system, "copy_access", mock.Mock(side_effect=PermissionError))
     assert dht(*command.format(path).split()).code == 0
-    assert path.stat().st_ino == inode and "secret" in path.read_text() and "old" not in path.read_text()
+    assert path.stat().st_ino == inode
+    assert "secret" in path.read_text()
+    assert "old" not in path.read_text()
     assert [*path.parent.iterdir()] == [path]
 
 
@@ -259,10 +274,14 @@ def test_an_identity_whose_owner_cannot_be_copied_is_renewed_in_place(run_cli, m
     issue = ("certs", "user", "app", "--role", "writer", "--certs", "certs")
     assert run_cli(*issue).code == 0
     path = Path("certs/app.pem")
-    inode, old, files = path.stat().st_ino, path.read_bytes(), set(tree())
+    inode = path.stat().st_ino
+    old = path.read_bytes()
+    files = set(tree())
     monkeypatch.setattr(system, "copy_access", mock.Mock(side_effect=PermissionError))
     assert run_cli(*issue).code == 0
-    assert path.stat().st_ino == inode and path.read_bytes() != old and set(tree()) == files
+    assert path.stat().st_ino == inode
+    assert path.read_bytes() != old
+    assert set(tree()) == files
 
 
 @pytest.mark.parametrize(("name", "decode"), [("pipe.json", json.loads), ("pipe.jsonl.gz", gzip.decompress)])
@@ -297,7 +316,8 @@ def test_an_output_may_be_a_fifo_or_an_inherited_descriptor(command, dht):
     reader = os.open("fifo", os.O_RDONLY | os.O_NONBLOCK)
     try:
         assert dht(*command.split(), "fifo").code == 0
-        assert os.read(reader, 4096).startswith(expected) and stat.S_ISFIFO(Path("fifo").stat().st_mode)
+        assert os.read(reader, 4096).startswith(expected)
+        assert stat.S_ISFIFO(Path("fifo").stat().st_mode)
     finally:
         os.close(reader)
     with Path("log").open("ab", buffering=0) as log:
@@ -318,10 +338,13 @@ def test_stdout_gets_only_the_content(command, expected, name, dht):
 def test_reissuing_an_identity_with_other_contents_warns(command, run_cli):
     for _ in range(2):
         done = run_cli("certs", "node", "n_3", "--host", "a")
-        assert done.code == 0 and "warning" not in done.err
+        assert done.code == 0
+        assert "warning" not in done.err
     before = tree()
     done = run_cli("certs", *command.split())
-    assert done.code == 0 and "warning: replacing" in done.err and tree() != before
+    assert done.code == 0
+    assert "warning: replacing" in done.err
+    assert tree() != before
 
 
 @pytest.mark.parametrize(
@@ -332,13 +355,17 @@ def test_the_file_of_another_identity_is_replaced_only_with_overwrite(command, r
     Path("certs/foreign.pem").write_text("the key of another system")
     before = tree()
     done = run_cli("certs", *command.split())
-    assert done.code == 10 and "--overwrite" in done.err and tree() == before
-    assert run_cli("certs", *command.split(), "--overwrite").code == 0 and tree() != before
+    assert done.code == 10
+    assert "--overwrite" in done.err
+    assert tree() == before
+    assert run_cli("certs", *command.split(), "--overwrite").code == 0
+    assert tree() != before
 
 
 def test_concurrently_created_key_file_is_not_replaced(run_cli, monkeypatch):
     monkeypatch.setattr(system, "sync_file", lambda descriptor: Path("node.key").write_text("the other key"))
-    assert run_cli("key-file", "node.key").code == 31 and tree() == {Path("node.key"): b"the other key"}
+    assert run_cli("key-file", "node.key").code == 31
+    assert tree() == {Path("node.key"): b"the other key"}
 
 
 def test_a_new_ca_replaces_no_identity(run_cli):
@@ -346,7 +373,9 @@ def test_a_new_ca_replaces_no_identity(run_cli):
     Path("certs/admin.pem").write_text("a copy from the cluster")
     before = tree()
     done = run_cli("certs", "user", "ann", "--role", "reader")
-    assert done.code == 11 and "admin.pem" in done.err and tree() == before
+    assert done.code == 11
+    assert "admin.pem" in done.err
+    assert tree() == before
 
 
 @pytest.mark.long
@@ -364,7 +393,8 @@ def test_a_command_that_starts_nodes_with_certificates_uses_the_identity(command
     homes = dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(tmp_path))
     program = [sys.executable, "-m", "agi.core.dht.cli", "--identity", tmp_path / "certs/me.pem", *words]
     done = subprocess.run(program, env=os.environ | homes, capture_output=True, text=True, timeout=100, check=False)
-    assert done.returncode == 0 and "--identity" not in done.stderr, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "--identity" not in done.stderr, done.stderr
 
 
 @pytest.mark.parametrize("store", ["./state", "./sub/state"])
@@ -373,4 +403,5 @@ def test_load_leaves_out_the_store_that_it_writes_to(store, run_cli):
     Path("sub/a.txt").write_text("text")
     for _ in ("creates the store", "finds it"):
         done = run_cli("load", ".", "--connect", store, "--json")
-        assert (done.code, done.json["loaded"], done.json["skipped"]) == (0, 1, []) and "warning" not in done.err
+        assert (done.code, done.json["loaded"], done.json["skipped"]) == (0, 1, [])
+        assert "warning" not in done.err

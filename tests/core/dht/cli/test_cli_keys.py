@@ -23,7 +23,9 @@ from agi.core.dht.parts.large import chunk_prefix, work_under
 
 def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
     stored = dht("put", "d:1", "hello")
-    assert stored.code == 0 and stored.err == "" and stored.text.endswith("\n")
+    assert stored.code == 0
+    assert stored.err == ""
+    assert stored.text.endswith("\n")
     assert dht("get", "d:1") == (0, b"hello", "")
     shown = dht("get", "d:1", "--json").json
     assert shown.pop("created_at") == shown.pop("updated_at") == int(stored.text) >> 16
@@ -35,9 +37,8 @@ def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
         "expires_at": None,
     }
     second = dht("put", "d:1", "again", "--json").json
-    assert second == {"key": "d:1", **exact("version", second["version"]), "bytes": 5} and second["version"] > int(
-        stored.text
-    )
+    assert second == {"key": "d:1", **exact("version", second["version"]), "bytes": 5}
+    assert second["version"] > int(stored.text)
 
 
 def test_put_reads_the_exact_bytes_from_a_single_source(dht: Any, tmp_path: Path) -> None:
@@ -52,38 +53,48 @@ def test_put_reads_the_exact_bytes_from_a_single_source(dht: Any, tmp_path: Path
     ):
         assert dht("put", "d:source", *arguments, stdin=stdin).code == 0
         assert dht("get", "d:source").out == raw, arguments
-        assert dht("put", "d:source", "").code == 0 and dht("get", "d:source").out == b""
-    assert dht("put", "d:source", "--", "-42").code == 0 and dht("get", "d:source").out == b"-42"
+        assert dht("put", "d:source", "").code == 0
+        assert dht("get", "d:source").out == b""
+    assert dht("put", "d:source", "--", "-42").code == 0
+    assert dht("get", "d:source").out == b"-42"
     # The interpreter passes bytes that are not UTF-8 like this.
     assert dht("put", "d:source", "é\udcff\udc80").code == 0
     assert dht("get", "d:source").out == "é".encode() + b"\xff\x80"
     assert dht("get", "d:source", "--json").json["value_base64"] == "w6n/gA=="
     for arguments, stdin in ((["v", "--file", str(file)], None), ([], None), (["-", "--file", str(file)], b"")):
         refused = dht("put", "d:source", *arguments, stdin=stdin)
-        assert refused.code == 2 and refused.out == b"" and "Error: " in refused.err
+        assert refused.code == 2
+        assert refused.out == b""
+        assert "Error: " in refused.err
     assert dht("get", "d:source").out == "é".encode() + b"\xff\x80"
 
 
 def test_a_missing_key_has_an_exit_code_of_its_own(dht: Any, tmp_path: Path) -> None:
     assert dht("get", "d:none") == (3, b"", "not found: 'd:none'\n")
     missing = dht("get", "d:none", "--json")
-    assert missing.code == 3 and missing.json == {"key": "d:none", "found": False}
+    assert missing.code == 3
+    assert missing.json == {"key": "d:none", "found": False}
     out = tmp_path / "out"
     out.write_bytes(b"old")
-    assert dht("get", "d:none", "--out", str(out)).code == 3 and out.read_bytes() == b"old"
+    assert dht("get", "d:none", "--out", str(out)).code == 3
+    assert out.read_bytes() == b"old"
 
 
 def test_get_writes_the_value_to_an_output_file(dht: Any, tmp_path: Path) -> None:
-    out, link = tmp_path / "out", tmp_path / "link"
+    out = tmp_path / "out"
+    link = tmp_path / "link"
     out.write_bytes(b"old")
     link.symlink_to(out)
     dht("put", "d:out", stdin=b"\0new")
     assert dht("get", "d:out", "--out", str(link)) == (0, b"", "")
-    assert out.read_bytes() == b"\0new" and link.is_symlink()
+    assert out.read_bytes() == b"\0new"
+    assert link.is_symlink()
     assert sorted(path.name for path in tmp_path.iterdir()) == ["link", "out"]
     for target in (tmp_path, tmp_path / "nowhere" / "out"):
         refused = dht("get", "d:out", "--out", str(target))
-        assert refused.code == 10 and refused.err.startswith(f"error: {target}: ") and refused.out == b""
+        assert refused.code == 10
+        assert refused.err.startswith(f"error: {target}: ")
+        assert refused.out == b""
     assert dht("get", "d:out", "--out", str(out), "--json").code == 2
 
 
@@ -102,7 +113,9 @@ def test_control_characters_are_escaped_on_a_terminal(dht: Any, monkeypatch: pyt
     assert "d:\\x1b[31m\\u200f" in dht("scan", "d:\x1b").text
     for arguments in (["scan", "--json"], ["dump"]):
         shown = dht(*arguments, "d:\x1b")
-        assert shown.out.isascii() and b"\x1b" not in shown.out and shown.json["key"] == "d:\x1b[31m\u200f"
+        assert shown.out.isascii()
+        assert b"\x1b" not in shown.out
+        assert shown.json["key"] == "d:\x1b[31m\u200f"
 
 
 def test_put_with_a_ttl(dht: Any) -> None:
@@ -126,17 +139,19 @@ def test_conditional_put(dht: Any) -> None:
     refused = dht("put", "d:if", "x", "--if-absent")
     assert refused == (27, b"", f"error: the key exists: the key is at version {first}\n")
     shown = dht("put", "d:if", "x", "--if-absent", "--json")
-    assert shown.code == 27 and shown.json == {"key": "d:if", "conflict": True, **exact("version", int(first))}
+    assert shown.code == 27
+    assert shown.json == {"key": "d:if", "conflict": True, **exact("version", int(first))}
     second = dht("put", "d:if", "22", "--if-version", first, "--json").json
-    assert second == {"key": "d:if", **exact("version", second["version"]), "bytes": 2} and second["version"] > int(
-        first
-    )
+    assert second == {"key": "d:if", **exact("version", second["version"]), "bytes": 2}
+    assert second["version"] > int(first)
     refused = dht("put", "d:if", "x", "--if-version", first)
-    assert (
-        refused.code == 27 and refused.out == b"" and f"at version {second['version']}, not at {first}\n" in refused.err
-    )
+    assert refused.code == 27
+    assert refused.out == b""
+    assert f"at version {second['version']}, not at {first}\n" in refused.err
     shown = dht("put", "d:if", "x", "--if-version", first, "--json")
-    assert shown.code == 27 and shown.json["version"] == second["version"] and shown.err == refused.err
+    assert shown.code == 27
+    assert shown.json["version"] == second["version"]
+    assert shown.err == refused.err
     shown = dht("get", "d:if", "--json", "--consistency", "linearizable").json
     assert (shown["value"], shown["version"], shown["expires_at"]) == ("22", second["version"], None)
 
@@ -152,7 +167,8 @@ def test_a_version_survives_programs_that_round_numbers(cluster: Any, dht: Any) 
     assert shown["version_text"] == str(shown["version"])
     rounded = str(int(float(shown["version"])))
     refused = dht("put", "d:round", "2", "--if-version", rounded)
-    assert refused.code == 27 and refused.err.count("\n") == 1
+    assert refused.code == 27
+    assert refused.err.count("\n") == 1
     assert refused.err.endswith(": the given version was rounded, probably by jq or JavaScript; use version_text\n")
     # jq prints it like this.
     second = dht("put", "d:round", "2", "--json", "--if-version", f'"{shown["version_text"]}"')
@@ -174,13 +190,16 @@ def test_delete_by_prefix(dht: Any) -> None:
 
 def test_delete_if_version(dht: Any) -> None:
     first, second = (dht("put", "d:del-if", value).text.strip() for value in "12")
-    assert dht("delete", "d:del-if", "--if-version", first).code == 27 and dht("get", "d:del-if").out == b"2"
+    assert dht("delete", "d:del-if", "--if-version", first).code == 27
+    assert dht("get", "d:del-if").out == b"2"
     assert dht("delete", "d:del-if", "--if-version", second) == (0, b"deleted\td:del-if\n", "")
     assert dht("get", "d:del-if").code == 3
     gone = dht("delete", "d:del-if", "--if-version", second)
-    assert gone.code == 27 and gone.err == f"error: the key is absent, not at {second}\n"
+    assert gone.code == 27
+    assert gone.err == f"error: the key is absent, not at {second}\n"
     shown = dht("delete", "d:del-if", "--if-version", second, "--json")
-    assert shown.code == 27 and shown.json == {"key": "d:del-if", "conflict": True, **exact("version", 0)}
+    assert shown.code == 27
+    assert shown.json == {"key": "d:del-if", "conflict": True, **exact("version", 0)}
     third = dht("put", "d:del-if", "3").text.strip()
     assert dht("delete", "d:del-if", "--if-version", third, "--json").json == {"existed": {"d:del-if": True}}
 
@@ -199,37 +218,38 @@ def test_cas_replaces_only_the_expected_value(dht: Any, tmp_path: Path) -> None:
         b"",
         f"error: the current value does not match the expected value: the key is at version {first.text.strip()}\n",
     )
-    assert first.code == 0 and dht("get", "d:cas", "--json").json["version"] == int(first.text)
+    assert first.code == 0
+    assert dht("get", "d:cas", "--json").json["version"] == int(first.text)
     assert dht("cas", "d:cas", "--absent", "2").code == dht("cas", "d:cas", "", "2").code == 27
     second = dht("cas", "d:cas", "1", "-", "--json", "--ttl", "1000", stdin=b"\0two").json
-    assert second == {"key": "d:cas", **exact("version", second["version"]), "bytes": 4} and second["version"] > int(
-        first.text
-    )
-    assert dht("get", "d:cas").out == b"\0two" and dht("get", "d:cas", "--json").json["expires_at"]
+    assert second == {"key": "d:cas", **exact("version", second["version"]), "bytes": 4}
+    assert second["version"] > int(first.text)
+    assert dht("get", "d:cas").out == b"\0two"
+    assert dht("get", "d:cas", "--json").json["expires_at"]
     dht("put", "d:cas", "\udcff")  # This is a byte that is not UTF-8.
     file = tmp_path / "value"
     file.write_bytes(b"from a file")
     assert dht("cas", "d:cas", "\udcff", "--file", str(file)).code == 0
     assert dht("get", "d:cas").out == b"from a file"
     assert dht("put", "d:cas", "").code == 0
-    assert dht("cas", "d:cas", "--", "", "-1").code == 0 and dht("get", "d:cas").out == b"-1"
+    assert dht("cas", "d:cas", "--", "", "-1").code == 0
+    assert dht("get", "d:cas").out == b"-1"
 
 
 def test_incr_increments_a_counter(dht: Any) -> None:
     assert dht("incr", "d:n") == (0, b"1\n", "")
     assert dht("incr", "d:n", "41") == (0, b"42\n", "")
     assert dht("incr", "d:n", "--json", "--", "-50").json == {"key": "d:n", **exact("value", -8)}
-    assert dht("get", "d:n").out == b"-8" and dht("get", "d:n", "--json").json["expires_at"] is None
+    assert dht("get", "d:n").out == b"-8"
+    assert dht("get", "d:n", "--json").json["expires_at"] is None
     dht("incr", "d:n", "0", "--ttl", "1000")
     assert dht("get", "d:n", "--json").json["expires_at"]
     dht("incr", "d:n", "0", "--ttl", "0")
     assert dht("get", "d:n", "--json").json["expires_at"] is None
     dht("put", "d:word", "word")
     refused = dht("incr", "d:word")
-    assert (
-        refused == (10, b"", "error: the value is not a counter (a decimal 64-bit integer)\n")
-        and dht("get", "d:word").out == b"word"
-    )
+    assert refused == (10, b"", "error: the value is not a counter (a decimal 64-bit integer)\n")
+    assert dht("get", "d:word").out == b"word"
 
 
 def test_touch_changes_only_the_expiry(dht: Any) -> None:
@@ -238,9 +258,11 @@ def test_touch_changes_only_the_expiry(dht: Any) -> None:
     dht("put", "d:t", "other", "--keep-ttl")
     dht("cas", "d:t", "other", "value", "--keep-ttl")
     assert dht("get", "d:t", "--json").json["expires_at"] == expires > 0
-    assert dht("touch", "d:t", "--ttl", "0") == (0, b"", "") and dht("get", "d:t", "--json").json["expires_at"] is None
+    assert dht("touch", "d:t", "--ttl", "0") == (0, b"", "")
+    assert dht("get", "d:t", "--json").json["expires_at"] is None
     assert dht("touch", "d:t", "--ttl", "60", "--json").json == {"key": "d:t", "found": True}
-    assert dht("get", "d:t", "--json").json["expires_at"] and dht("get", "d:t").out == b"value"
+    assert dht("get", "d:t", "--json").json["expires_at"]
+    assert dht("get", "d:t").out == b"value"
     assert dht("touch", "d:none", "--ttl", "60") == (3, b"", "not found: 'd:none'\n")
 
 
@@ -248,9 +270,11 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     value = bytes(range(256)) * 40_000
     (tmp_path / "big").write_bytes(value)
     stored = dht("put", "d:big", "--file", str(tmp_path / "big"), "--if-absent", "--ttl", "600", "--json").json
-    assert stored["bytes"] == len(value) and dht("put", "d:big", "--if-absent", stdin=value).code == 27
+    assert stored["bytes"] == len(value)
+    assert dht("put", "d:big", "--if-absent", stdin=value).code == 27
     listed = dht("scan", "d:big", "--json").json
-    assert (listed["bytes"], listed["version"]) == (len(value), stored["version"]) and listed["expires_at"]
+    assert (listed["bytes"], listed["version"]) == (len(value), stored["version"])
+    assert listed["expires_at"]
     assert int(dht("put", "d:big", "--if-version", stored["version_text"], stdin=value[1:]).text) > stored["version"]
     assert dht("get", "d:big") == (0, value[1:], "")
     assert base64.b64decode(dht("get", "d:big", "--json").json["value_base64"]) == value[1:]
@@ -267,7 +291,8 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
 def test_get_never_mixes_versions_of_a_concurrently_replaced_value(
     dht: Any, cluster: Any, tmp_path: Path, monkeypatch: Any
 ) -> None:
-    read, replacements = SyncValueReader.read, list[bytes]()
+    read = SyncValueReader.read
+    replacements = list[bytes]()
 
     def read_and_replace(reader: SyncValueReader, offset: int, size: int) -> bytes:
         block = read(reader, offset, size)
@@ -284,7 +309,8 @@ def test_get_never_mixes_versions_of_a_concurrently_replaced_value(
         assert (tmp_path / "out").read_bytes() == b"b" * 1_100_000
         replacements.append(b"c")
         piped = dht("get", "d:big")
-        assert (piped.code, piped.out) == (27, b"b" * (1 << 20)) and "was replaced" in piped.err
+        assert (piped.code, piped.out) == (27, b"b" * (1 << 20))
+        assert "was replaced" in piped.err
         client.delete("d:big")
 
 
@@ -294,7 +320,8 @@ def test_long_transfers_show_progress_on_a_terminal(dht: Any, monkeypatch: pytes
     monkeypatch.setenv("TERM", "xterm")
     assert "stored" in dht("put", "d:big", stdin=value).err
     read = dht("get", "d:big")
-    assert read.out == value and "9.5/9.5 MiB" in read.err
+    assert read.out == value
+    assert "9.5/9.5 MiB" in read.err
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert "9.5 MiB  word word" in dht("scan", "d:big").text
     assert dht("delete", "d:big", "--large").code == 0
@@ -344,14 +371,16 @@ def test_scan_output_can_be_piped_to_delete(dht: Any, helpers: Any, cluster: Any
         client.connect(cluster.cluster.addresses)
         client.put_many(dict.fromkeys(keys, b"v"))
         listed = dht("scan", "--keys-only", "-0", "--", "-x:")
-        assert listed.code == 0 and sorted(listed.text.split("\0")) == ["", *sorted(keys)]
+        assert listed.code == 0
+        assert sorted(listed.text.split("\0")) == ["", *sorted(keys)]
         deleted = subprocess.run(
             ["xargs", "-0", "-r", *helpers.command("delete", "--connect", cluster.connect, "--")],
             input=listed.out,
             capture_output=True,
             timeout=HANG_S,
         )
-        assert deleted.returncode == 0 and deleted.stdout.count(b"deleted\t") == len(keys), deleted
+        assert deleted.returncode == 0, deleted
+        assert deleted.stdout.count(b"deleted\t") == len(keys), deleted
         assert client.scan("-x:") == []
         client.put("-x:a\0-x:b", b"v")
         refused = dht("scan", "--keys-only", "--null", "--", "-x:")
@@ -422,8 +451,11 @@ def test_bad_input_is_one_line_and_an_exit_code(
     if "--to" not in arguments:  # All other errors are detected before connecting.
         monkeypatch.setenv("AGI_DHT_CONNECT", "127.0.0.1:1")
     ended = dht(*arguments, stdin=b"")
-    assert ended.code == code and ended.out == b""
-    assert ended.err.startswith("error: ") and ended.err.count("\n") == 1 and said in ended.err, ended.err
+    assert ended.code == code
+    assert ended.out == b""
+    assert ended.err.startswith("error: "), ended.err
+    assert ended.err.count("\n") == 1, ended.err
+    assert said in ended.err, ended.err
 
 
 @pytest.mark.parametrize(
@@ -443,7 +475,9 @@ def test_bad_input_is_one_line_and_an_exit_code(
 )  # fmt: skip
 def test_usage_error_exits_with_code_2(dht: Any, arguments: list[str]) -> None:
     ended = dht(*arguments, stdin=b"")
-    assert ended.code == 2 and "Usage: agi-dht" in ended.err + ended.text and "Traceback" not in ended.err
+    assert ended.code == 2
+    assert "Usage: agi-dht" in ended.err + ended.text
+    assert "Traceback" not in ended.err
 
 
 @pytest.mark.skipif(version("click") < "8.4", reason="older ones do not look for it")
@@ -458,12 +492,14 @@ def test_cas_and_keep_ttl_take_a_large_value(dht: Any, tmp_path: Path) -> None:
         assert done.code == 0, done.err
         return done
 
-    file, value = tmp_path / "big", bytes(9 << 20)
+    file = tmp_path / "big"
+    value = bytes(9 << 20)
     file.write_bytes(value)
     run("cas", "d:big", "--absent", "--file", str(file), "--ttl", "1000")
     assert run("get", "d:big").out == value
     run("put", "d:big", "--keep-ttl", stdin=value + b"1")
-    assert run("get", "d:big").out == value + b"1" and run("scan", "d:big", "--json").json["expires_at"]
+    assert run("get", "d:big").out == value + b"1"
+    assert run("scan", "d:big", "--json").json["expires_at"]
     file.write_bytes(bytes(8 << 20))
     run("put", "d:big", "--file", str(file))
     assert run("get", "d:big").out == bytes(8 << 20)
@@ -472,9 +508,13 @@ def test_cas_and_keep_ttl_take_a_large_value(dht: Any, tmp_path: Path) -> None:
 
 def test_an_unreachable_cluster_is_reported(dht: Any) -> None:
     ended = dht("get", "k", "--connect", "127.0.0.1:1", "--timeout", "0.3")
-    assert ended.code == 23 and ended.out == b"" and ended.err.startswith("error: ") and "127.0.0.1:1" in ended.err
+    assert ended.code == 23
+    assert ended.out == b""
+    assert ended.err.startswith("error: ")
+    assert "127.0.0.1:1" in ended.err
     # The error gives the real cause, not the final attempt's timeout.
-    assert ended.err.count("\n") == 1 and "Connection refused" in ended.err
+    assert ended.err.count("\n") == 1
+    assert "Connection refused" in ended.err
 
 
 def test_consistency_option_and_failover_past_a_dead_address(dht: Any, cluster: Any) -> None:
@@ -487,7 +527,8 @@ def test_consistency_option_and_failover_past_a_dead_address(dht: Any, cluster: 
 def test_a_bench_of_a_running_cluster_leaves_no_key(dht: Any) -> None:
     sizes = ("--keys", "100", "--batch", "10", "--seconds", "0.05", "--callers", "2")
     ran = dht("bench", "--workload", "a,batch,cas", *sizes, "--json")
-    assert ran.code == 0 and {row["workload"] for row in ran.json} == {"a", "batch_put", "batch_get", "cas"}
+    assert ran.code == 0
+    assert {row["workload"] for row in ran.json} == {"a", "batch_put", "batch_get", "cas"}
     assert dht("scan", "bench") == (0, b"", "")
 
 
@@ -506,7 +547,8 @@ def test_records_of_agents_are_shown_as_json(dht: Any, cluster: Any) -> None:
     assert dht("record", "session:wrong").err == "error: the stored value is not a valid Session\n"
     dht("put", "other", "text")
     ended = dht("record", "other")
-    assert ended.code == 10 and "key must start with one of session:, " in ended.err
+    assert ended.code == 10
+    assert "key must start with one of session:, " in ended.err
 
 
 def test_watch_prints_current_values_and_then_each_change(dht: Any, helpers: Any, cluster: Any) -> None:
@@ -517,11 +559,14 @@ def test_watch_prints_current_values_and_then_each_change(dht: Any, helpers: Any
     ) as child:
         assert child.stdout is not None
         read = map(msgspec.json.decode, child.stdout)
-        assert next(read)["value"] == "1" and next(read) == {"complete": True}
+        assert next(read)["value"] == "1"
+        assert next(read) == {"complete": True}
         version = dht("put", "w:b", "two\nlines", "--json").json["version"]
         assert next(read) == {"key": "w:b", **exact("version", version), "value": "two\nlines"}
         dht("delete", "w:a")
-        assert (gone := next(read))["gone"] and gone["key"] == "w:a"
+        gone = next(read)
+        assert gone["gone"]
+        assert gone["key"] == "w:a"
         child.terminate()
     assert dht("watch", "p" * 1025).code == InvalidKey.exit_code
 
@@ -548,6 +593,8 @@ def test_watch_waits_for_one_change(dht: Any, helpers: Any, cluster: Any) -> Non
     ) as child:
         number = 0
         while child.poll() is None:  # The watch may not have started before the first writes.
-            dht("put", "turn:1", f"bob{(number := number + 1)}")
-        assert child.stdout is not None and child.stdout.read().startswith(b"turn:1\tbob")
+            number = number + 1
+            dht("put", "turn:1", f"bob{number}")
+        assert child.stdout is not None
+        assert child.stdout.read().startswith(b"turn:1\tbob")
         assert child.returncode == 0

@@ -32,29 +32,34 @@ def test_a_dump_reports_an_expiring_value_that_lacks_a_chunk(dht: Any, client: S
     client.put_large("big:damaged", bytes(2 << 20), ttl_seconds=1000)
     client.delete(next(iter(client.iterate_keys(large.chunk_prefix("big:damaged")))))
     went = dht("dump", "big:")
-    assert went.code == 26 and "incomplete: 'big:damaged'" in went.err
+    assert went.code == 26
+    assert "incomplete: 'big:damaged'" in went.err
 
 
 def test_directory_markers_become_directories(dht: Any, client: SyncDHTClient, tmp_path: Path) -> None:
     client.put_many({"big:r/": b"", "big:r/a/": b"", "big:r/a/f": b"1", "big:r/b/empty/": b""})
     assert dht("dump", "big:r/", "--to", str(tmp_path / "out")).code == 0
-    assert (tmp_path / "out/a/f").read_bytes() == b"1" and (tmp_path / "out/b/empty").is_dir()
+    assert (tmp_path / "out/a/f").read_bytes() == b"1"
+    assert (tmp_path / "out/b/empty").is_dir()
     client.put("big:r/../", b"")
     assert dht("dump", "big:r/", "--to", str(tmp_path / "again")).code == 26
 
 
 @pytest.mark.parametrize("value", [large.MARK + b"hello", large.packed(large.LargeHead(1, 1, small=b"x"))])
 def test_a_value_may_look_like_a_manifest(value: bytes, dht: Any, client: SyncDHTClient) -> None:
-    assert dht("put", "big:m", stdin=value).code == 0 and dht("get", "big:m").out == value
+    assert dht("put", "big:m", stdin=value).code == 0
+    assert dht("get", "big:m").out == value
     dumped = dht("dump", "big:").out
     client.delete("big:m")
     atomic = dht("load", "-", "--atomic", stdin=dumped).code, client.get("big:m")
     assert atomic == ((10, None) if large.head_of(value) else (0, value))
-    assert dht("load", "-", stdin=dumped).code == 0 and client.get("big:m") == value
+    assert dht("load", "-", stdin=dumped).code == 0
+    assert client.get("big:m") == value
 
 
 def test_only_valid_manifests_of_old_dumps_are_loaded_as_such(dht: Any, client: SyncDHTClient, tmp_path: Path) -> None:
-    size = len(marked := large.MARK + b"hello")
+    marked = large.MARK + b"hello"
+    size = len(marked)
     head = large.LargeHead(2 * size, size, "0" * 16)
     rows = {"big:old": large.packed(head), **dict.fromkeys(head.chunk_names("big:old"), marked), "big:plain": marked}
     dumped = msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows.items()])
@@ -72,15 +77,19 @@ def test_load_takes_a_row_with_a_large_value(dht: Any, client: SyncDHTClient) ->
 def test_load_streams_large_values(
     dht: Any, client: SyncDHTClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    value, sizes, write = bytes(9 << 20), [], SyncValueWriter.write
+    value = bytes(9 << 20)
+    sizes = []
+    write = SyncValueWriter.write
     monkeypatch.setattr(SyncValueWriter, "write", lambda self, data: sizes.append(len(data)) or write(self, data))
     (tmp_path / "f").write_bytes(value)
     assert dht("load", str(tmp_path), "--prefix", "big:").code == 0
     dumped = dht("dump", "big:").out
     client.put("big:f", b"old")
     truncated = gzip.compress(dumped, 1)
-    assert dht("load", "-", stdin=truncated[: len(truncated) * 3 // 4]).code == 10 and client.get("big:f") == b"old"
-    assert dht("load", "-", stdin=dumped).code == 0 and client.get("big:f") == value
+    assert dht("load", "-", stdin=truncated[: len(truncated) * 3 // 4]).code == 10
+    assert client.get("big:f") == b"old"
+    assert dht("load", "-", stdin=dumped).code == 0
+    assert client.get("big:f") == value
     assert max(sizes) < len(value)
 
 
@@ -135,7 +144,8 @@ def test_out_may_be_a_pipe(dht: Any, client: SyncDHTClient) -> None:
 @pytest.mark.posix
 @pytest.mark.parametrize("buffering", [0, 1 << 12, 1 << 20])
 def test_output_waits_for_the_reader_of_a_non_blocking_pipe(buffering: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    data, received = bytes(range(251)) * 1000, bytearray()
+    data = bytes(range(251)) * 1000
+    received = bytearray()
     reading, writing = os.pipe()
     os.set_blocking(writing, False)
     monkeypatch.setattr(output, "select", type("Select", (), {"select": lambda *_: received.extend(pipe.read(5000))}))

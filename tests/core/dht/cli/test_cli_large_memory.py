@@ -33,7 +33,9 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
 def test_exports_stream_a_value_and_restart_if_it_is_replaced(
     dht: Any, client: SyncDHTClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    value, sizes, read = random.Random(1).randbytes((8 << 20) + 1), list[int](), large.read_range
+    value = random.Random(1).randbytes((8 << 20) + 1)
+    sizes = list[int]()
+    read = large.read_range
     client.put_large(KEY, bytes(9 << 20))
 
     async def read_range(*given: Any) -> bytes | None:
@@ -57,7 +59,8 @@ def test_exports_stream_a_value_and_restart_if_it_is_replaced(
 @pytest.mark.parametrize("name", [large.new_id(KEY, "0" * 16), "0" * 16])
 def test_a_manifest_is_loaded_only_with_all_of_its_chunks(name: str, dht: Any, client: SyncDHTClient) -> None:
     head = large.LargeHead(3, 2, name)
-    manifest, first, last = (KEY, large.packed(head)), *zip(head.chunk_names(KEY), (b"ab", b"c"), strict=True)
+    manifest = KEY, large.packed(head)
+    first, last = zip(head.chunk_names(KEY), (b"ab", b"c"), strict=True)
 
     def load(*rows: tuple[str, bytes]) -> tuple[int, bytes | None]:
         lines = msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows])
@@ -85,7 +88,8 @@ def test_values_that_look_like_manifests_are_copied_exactly_or_refused(
     assert {name: client.get(f"marked:rows:marked:{name}") for name in values} == values
     client.delete_prefix("marked:rows:")
     dumped = dht("dump", "marked:", "--to", str(tmp_path))
-    assert dumped.code == 26 and "refused: 'marked:inline'" in dumped.err
+    assert dumped.code == 26
+    assert "refused: 'marked:inline'" in dumped.err
     assert dht("load", str(tmp_path), "--prefix", "marked:files:").code == 0
     assert dict(client.iterate("marked:files:")) == {"marked:files:chunked": values["chunked"]}
     client.delete_prefix("marked:")
@@ -94,7 +98,9 @@ def test_values_that_look_like_manifests_are_copied_exactly_or_refused(
 def test_journals_are_exported_in_parts_and_reported_if_one_is_missing(
     dht: Any, client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    wait, records, held = runner_of(client), [bytes([number]) * 9000 for number in range(5)], list[int]()
+    wait = runner_of(client)
+    records = [bytes([number]) * 9000 for number in range(5)]
+    held = list[int]()
     chats = [Journal(unwrap(client), f"chats:{name}", ttl_seconds=3600) for name in "ab"]
     for number, chat in enumerate(chats):
         for record in records[number:]:

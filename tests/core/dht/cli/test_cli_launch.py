@@ -66,7 +66,8 @@ def test_tasks_get_a_longer_timeout_unless_the_user_chose_one(helpers, tmp_path,
     program = "from agi.core.dht import SyncDHTClient as C\nwith C() as c: c.connect(); print(c._core.timeout_s)"
     launched = start(helpers, tmp_path, *options, "--", sys.executable, "-c", program, **variables)
     said, notes = launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == 0 and float(said) == seconds, notes
+    assert launched.returncode == 0, notes
+    assert float(said) == seconds, notes
 
 
 @pytest.mark.heavy
@@ -94,7 +95,8 @@ def test_only_processes_of_the_job_are_admitted(
     script = f"{dht} put k v && env -u AGI_DHT_IDENTITY {dht} get k && {stranger}"
     launched = start(helpers, tmp_path, *options, "--", "sh", "-c", script, DHT_SECURITY_CERTS="of-another-cluster")
     said, notes = launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == code and said.endswith("v" if code else "vv"), notes
+    assert launched.returncode == code, notes
+    assert said.endswith("v" if code else "vv"), notes
     assert "Handshake failed" not in notes, "gRPC is silent about strangers, whom every scan of a site's network brings"
 
 
@@ -104,7 +106,8 @@ def test_clients_without_certificates_are_refused(helpers: Any, tmp_path: Path) 
     script = f"{dht} put k v && {dht} get k && env -u AGI_DHT_IDENTITY {dht} get k"
     launched = start(helpers, tmp_path, "--certs", "certs", "--", "sh", "-c", script)
     said, notes = launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == IdentityRefused.exit_code and said.endswith("\nv"), notes
+    assert launched.returncode == IdentityRefused.exit_code, notes
+    assert said.endswith("\nv"), notes
 
 
 @pytest.mark.heavy
@@ -120,7 +123,8 @@ def test_certs_user_issues_identities_for_the_cluster_of_a_launch(helpers: Any, 
     script = " && ".join(f"{dht} {step}" for step in steps)
     launched = start(helpers, tmp_path, "--certs", "certs", "--", "sh", "-c", script)
     said, notes = launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == AccessDenied.exit_code and said.endswith("\nv"), notes
+    assert launched.returncode == AccessDenied.exit_code, notes
+    assert said.endswith("\nv"), notes
 
 
 @pytest.mark.long
@@ -159,15 +163,19 @@ def test_a_second_job_finds_the_cluster_by_its_name(
             assert (second.returncode, said) == (0, "v"), notes
             assert notes.startswith("reusing the cluster lab, which is running on this host")
             other = start(helpers, tmp_path, "--name", "lab", "--path", "new", "--per-host", "2", "--", "true")
-            assert "new cannot be honoured" in other.communicate(timeout=WAIT_S)[1] and other.returncode == 11
+            assert "new cannot be honoured" in other.communicate(timeout=WAIT_S)[1]
+            assert other.returncode == 11
             other = start(helpers, tmp_path, "--name", "lab", "--open", "--set", "node.weight=2", "--", "true")
-            assert "--set node.weight has no effect" in other.communicate(timeout=WAIT_S)[1] and other.returncode == 0
+            assert "--set node.weight has no effect" in other.communicate(timeout=WAIT_S)[1]
+            assert other.returncode == 0
             said, notes = start(helpers, tmp_path, "--path", "data").communicate(timeout=WAIT_S)
-            assert "data is in use on this host" in notes and "AGI_DHT_CONNECT=" in notes
+            assert "data is in use on this host" in notes
+            assert "AGI_DHT_CONNECT=" in notes
         first.communicate(timeout=WAIT_S)
     third = start(helpers, tmp_path, "--name", "lab", "--path", "data", "--", "sh", "-c", f"{dht} get k")
     said, notes = third.communicate(timeout=WAIT_S)
-    assert (third.returncode, said) == (0, "v") and "1 node serves" in notes, notes
+    assert (third.returncode, said) == (0, "v"), notes
+    assert "1 node serves" in notes, notes
     assert not [*(tmp_path / ".cache/agi-dht/named").glob("*.json")]
 
 
@@ -223,11 +231,13 @@ def test_nodes_outlast_the_signals_that_end_a_job(helpers: Any, tmp_path: Path) 
             for process in others:
                 os.kill(process, signal.SIGTERM)
                 os.kill(process, signal.SIGINT)
-            assert helpers.process(connect, "put", "k", "v").code == 0 and descendants(launched.pid) == others
+            assert helpers.process(connect, "put", "k", "v").code == 0
+            assert descendants(launched.pid) == others
         finally:
             launched.terminate()
         launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == 0 and not any(Path(f"/proc/{each}").exists() for each in others)
+    assert launched.returncode == 0
+    assert not any(Path(f"/proc/{each}").exists() for each in others)
 
 
 FILL = """
@@ -282,11 +292,13 @@ def test_a_warning_spares_the_workers_of_the_program(helpers: Any, tmp_path: Pat
 
 @pytest.mark.parametrize("trap", ["", "trap 'exit 0' USR1;"], ids=["killed", "trapped"])
 def test_a_warning_reaches_what_the_program_leaves_behind(tmp_path: Path, trap: str) -> None:
-    saved, deadline = tmp_path / "saved", time.monotonic() + HANG_S
+    saved = tmp_path / "saved"
+    deadline = time.monotonic() + HANG_S
     inner = f"trap 'touch {saved}; exit' USR1; kill -USR1 {os.getpid()}; while :; do sleep 0.05; done"
     command = ["sh", "-c", f"{trap} ({inner}) & wait"]
     result = subprocesses.run(command, os.environ, lambda: time.monotonic() < deadline, 0.0, [signal.SIGUSR1])
-    assert result.allowed and saved.exists()
+    assert result.allowed
+    assert saved.exists()
 
 
 @pytest.mark.long
@@ -301,8 +313,10 @@ def test_with_signal_group_a_script_need_not_pass_sigterm_on(helpers: Any, tmp_p
 @pytest.mark.long
 def test_a_launch_without_a_program_reports_a_warning(helpers: Any, tmp_path: Path) -> None:
     with start(helpers, tmp_path, "--open") as launched:
-        assert launched.stdout is not None and launched.stderr is not None
-        assert launched.stdout.readline().startswith("export") and "serves" in launched.stderr.readline()
+        assert launched.stdout is not None
+        assert launched.stderr is not None
+        assert launched.stdout.readline().startswith("export")
+        assert "serves" in launched.stderr.readline()
         launched.send_signal(signal.SIGUSR1)
         try:
             assert launched.stderr.readline() == "SIGUSR1 was not passed on, because no program is running\n"
@@ -318,16 +332,19 @@ def test_data_and_certificates_are_found_by_their_contents(helpers: Any, tmp_pat
         said = "".join(launched.communicate(timeout=WAIT_S))
         return launched.returncode, said
 
-    put, get = ("--", *helpers.command("put", "k", "v")), ("--", *helpers.command("get", "k"))
+    put = ("--", *helpers.command("put", "k", "v"))
+    get = ("--", *helpers.command("get", "k"))
     assert launch("--path", "data", "--certs", "certs", "--set", "cluster.name=lab", *put)[0] == 0
     for name in ("data", "certs"):
         (tmp_path / name).rename(tmp_path / f"moved-{name}")
     assert launch("--path", "moved-certs/../moved-data", "--certs", "moved-certs", *get)[1].startswith("v1 node")
     assert launch("--path", "new", "--certs", "moved-certs", *put)[0] == 0
     code, said = launch("--path", "new", "--set", "cluster.name=other", *get)
-    assert code == 11 and said.endswith("new belongs to cluster lab, but --set cluster.name names cluster other\n")
+    assert code == 11
+    assert said.endswith("new belongs to cluster lab, but --set cluster.name names cluster other\n")
     code, said = launch("--path", "new", "--per-host", "2", *get)
-    assert code == FolderMismatch.exit_code and "has the data of 1 node, but this launch starts 2" in said
+    assert code == FolderMismatch.exit_code
+    assert "has the data of 1 node, but this launch starts 2" in said
     assert not (tmp_path / "new/dht-1").exists()
 
 
@@ -350,7 +367,8 @@ def test_an_option_without_effect_does_not_stop_a_launch(
     monkeypatch.setattr(os, "environ", {name: v for name, v in os.environ.items() if not name.startswith("SLURM_")})
     with mock.patch("agi.core.dht.cli.commands.launch._run") as run:
         done = run_cli("launch", *arguments.split())
-    assert done.code == 0 and run.called, done.err
+    assert done.code == 0, done.err
+    assert run.called, done.err
     assert re.findall("warning: (.*) has no effect", done.err) == ([ignored] if ignored else [])
 
 
@@ -369,7 +387,8 @@ def test_invalid_arguments_are_refused_before_a_node_starts(run_cli: Any, monkey
         (["--set", "node.weight=-1"], 11, "command line: dht.node.weight must be"),
     ):
         refused = run_cli("launch", *arguments)
-        assert refused.code == code and refused.err.startswith(f"error: {error}"), refused
+        assert refused.code == code, refused
+        assert refused.err.startswith(f"error: {error}"), refused
 
 
 @pytest.mark.heavy
@@ -380,7 +399,8 @@ def test_hosts_without_a_node_get_the_identity_in_the_home_directory(helpers, tm
     script = f"echo $AGI_DHT_IDENTITY; HOME={tmp_path} {shlex.join(helpers.command('put', 'k', 'v'))}"
     launched = start(helpers, tmp_path, "--max-hosts", "1", "--", "sh", "-c", script, HOME=str(home))
     out, err = launched.communicate(timeout=WAIT_S)
-    assert launched.returncode == 0 and out.startswith(str(home)) == has_home, err
+    assert launched.returncode == 0, err
+    assert out.startswith(str(home)) == has_home, err
     assert ("hosts without a node cannot connect" in err) != has_home
 
 
@@ -389,7 +409,8 @@ def test_reusing_a_cluster_warns_of_variables_that_it_lacks(helpers: Any, tmp_pa
     again = ("env", "DHT_STORAGE_WAL_SYNC=interval", *helpers.command("launch", "--name", "lab", "--", "true"))
     with start(helpers, tmp_path, "--name", "lab", "--", *again, HOME=str(tmp_path)) as first:
         notes = first.communicate(timeout=WAIT_S)[1]
-    assert first.returncode == 0 and "reusing" in notes
+    assert first.returncode == 0
+    assert "reusing" in notes
     assert re.findall(r"(\S+) has no effect", notes) == ["DHT_STORAGE_WAL_SYNC"]
 
 
@@ -403,8 +424,10 @@ def test_a_launch_ends_with_its_slurm_job(helpers: Any, tmp_path: Path, program:
     variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "SLURM_JOB_ID": "7"}
     with start(helpers, tmp_path, "--open", *program, **variables) as launched:
         try:
-            assert launched.stderr is not None and "1 node serves in Slurm job 7" in launched.stderr.readline()
-            os.killpg(step := int((tmp_path / "pid").read_text()), signal.SIGTERM)
+            assert launched.stderr is not None
+            assert "1 node serves in Slurm job 7" in launched.stderr.readline()
+            step = int((tmp_path / "pid").read_text())
+            os.killpg(step, signal.SIGTERM)
             assert launched.wait(HANG_S) == code
         finally:
             launched.terminate()
@@ -421,5 +444,7 @@ def test_a_launch_records_settings_but_no_passwords_from_its_environment(helpers
     options = ("--name", "lab", "--path", "data", "--set", "network.timeout_ms=7000")
     with start(helpers, tmp_path, *options, "--", "sh", "-c", script, HOME=str(tmp_path), **passwords) as first:
         notices, notes = first.communicate(timeout=WAIT_S)
-    assert first.returncode == 0 and "reusing" in notes and notices.count('"connect"') == 2
+    assert first.returncode == 0
+    assert "reusing" in notes
+    assert notices.count('"connect"') == 2
     assert (notices.count("hunter2"), "hunter2" in notes, re.findall(r"(\S+) has no effect", notes)) == (0, False, [])

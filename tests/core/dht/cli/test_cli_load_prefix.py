@@ -33,7 +33,8 @@ async def test_collections_are_readable_under_a_prefix_without_the_original(ttl_
         assert [bool(whole.parts) for whole in dumped] == [True, True]
         await client.delete_prefix("a:")
 
-        missing, alone = MissingParts(), MissingParts()
+        missing = MissingParts()
+        alone = MissingParts()
         for whole in dumped:
             for entry in (*whole.parts, whole.entry):
                 item = columns("50%:").pair(entry.key, entry.key, entry.value, ttl_seconds)

@@ -80,7 +80,8 @@ def test_all_databases_are_imported_unless_the_url_names_one(dht: Any, server: R
         with redis.Redis(port=server.port, db=database) as one:
             one.set("k", database)
     values, errors = read(server.url)
-    assert values == {"k": b"0", "resp:db5:k": b"5", "resp:db20:k": b"20"} and list(errors) == ["database 20"]
+    assert values == {"k": b"0", "resp:db5:k": b"5", "resp:db20:k": b"20"}
+    assert list(errors) == ["database 20"]
     assert read(f"{server.url}/0") == ({"k": b"0"}, {})
     assert dht("load", f"{server.url}/5", "--prefix", "old:").code == 0
     assert dht("get", "resp:db5:old:k").out == b"5"
@@ -96,14 +97,16 @@ def test_the_import_continues_after_any_number_of_bad_keys(dht: Any, server: Red
     done = dht("load", f"redis://app:{PASSWORD}@127.0.0.1:{server.port}", "--prefix", "acl:", "--json")
     report = json.loads(done.out)
     assert (done.code, report["loaded"], len(report["failed"]), report["stopped"]) == (26, 1101, 1101, None)
-    assert "shortened to the limit of 100 years, starting with 'app:far'" in done.err and PASSWORD not in done.err
+    assert "shortened to the limit of 100 years, starting with 'app:far'" in done.err
+    assert PASSWORD not in done.err
     assert dht("get", "acl:app:far", "--json").json["expires_at"] / 1000 > time.time() + 99 * 365 * 86400
 
 
 def test_a_skipped_key_fails_the_import(dht: Any, server: RedisServer, source: Any) -> None:
     source.set("lock:order", "mine")
     done = dht("load", server.url)
-    assert done.code == 26 and "skipped: lock:order" in done.err
+    assert done.code == 26
+    assert "skipped: lock:order" in done.err
 
 
 def test_a_slow_import_does_not_extend_ttls(
@@ -134,7 +137,8 @@ def test_a_key_that_changes_while_it_is_read_is_read_again(
     }
     intercept(monkeypatch, lambda command, reply: (changes.pop(command, list)(), reply)[1])
     monkeypatch.setattr(redis_source, "READ_BYTES", 1)
-    assert read(server.url) == ({"retyped": [b"a"], "replaced": b"new"}, {}) and not changes
+    assert read(server.url) == ({"retyped": [b"a"], "replaced": b"new"}, {})
+    assert not changes
 
 
 def test_hash_fields_never_outlive_their_ttl(server: RedisServer, source: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +150,8 @@ def test_hash_fields_never_outlive_their_ttl(server: RedisServer, source: Any, m
     intercept(monkeypatch, lambda command, reply: [*map(ttls.get, command[4:])] if command[0] == "HPTTL" else reply)
     values, errors = read(server.url)
     assert values == {"login": {b"name": b"1"}, "brief": {b"name": b"1", b"token": b"1"}}
-    assert list(errors) == ["login"] and "'token'" in errors["login"]
+    assert list(errors) == ["login"]
+    assert "'token'" in errors["login"]
 
 
 def test_a_scan_survives_a_closed_connection_but_not_a_restart(server: RedisServer) -> None:
@@ -172,7 +177,8 @@ def test_a_replica_that_is_out_of_sync_is_reported(server: RedisServer, source: 
         assert "not in sync" in next(items).error
         assert ["not in sync" in item.error for item in items_of(server.url)] == [True, False]
         source.execute_command("ACL", "SETUSER", "default", "-info")
-        assert read(server.url) == ({"k": b"1"}, {}) and "requires INFO" in capsys.readouterr().out
+        assert read(server.url) == ({"k": b"1"}, {})
+        assert "requires INFO" in capsys.readouterr().out
 
 
 def test_a_collection_with_an_oversized_member_is_left_out(server: RedisServer, source: Any) -> None:
@@ -181,13 +187,16 @@ def test_a_collection_with_an_oversized_member_is_left_out(server: RedisServer, 
     source.xadd("stream", {"f": member})
     source.hset("hash", "f", member)
     values, errors = read(server.url)
-    assert not values and errors.keys() == {"list", "stream", "hash"}
+    assert not values
+    assert errors.keys() == {"list", "stream", "hash"}
     assert all("under 8 MiB" in error for error in errors.values())
 
 
 def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
-        servers, nodes, buses = [], [], []
+        servers = []
+        nodes = []
+        buses = []
         for name, slots in (("a", (0, 8191)), ("b", (8192, 16383))):
             (tmp_path / name).mkdir()
             with socket.create_server(("127.0.0.1", 0)) as free:
@@ -208,7 +217,8 @@ def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:
 
         # An aborted migration leaves a stale copy, which SCAN lists on a node that does not serve it.
         slot = nodes[0]("CLUSTER", "KEYSLOT", "user:0")
-        owner, other = nodes[slot >= 8192], nodes[slot < 8192]
+        owner = nodes[slot >= 8192]
+        other = nodes[slot < 8192]
         other("CLUSTER", "SETSLOT", slot, "IMPORTING", owner("CLUSTER", "MYID"))
         other("ASKING")
         other("SET", "user:0", "stale")
@@ -232,7 +242,8 @@ def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:
 
         servers[1].kill()
         some, errors = read(url)
-        assert 0 < len(some) < len(values) and list(errors) == [servers[1].url]
+        assert 0 < len(some) < len(values)
+        assert list(errors) == [servers[1].url]
 
 
 @pytest.mark.parametrize(
@@ -256,13 +267,16 @@ def test_every_primary_of_a_cluster_is_read(tmp_path: Path) -> None:
 )
 def test_errors_never_show_the_password(dht: Any, server: RedisServer, tmp_path: Path, url: str) -> None:
     done = dht("load", url.format(password=PASSWORD, address=f"127.0.0.1:{server.port}", folder=tmp_path))
-    assert done.code in (10, 23) and PASSWORD not in done.err and not done.out
+    assert done.code in (10, 23)
+    assert PASSWORD not in done.err
+    assert not done.out
 
 
 def test_a_server_without_auth_does_not_echo_the_password(dht: Any, tmp_path: Path) -> None:
     with redis_server(tmp_path, "--rename-command", "AUTH", "") as server:
         done = dht("load", server.url.replace("//", f"//:{PASSWORD}@"))
-    assert done.code == 23 and PASSWORD not in done.err
+    assert done.code == 23
+    assert PASSWORD not in done.err
 
 
 def test_a_password_may_contain_special_characters(server: RedisServer, source: Any) -> None:

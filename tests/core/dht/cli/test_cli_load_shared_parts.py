@@ -59,7 +59,8 @@ async def test_a_loaded_collection_shares_no_parts_with_the_live_one(writes: lis
         [whole] = [whole async for whole in client.iterate_whole("k")]
         live = [entry.key for entry in whole.parts]
         dumped = [LoadItem("-", entry.key, entry.value) for entry in (*whole.parts, whole.entry)]
-        assert live and list(copy_shared_parts(client_with([]), dumped)) == dumped
+        assert live
+        assert list(copy_shared_parts(client_with([]), dumped)) == dumped
         assert list(copy_shared_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
         cannot_scan: Any = SimpleNamespace(iterate_keys=unavailable)
         assert list(copy_shared_parts(cannot_scan, dumped))[-1] != dumped[-1]
@@ -85,7 +86,8 @@ def test_load_renames_the_chunks_only_of_a_list_that_exists(dht: Any, tmp_path: 
         after = tmp_path / f"{copies}.jsonl"
         assert dht("dump", "--to", str(after), name).code == 0
         keys = [json.loads(line).get("key") for line in after.read_text().splitlines()]
-        assert name in keys and (chunk in keys) == (copies == 1)
+        assert name in keys
+        assert (chunk in keys) == (copies == 1)
 
 
 async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[str]:
@@ -93,7 +95,8 @@ async def load_while_the_parts_are_deleted(client: DHTClient, key: str) -> list[
     [whole] = [whole async for whole in client.iterate_whole(key)]
     live = [entry.key for entry in whole.parts]
     dumped = [LoadItem("-", entry.key, entry.value) for entry in (*whole.parts, whole.entry)]
-    assert live and list(copy_shared_parts(client_with([]), dumped)) == dumped
+    assert live
+    assert list(copy_shared_parts(client_with([]), dumped)) == dumped
     assert list(copy_shared_parts(client_with(live), dumped[1:]))[-1] == dumped[-1]
     await client.put_many({item.key: item.value for item in copy_shared_parts(client_with(live), dumped)})
     await client.delete_many(live)
@@ -150,7 +153,8 @@ def test_a_requeued_job_keeps_its_attempts_in_a_renamed_chunk() -> None:
 
 
 def test_an_index_of_a_queue_may_precede_its_chunks_but_must_not_lack_one() -> None:
-    chunk, index = Segment(1, PIECE, b"\3" * 8), Segment(1, PIECE + 1, b"\4" * 8)
+    chunk = Segment(1, PIECE, b"\3" * 8)
+    index = Segment(1, PIECE + 1, b"\4" * 8)
     dumped = [
         LoadItem("-", f"queue:q:piece:{index.id.hex()}", msgspec.msgpack.encode([chunk])),
         LoadItem("-", f"queue:q:piece:{chunk.id.hex()}", encode_chunk([b"job"])),
@@ -174,7 +178,8 @@ def test_a_value_is_loaded_only_if_its_streamed_part_is(dht: Any, tmp_path: Path
     dht("put", name, "intact")
     assert dht("load", str(file)).code == (0 if is_complete else 26)
     after = dht("dump", name)
-    assert after.code == 0 and ("intact" in after.text) != is_complete
+    assert after.code == 0
+    assert ("intact" in after.text) != is_complete
 
 
 def test_a_load_continues_after_a_value_whose_streamed_part_failed(dht: Any) -> None:

@@ -58,7 +58,10 @@ def background(helpers: Any, cluster: Any, *arguments: str) -> Any:
 def test_lock_runs_the_command_and_returns_its_exit_code(dht: Any, helpers: Any, cluster: Any) -> None:
     ended = helpers.process(cluster.connect, "lock", "c:1", *python(SHOW))
     name, token = ended.text.split()
-    assert ended.code == 0 and name == "c:1" and int(token) > 0 and ended.err == ""
+    assert ended.code == 0
+    assert name == "c:1"
+    assert int(token) > 0
+    assert ended.err == ""
     again = helpers.process(cluster.connect, "lock", "c:1", "--json", *python(SHOW + "; raise SystemExit(42)"))
     later = int(again.text.split()[1])
     assert later > int(token)
@@ -69,12 +72,15 @@ def test_lock_runs_the_command_and_returns_its_exit_code(dht: Any, helpers: Any,
     assert dht("lock", "c:1", "--", "/no/such/program").code == 127
     assert dht("lock", "c:1", "--", "/").code == 126
     shown = dht("lock", "status", "c:1")
-    assert shown.code == 0 and shown.text.startswith("free, last token ")
+    assert shown.code == 0
+    assert shown.text.startswith("free, last token ")
 
 
 def test_lock_status_shows_the_holder(dht: Any, cluster: Any) -> None:
     missing = dht("lock", "status", "c:none")
-    assert missing.code == 3 and missing.out == b"" and missing.err == "not found: no lock 'c:none'\n"
+    assert missing.code == 3
+    assert missing.out == b""
+    assert missing.err == "not found: no lock 'c:none'\n"
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
         with client.lock("c:2", ttl=20) as lock:
@@ -84,18 +90,22 @@ def test_lock_status_shows_the_holder(dht: Any, cluster: Any) -> None:
             assert status == {"name": "c:2", "held": True, **exact("token", lock.token), "lease_seconds": 20}
             assert f"token {lock.token}, lease 20 s" in dht("lock", "status", "c:2").text
             refused = dht("lock", "c:2", "--timeout", "0", "--", "true")
-            assert refused.code == 30 and refused.err.startswith("error: the lock 'c:2' was held by another")
+            assert refused.code == 30
+            assert refused.err.startswith("error: the lock 'c:2' was held by another")
             told = dht("lock", "c:2", "--timeout", "0", "--json", "--", "true")
             shown, error = told.err.splitlines()
             assert msgspec.json.decode(shown) == {"name": "c:2", **exact("token", None), "exit_code": 30, "lost": False}
-            assert told.code == 30 and told.out == b"" and error.startswith("error: the lock 'c:2'")
+            assert told.code == 30
+            assert told.out == b""
+            assert error.startswith("error: the lock 'c:2'")
         assert not dht("lock", "status", "c:2", "--json").json["held"]
 
 
 def test_fence_rejects_a_former_holder(dht: Any) -> None:
     assert dht("put", "c:k", "new", "--fence", "c:3:9").code == 0
     refused = dht("put", "c:k", "old", "--fence", "c:3:8")
-    assert refused.code == 28 and refused.out == b""
+    assert refused.code == 28
+    assert refused.out == b""
     assert dht("delete", "c:k", "--fence", "c:3:8").code == 28
     assert dht("put", "c:k", "old", "--fence", "other:99").code == 10
     assert dht("get", "c:k").out == b"new"
@@ -120,12 +130,14 @@ def test_invalid_arguments_run_nothing(dht: Any, tmp_path: Path) -> None:
         assert dht("lock", "c:4", *arguments, "--", "touch", str(made)).code == 10, arguments
     assert dht("lock", "", "--", "touch", str(made)).code == 10
     assert dht("lock", "c:4").code == dht("lock", "c:4", "--").code == 2
-    assert not made.exists() and dht("lock", "status", "c:4").code == 3
+    assert not made.exists()
+    assert dht("lock", "status", "c:4").code == 3
 
 
 def test_status_is_treated_as_a_lock_name_only_if_a_command_follows(dht: Any) -> None:
     missing = dht("lock", "status", "c:nobody")
-    assert missing.code == 3 and missing.err == "not found: no lock 'c:nobody'\n"
+    assert missing.code == 3
+    assert missing.err == "not found: no lock 'c:nobody'\n"
     assert dht("lock", "status", "status").code == 3
     assert dht("lock", "status", "--", "false").code == 1
     assert dht("lock", "status", "status").text.startswith("free, last token ")
@@ -156,8 +168,11 @@ def test_a_command_must_follow_the_double_dash(dht: Any, tmp_path: Path, argumen
     made = tmp_path / "made"
     stands_for = {"NAME": "c:dashes", "MADE": str(made)}
     refused = dht("lock", *(stands_for.get(argument, argument) for argument in arguments))
-    assert refused.code == 2 and "agi-dht lock NAME -- COMMAND" in refused.err and refused.out == b""
-    assert not made.exists() and dht("lock", "status", "c:dashes").code == 3
+    assert refused.code == 2
+    assert "agi-dht lock NAME -- COMMAND" in refused.err
+    assert refused.out == b""
+    assert not made.exists()
+    assert dht("lock", "status", "c:dashes").code == 3
 
 
 def test_everything_after_the_double_dash_is_the_command(dht: Any) -> None:
@@ -212,8 +227,10 @@ def test_lost_lock_terminates_the_command(
     with mock.patch.object(subprocesses, "run", wraps=subprocesses.run) as run:
         ended = dht("lock", f"c:7{stubborn}", "--grace", "0.5", "--json", *python(program))
     took_s = time.time() - runs.stat().st_mtime
-    assert ended.code == 29 and "was lost, so the command was terminated" in ended.err
-    assert took_s < HANG_S and (not stubborn or took_s >= 0.5)
+    assert ended.code == 29
+    assert "was lost, so the command was terminated" in ended.err
+    assert took_s < HANG_S
+    assert not stubborn or took_s >= 0.5
     assert run.call_args.args[3] == 0.5
     assert '"exit_code":29,"lost":true' in ended.err
 
@@ -222,7 +239,8 @@ def test_lost_lock_terminates_the_command(
 def test_lost_lock_terminates_the_children_of_the_command(helpers: Any, tmp_path: Path, stubborn: bool) -> None:
     """All nodes freeze while a script's child holds our stdout open and writes until it is killed."""
     ignore = "signal.signal(signal.SIGTERM, signal.SIG_IGN);" if stubborn else ""
-    log, script = tmp_path / "log", tmp_path / "work.sh"
+    log = tmp_path / "log"
+    script = tmp_path / "work.sh"
     program = f"""import os, signal, sys, time; {ignore}
 print(os.getpid(), flush=True)
 while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
@@ -238,8 +256,11 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
                     os.kill(node, signal.SIGSTOP)
                 # Returns once every process that could write to the pipe has exited.
                 out, err = child.communicate(timeout=HANG_S)
-                assert child.returncode == 29 and b"was lost, so the command was terminated" in err and out == b""
-                assert state(pid) in "Z" and log.stat().st_size
+                assert child.returncode == 29
+                assert b"was lost, so the command was terminated" in err
+                assert out == b""
+                assert state(pid) in "Z"
+                assert log.stat().st_size
             finally:
                 for node in nodes:
                     os.kill(node, signal.SIGCONT)
@@ -291,13 +312,15 @@ def test_signal_is_forwarded_to_the_children_of_the_command(helpers: Any, cluste
     with background(helpers, cluster, "lock", "c:9", "--", "sh", "-c", script) as child:
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(number)
-        assert child.communicate(timeout=HANG_S)[0] == b"" and child.returncode == 128 + number
+        assert child.communicate(timeout=HANG_S)[0] == b""
+        assert child.returncode == 128 + number
 
 
 def test_a_killed_script_keeps_the_lock_until_its_program_has_exited(tmp_path: Path) -> None:
     saved = tmp_path / "saved"
     result = subprocesses.run(["sh", "-c", f"(sleep 0.3; touch {saved}) & kill $$"], os.environ, lambda: True, 1.0)
-    assert result == (-signal.SIGTERM, True) and saved.exists()
+    assert result == (-signal.SIGTERM, True)
+    assert saved.exists()
 
 
 @pytest.mark.parametrize(("name", "code"), [("TERM", 143), ("TERM", 0), ("USR1", 0), ("USR2", 1)])
@@ -309,7 +332,8 @@ def test_a_script_with_a_trap_keeps_the_lock_until_its_program_has_exited(
     program = f"trap '' {name}; kill -{name} {os.getpid()}; sleep 0.3; touch {saved}"
     script = f"trap 'exit {code}' {name}; ({program}) & while :; do sleep 0.05; done"
     result = subprocesses.run(["sh", "-c", script], os.environ, lambda: True, 0.0)
-    assert result == (code, True) and saved.exists()
+    assert result == (code, True)
+    assert saved.exists()
 
 
 @pytest.mark.parametrize(
@@ -328,19 +352,23 @@ def test_orphans_cannot_keep_the_lock_for_ever(
 ) -> None:
     monkeypatch.setattr(subprocesses, "LINGER_S", linger_s)
     monkeypatch.setattr(subprocesses, "KILLED_S", 0.1)
-    pid, deadline = tmp_path / "pid", time.monotonic() + HANG_S
+    pid = tmp_path / "pid"
+    deadline = time.monotonic() + HANG_S
     script = f"trap '' INT; sleep {NEVER_S:.0f} & echo $! > {pid}; {ending}"
     before = signal.signal(signal.SIGINT, lambda *_: None)  # The tests may run with SIGINT ignored.
     try:
         result = subprocesses.run(["sh", "-c", script], os.environ, lambda: time.monotonic() < deadline, 0.1)
     finally:
         signal.signal(signal.SIGINT, before)
-    assert result == (code, True) and state(int(pid.read_text())) in "Z"
+    assert result == (code, True)
+    assert state(int(pid.read_text())) in "Z"
 
 
 def test_a_signal_during_the_wait_lifts_its_time_limit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(subprocesses, "LINGER_S", 0.0)
-    saved, is_running, numbers = tmp_path / "saved", subprocesses._ProcessGroup.is_running, [signal.SIGTERM]
+    saved = tmp_path / "saved"
+    is_running = subprocesses._ProcessGroup.is_running
+    numbers = [signal.SIGTERM]
 
     def signal_once(group: Any) -> bool:
         if numbers:
@@ -349,7 +377,8 @@ def test_a_signal_during_the_wait_lifts_its_time_limit(tmp_path: Path, monkeypat
 
     monkeypatch.setattr(subprocesses._ProcessGroup, "is_running", signal_once)
     script = f"trap '' TERM; (sleep 0.3; touch {saved}) & exit 1"
-    assert subprocesses.run(["sh", "-c", script], os.environ, lambda: True, 0.0) == (1, True) and saved.exists()
+    assert subprocesses.run(["sh", "-c", script], os.environ, lambda: True, 0.0) == (1, True)
+    assert saved.exists()
 
 
 def test_a_command_that_ends_normally_may_leave_a_process_behind(tmp_path: Path) -> None:
@@ -376,10 +405,12 @@ def test_ignored_signals_are_not_forwarded(helpers: Any, cluster: Any) -> None:
         env=helpers.unmeasured(cluster.connect),
     )
     with told as child:
-        assert child.stdin is not None and child.stdout is not None
+        assert child.stdin is not None
+        assert child.stdout is not None
         assert child.stdout.readline() == b"ready\n"
         child.send_signal(signal.SIGHUP)
-        assert child.communicate(b"\n", timeout=HANG_S)[0] == b"done\n" and child.returncode == 0
+        assert child.communicate(b"\n", timeout=HANG_S)[0] == b"done\n"
+        assert child.returncode == 0
 
 
 # --- at a terminal
@@ -466,7 +497,8 @@ def test_terminal_is_handed_to_the_command_and_restored_afterwards(terminal: Any
     assert shown.shows(b"ended with ") == b"0"
 
 
-CTRL_C, CTRL_Z = b"\x03", b"\x1a"
+CTRL_C = b"\x03"
+CTRL_Z = b"\x1a"
 READ = {"it never reads": "", "it has read": "sys.stdin.readline();"}
 """Whether the command has the terminal."""
 SLEEP = "[time.sleep(0.05) for _ in range(1200)]"
@@ -584,7 +616,8 @@ while True: open({str(log)!r}, "a").write("x"); time.sleep(0.01)"""
     shown.type(b"\n")
     shown.shows(b"was lost, so the command was terminated")
     assert shown.shows(b"ended with ") == b"29"
-    assert state(pid) in "Z" and log.stat().st_size == written
+    assert state(pid) in "Z"
+    assert log.stat().st_size == written
 
 
 def state(pid: int) -> str:

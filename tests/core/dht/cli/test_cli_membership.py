@@ -45,24 +45,32 @@ def kept_busy(connect: str) -> Iterator[None]:
 
 def test_plan_previews_adding_a_node(dht: Any) -> None:
     told = dht("plan", "--weight", "2", "--rack", "r1", "--json")
-    assert told.code == 0 and told.err == ""
+    assert told.code == 0
+    assert told.err == ""
     plan = told.json
-    assert plan["note"] == "(new node) joins" and plan["moves"].keys() == {"(new node)"} and plan["arcs"] > 100
+    assert plan["note"] == "(new node) joins"
+    assert plan["moves"].keys() == {"(new node)"}
+    assert plan["arcs"] > 100
     share = plan["shares"]["(new node)"]
-    assert share["before"] == 0 and share["ideal"] == 1.0 and share["after"] > 0.5
+    assert share["before"] == 0
+    assert share["ideal"] == 1.0
+    assert share["after"] > 0.5
     assert sum(node["after"] for node in plan["shares"].values()) == pytest.approx(3)
     lines = dht("plan").text.splitlines()
-    assert lines[0].startswith("(new node) joins: ") and lines[1].startswith("receiving node")
+    assert lines[0].startswith("(new node) joins: ")
+    assert lines[1].startswith("receiving node")
     assert any(line.split()[:1] == ["n0"] and line.endswith("75.0%") for line in lines)
     for weight in ("0", "-1", "nan", "1e9"):
         told = dht("plan", "--weight", weight)
-        assert (told.code, told.out) == (10, b"") and "weight must be above 0" in told.err, weight
+        assert (told.code, told.out) == (10, b""), weight
+        assert "weight must be above 0" in told.err, weight
 
 
 def test_weight_dry_run_changes_nothing_and_invalid_changes_are_refused(dht: Any) -> None:
     before = dht("topology", "--json").json
     plan = dht("weight", "n1", "2", "--dry-run", "--json").json
-    assert plan["note"] == "n1 gets weight 2 instead of 1" and plan["moves"] == {}  # Each node holds every key.
+    assert plan["note"] == "n1 gets weight 2 instead of 1"
+    assert plan["moves"] == {}  # Each node holds every key.
     assert dht("weight", "n1", "2", "--dry-run").text.startswith("n1 gets weight 2 instead of 1: 0 token ranges")
     assert dht("topology", "--json").json["epoch"] == before["epoch"]
     for arguments, code, said in (
@@ -71,7 +79,9 @@ def test_weight_dry_run_changes_nothing_and_invalid_changes_are_refused(dht: Any
         (["n1", "much"], 2, "Invalid value for 'WEIGHT'"),
     ):
         told = dht("weight", *arguments)
-        assert told.code == code and said in told.err and told.out == b""
+        assert told.code == code
+        assert said in told.err
+        assert told.out == b""
 
 
 def test_node_can_be_specified_by_address(dht: Any, cluster: Any) -> None:
@@ -79,7 +89,8 @@ def test_node_can_be_specified_by_address(dht: Any, cluster: Any) -> None:
     for given in ("n1", address, address.replace("127.0.0.1", "localhost")):
         assert dht("weight", given, "2", "--dry-run").text.startswith("n1 gets weight 2 instead of 1")
         told = dht("leave", given)
-        assert told.code == 17 and told.err.startswith("error: without n1 there are 2 nodes for 3 replicas")
+        assert told.code == 17
+        assert told.err.startswith("error: without n1 there are 2 nodes for 3 replicas")
         assert dht("replace", given).err.startswith(
             "error: (new node) cannot replace n1, which is not known to be dead"
         )
@@ -87,27 +98,35 @@ def test_node_can_be_specified_by_address(dht: Any, cluster: Any) -> None:
     members = ", ".join(f"n{i} ({address})" for i, address in enumerate(cluster.cluster.addresses))
     for arguments in (["leave", "n9"], ["remove", "127.0.0.1:1"], ["topology", "recover", "--lost", "n1,n9"]):
         told = dht(*arguments)
-        assert told.code == 10 and told.err.endswith(f" in the cluster: its members are {members}\n"), told.err
+        assert told.code == 10, told.err
+        assert told.err.endswith(f" in the cluster: its members are {members}\n"), told.err
 
 
 def test_a_live_node_cannot_be_replaced(dht: Any) -> None:
     for arguments in ([], ["--dry-run"]):
         told = dht("replace", "n1", *arguments)
-        assert told.code == 17 and told.out == b"" and "n1, which is not known to be dead" in told.err
+        assert told.code == 17
+        assert told.out == b""
+        assert "n1, which is not known to be dead" in told.err
     told = dht("replace", "n9")
-    assert told.code == 10 and "there is no node 'n9' in the cluster: its members are n0 (127.0.0.1:" in told.err
+    assert told.code == 10
+    assert "there is no node 'n9' in the cluster: its members are n0 (127.0.0.1:" in told.err
 
 
 def test_recovery_is_refused_while_a_majority_is_alive(dht: Any) -> None:
     for arguments in (["--lost", "n1,n2"], ["--lost", "n1,n2", "--confirm", "dht"]):
         told = dht("topology", "recover", *arguments)
-        assert told.code in (10, 17) and told.out == b""
+        assert told.code in (10, 17)
+        assert told.out == b""
         assert "reaches a majority of the voters" in told.err or "to a surviving node" in told.err
     told = dht("topology", "recover", "--lost", " , ")
-    assert told.code == 10 and "at least one node must be listed as lost" in told.err
+    assert told.code == 10
+    assert "at least one node must be listed as lost" in told.err
     assert dht("topology", "recover").code == 2
     shown = dht("topology", "--json").json
-    assert shown["generation"] == 1 and shown["lost"] == [] and shown["in_transition"] is False
+    assert shown["generation"] == 1
+    assert shown["lost"] == []
+    assert shown["in_transition"] is False
     nodes = dht("status", "--json").json["nodes"]
     assert {node["generation"] for node in nodes} == {1}
 
@@ -119,11 +138,14 @@ def test_a_leave_that_is_cancelled_fails(
         monkeypatch.setenv("AGI_DHT_CONNECT", started.connect)
         filled(run_cli)
         told = run_cli("leave", "n3", "--dry-run", "--json")
-        assert told.code == 0 and told.json["note"] == "n3 leaves" and told.json["shares"]["n3"]["after"] == 0
+        assert told.code == 0
+        assert told.json["note"] == "n3 leaves"
+        assert told.json["shares"]["n3"]["after"] == 0
         assert sum(move["keys"] for move in told.json["moves"].values()) == pytest.approx(150, abs=75)
         assert run_cli("leave", "n3", "--dry-run").text.startswith("n3 leaves: ")
         told = run_cli("cancel")
-        assert told.code == 0 and told.err == "no membership change is in progress; nothing to cancel\n"
+        assert told.code == 0
+        assert told.err == "no membership change is in progress; nothing to cancel\n"
         assert told.text.splitlines()[0] == "epoch 1: formed"
 
         command = helpers.command("leave", "n3", "--connect", started.connect)
@@ -134,9 +156,12 @@ def test_a_leave_that_is_cancelled_fails(
             try:
                 helpers.until(lambda: run_cli("topology", "--json").json["in_transition"])
                 told = run_cli("leave", "n2")
-                assert told.code == 17 and told.err.startswith("error: another change is in progress: n3 leaves; ")
+                assert told.code == 17
+                assert told.err.startswith("error: another change is in progress: n3 leaves; ")
                 told = run_cli("cancel", "--json")
-                assert told.code == 0 and told.err == "" and told.json["note"] == "given up by order: n3 leaves"
+                assert told.code == 0
+                assert told.err == ""
+                assert told.json["note"] == "given up by order: n3 leaves"
                 out, err = leaving.communicate(timeout=HANG_S)
             finally:
                 leaving.kill()
@@ -144,8 +169,13 @@ def test_a_leave_that_is_cancelled_fails(
         *progress, error = err.decode().splitlines()
         assert error == "error: n3 is still a member at epoch 3 (cancelled: n3 leaves)"
         assert all(line.startswith("n3 leaves: ") for line in progress)
+
         # The commands have waited for one node each, so another may still be at epoch 2.
-        after = helpers.until(lambda: (shown := run_cli("topology", "--json").json)["epoch"] >= 3 and shown)
+        def later_topology():
+            shown = run_cli("topology", "--json").json
+            return shown if shown["epoch"] >= 3 else None
+
+        after = helpers.until(later_topology)
         assert {member["state"] for member in after["members"]} == {"normal"}
 
 
@@ -155,16 +185,19 @@ def test_status_reports_missing_data_after_a_forced_leave(
     with helpers.local_cluster(3, tmp_path) as started:
         monkeypatch.setenv("AGI_DHT_CONNECT", ",".join(started.cluster.addresses[:2]))
         told = run_cli("leave", "n2")
-        assert told.code == 17 and "2 nodes for 3 replicas: add one first, or use --force" in told.err
+        assert told.code == 17
+        assert "2 nodes for 3 replicas: add one first, or use --force" in told.err
         told = run_cli("leave", "n2", "--force")
-        assert told.code == 0 and told.text.splitlines()[0] == "epoch 3: done: n2 leaves"
+        assert told.code == 0
+        assert told.text.splitlines()[0] == "epoch 3: done: n2 leaves"
         too_few = "2 of 3 replicas exist: 1 more node is needed"
         told = run_cli("wait-healthy", "--wait", "30")
         assert (told.code, told.err) == (0, f"{too_few}\n")
         assert told.text == "each node has every key, but there are too few nodes\n"
         assert run_cli("wait-healthy", "--json").json == {"healthy": True, "unchecked": [], "too_few": [too_few]}
         told = run_cli("status")
-        assert told.code == 0 and told.text.splitlines()[-2:] == ["replication is not whole:", too_few]
+        assert told.code == 0
+        assert told.text.splitlines()[-2:] == ["replication is not whole:", too_few]
 
 
 @pytest.mark.heavy
@@ -189,7 +222,8 @@ def test_an_address_in_another_cluster_does_not_name_a_member(dht: Any, helpers:
     with helpers.local_cluster(1, tmp_path) as other:  # Both clusters have a node n0.
         for arguments in (["weight", other.connect, "1"], ["leave", other.connect, "--force", "--dry-run"]):
             told = dht(*arguments)
-            assert told.code == 10 and "there is no node" in told.err
+            assert told.code == 10
+            assert "there is no node" in told.err
 
 
 def test_topology_ignores_the_history_of_another_cluster_at_a_members_address(

@@ -30,7 +30,8 @@ OURS = [name for name in COMMANDS if name not in ("serve", "demo", "bench", "con
 
 def test_command_summaries_match_their_own_help(run_cli: Any) -> None:
     shown = run_cli("--help")
-    assert shown.code == 0 and shown.err == ""
+    assert shown.code == 0
+    assert shown.err == ""
     for name, place in COMMANDS.items():
         found = run_cli(*name.split(), "--help").text
         assert place.help in " ".join(found.split()), name
@@ -41,7 +42,8 @@ def test_help_groups_the_commands_with_the_everyday_ones_first(run_cli: Any) -> 
     sections = re.findall(r"^(\w[\w, ]+):\n((?:  .*\n)+)", run_cli("--help").text, re.MULTILINE)
     groups = {title: re.findall(r"^  (\w\S*(?: \w+)?)  ", body, re.MULTILINE) for title, body in sections}
     assert list(groups)[:3] == ["Options", "Getting started", "Keys"]
-    assert groups["Getting started"][0] == "serve" and groups["Keys"][:3] == ["get", "put", "delete"]
+    assert groups["Getting started"][0] == "serve"
+    assert groups["Keys"][:3] == ["get", "put", "delete"]
     assert sorted(name for names in groups.values() for name in names) == sorted(COMMANDS)
 
 
@@ -56,7 +58,9 @@ def test_help_names_the_commands_without_json(run_cli: Any) -> None:
 )
 def test_every_command_has_json_and_examples(run_cli: Any, name: str) -> None:
     shown = run_cli(*name.split(), "-h")
-    assert shown.code == 0 and "--json" in shown.text and "Example" in shown.text
+    assert shown.code == 0
+    assert "--json" in shown.text
+    assert "Example" in shown.text
     examples = shown.text.split("Example")[1]
     assert f"agi-dht {name}" in examples
     paragraphs = re.split(r"\n(?:Options|Positional)", examples)[0].strip().split("\n\n")
@@ -85,15 +89,20 @@ def test_arguments_that_are_not_text(helpers: Any, cluster: Any) -> None:
         [b"locate", b"\xff"],
     ):
         ended = helpers.process(cluster.connect, *arguments)
-        assert ended.code == 10 and ended.out == b"" and ended.err.count("\n") == 1, ended
+        assert ended.code == 10, ended
+        assert ended.out == b"", ended
+        assert ended.err.count("\n") == 1, ended
         assert ended.err.startswith("error: key must be valid Unicode")
     for arguments in ([b"\xff"], [b"get", b"k", b"--\xff"], [b"put", b"k", b"--ttl", b"\xff"]):
         ended = helpers.process(cluster.connect, *arguments)
-        assert ended.code == 2 and "Traceback" not in ended.err
+        assert ended.code == 2
+        assert "Traceback" not in ended.err
     ended = helpers.process(cluster.connect, b"get", b"k", b"--connect", b"\xff:1")
-    assert ended.code == 10 and ended.err.startswith("error: ")
+    assert ended.code == 10
+    assert ended.err.startswith("error: ")
     ended = helpers.process(cluster.connect, b"put", b"k", b"--file", b"/\xff")
-    assert ended.code == 10 and ended.err == "error: /\\xff: No such file or directory\n"
+    assert ended.code == 10
+    assert ended.err == "error: /\\xff: No such file or directory\n"
     assert helpers.process(cluster.connect, b"put", b"p:raw", b"\xff\xfe").code == 0
     assert helpers.process(cluster.connect, "get", "p:raw").out == b"\xff\xfe"
 
@@ -105,7 +114,8 @@ def test_stdin_stdout_and_exit_codes(helpers: Any, cluster: Any) -> None:
     assert helpers.process(cluster.connect, "get", "p:none").code == 3
     assert helpers.process("127.0.0.1:1", "get", "p", "--timeout", "0.3").code == 23
     version = helpers.process("", "--version")
-    assert version.code == 0 and version.text.startswith("agi-dht ")
+    assert version.code == 0
+    assert version.text.startswith("agi-dht ")
     assert helpers.process("", "config", "check", "--config", "/nowhere").code == 11
 
 
@@ -128,13 +138,15 @@ def test_scan_exits_quietly_on_a_broken_pipe(helpers: Any, cluster: Any) -> None
             stderr=subprocess.PIPE,
             env={**os.environ, "AGI_DHT_CONNECT": cluster.connect},
         )
-        assert scan.stdout is not None and scan.stderr is not None
+        assert scan.stdout is not None
+        assert scan.stderr is not None
         if "p:head/" in arguments:
             assert scan.stdout.readline()
         scan.stdout.close()
         err = scan.stderr.read()
         scan.stderr.close()
-        assert scan.wait(HANG_S) == 141 and err == b"", arguments
+        assert scan.wait(HANG_S) == 141, arguments
+        assert err == b"", arguments
 
 
 @pytest.mark.linux
@@ -148,7 +160,8 @@ def test_a_full_disk_gives_a_one_line_error(helpers: Any, cluster: Any) -> None:
                 timeout=HANG_S,
                 env={**os.environ, "AGI_DHT_CONNECT": cluster.connect},
             )
-        assert done.returncode == 1 and done.stderr == b"error: stdout: No space left on device\n", arguments
+        assert done.returncode == 1, arguments
+        assert done.stderr == b"error: stdout: No space left on device\n", arguments
 
 
 def test_a_partial_write_is_an_error_even_when_unbuffered(helpers: Any, cluster: Any, tmp_path: Path) -> None:
@@ -162,7 +175,8 @@ def test_a_partial_write_is_an_error_even_when_unbuffered(helpers: Any, cluster:
                 timeout=HANG_S,
                 env={**helpers.unmeasured(cluster.connect), "PYTHONUNBUFFERED": "1"},
             )
-        assert done.returncode == 1 and done.stderr == b"error: stdout: File too large\n", arguments
+        assert done.returncode == 1, arguments
+        assert done.stderr == b"error: stdout: File too large\n", arguments
 
 
 def test_interrupted_command_exits_with_130(helpers: Any, cluster: Any) -> None:
@@ -181,7 +195,9 @@ def test_interrupted_command_exits_with_130(helpers: Any, cluster: Any) -> None:
         helpers.until(lambda: client.exists("p:int/0"))  # The command is now blocked reading more input.
     load.send_signal(signal.SIGINT)
     out, err = load.communicate(timeout=HANG_S)
-    assert load.returncode == 130 and out == b"" and b"Traceback" not in err
+    assert load.returncode == 130
+    assert out == b""
+    assert b"Traceback" not in err
 
 
 @pytest.mark.parametrize(
@@ -233,8 +249,11 @@ def test_serve_runs_a_node(helpers: Any, tmp_path: Path) -> None:
 def test_replacing_a_node_requires_peers(helpers: Any, tmp_path: Path) -> None:
     path = tmp_path / "data"
     told = helpers.process("", "serve", "--port", "0", "--replace", "n1", "--path", str(path))
-    assert told.code == 11 and told.out == b"" and not path.exists()
-    assert told.err.startswith("error: dht.cluster.replaces (--replace) is 'n1', but") and "--peers" in told.err
+    assert told.code == 11
+    assert told.out == b""
+    assert not path.exists()
+    assert told.err.startswith("error: dht.cluster.replaces (--replace) is 'n1', but")
+    assert "--peers" in told.err
 
 
 def test_user_text_cannot_inject_output_lines(capsysbinary: Any) -> None:

@@ -34,10 +34,12 @@ def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pyte
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
 def test_jobs_are_read_from_any_text_file(dht: Any, cluster: Any, encoding: str) -> None:
-    text, name = "\u00e4.png\r\nb.png\rc.png\n".encode(encoding), f"in {encoding}"
+    text = "\u00e4.png\r\nb.png\rc.png\n".encode(encoding)
+    name = f"in {encoding}"
     added = dht("queue", name, "--add", "-", stdin=text)
     if encoding == "cp1252":
-        assert added.code and dht("queue", name, "--add", "-", "--encoding", encoding, stdin=text).code == 0
+        assert added.code
+        assert dht("queue", name, "--add", "-", "--encoding", encoding, stdin=text).code == 0
     found: list[bytes] = []
     with SyncDHTClient.open(cluster.connect) as client:
         client.queue(name).work(found.append, idle=0)
@@ -49,7 +51,8 @@ def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any,
     with SyncDHTClient.open(cluster.connect) as client:
         queue = client.queue("loaded", tries=1)
         queue.add_many([b"dumped"] * 100)
-        dht("dump", "queue:loaded:", "--to", dump := str(tmp_path / "dump.jsonl"))
+        dump = str(tmp_path / "dump.jsonl")
+        dht("dump", "queue:loaded:", "--to", dump)
         client.delete_prefix("queue:loaded:")
         queue.add(b"new")
         for options in ((), (), ("--atomic",)):
@@ -62,14 +65,16 @@ def test_load_adds_to_a_queue_and_wait_reports_dead_jobs(dht: Any, cluster: Any,
 @pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
 def test_load_keeps_a_queues_outcomes_schedules_and_tickets(dht: Any, cluster: Any, options: tuple[str, ...]) -> None:
     with SyncDHTClient.open(cluster.connect) as client:
-        queue, keys = client.queue("kept"), QueueKeys("kept")
+        queue = client.queue("kept")
+        keys = QueueKeys("kept")
         handle = queue.submit(b"")
         queue.schedule("dumped", every=3600)
         client.put(keys.tickets, b"of other workers")
         dump = dht("dump", keys.prefix).out
         assert keys.tickets.encode() not in dump
         client.delete(keys.tickets)
-        assert handle.cancel() and queue.unschedule("dumped")
+        assert handle.cancel()
+        assert queue.unschedule("dumped")
         queue.schedule("own", every=3600)
         queue.set_limits(running=2)
         assert dht("load", "-", *options, stdin=dump).code == 0
@@ -90,12 +95,15 @@ def test_load_keeps_an_outcome_that_arrives_after_its_check(
         queue.take().done("result")
         monkeypatch.setattr(submitted_jobs, "_items_not_stored", lambda items, _: items)
         assert dht("load", "-", *options, stdin=dump).code == 0
-        assert queue.take(timeout=0) is None and handle.result(0) == "result"
+        assert queue.take(timeout=0) is None
+        assert handle.result(0) == "result"
         queue.delete()
 
 
 def test_load_stores_delayed_jobs_after_their_records(dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    put, put_many, written = SyncDHTClient.put, SyncDHTClient.put_many, list[set[str]]()
+    put = SyncDHTClient.put
+    put_many = SyncDHTClient.put_many
+    written = list[set[str]]()
 
     def note(client: SyncDHTClient, values: dict[str, bytes], **options: Any) -> Any:
         written.append({kind for kind in (":~state:", ":job-later:") for key in values if kind in key})
@@ -131,7 +139,8 @@ def test_loading_again_adds_no_job_that_has_moved_into_a_chunk(dht: Any, cluster
         for _ in range(30):
             queue.add_many([b"new"] * 10)
         for options in ((), ("--atomic",)):
-            assert dht("load", "-", *options, stdin=dump).code == 0 and queue.status().waiting == count + 300
+            assert dht("load", "-", *options, stdin=dump).code == 0
+            assert queue.status().waiting == count + 300
         client.delete_prefix("queue:again:")
 
 
@@ -140,7 +149,8 @@ def test_simultaneous_loads_add_each_job_once(
     dht: Any, cluster: Any, options: tuple[str, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other load runs after this one has read the queue, and before it merges its jobs."""
-    file, read = tmp_path / "dump.jsonl", QueueDump._head
+    file = tmp_path / "dump.jsonl"
+    read = QueueDump._head
     other = [sys.executable, "-m", "agi.core.dht.cli", "load", str(file), *options]
 
     async def overtaken(self: QueueDump) -> Any:
@@ -156,7 +166,8 @@ def test_simultaneous_loads_add_each_job_once(
         client.delete_prefix("queue:twice:")
         queue.add_many([b"live"] * 1500)
         monkeypatch.setattr(QueueDump, "_head", overtaken)
-        assert dht("load", str(file), *options).code == 0 and queue.status().waiting == 3000
+        assert dht("load", str(file), *options).code == 0
+        assert queue.status().waiting == 3000
         client.delete_prefix("queue:twice:")
 
 
@@ -166,7 +177,8 @@ def test_a_failed_atomic_load_leaves_no_chunks(dht: Any, cluster: Any) -> None:
         dump = dht("dump", "queue:failed:").out
         client.put(QueueKeys("failed").head, b"no head record")
         before = client.scan("queue:failed:")
-        assert dht("load", "-", "--atomic", stdin=dump).code == 10 and client.scan("queue:failed:") == before
+        assert dht("load", "-", "--atomic", stdin=dump).code == 10
+        assert client.scan("queue:failed:") == before
         client.delete_prefix("queue:failed:")
 
 
@@ -176,12 +188,15 @@ def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, 
     assert dht("queue", "cli", "--add", names).text == "2 jobs added\n"
     with SyncDHTClient.open(cluster.connect) as client:
         queue = client.queue("cli", tries=1)
-        failed, running = queue.take(), queue.take()
-        assert failed is not None and running is not None
+        failed = queue.take()
+        running = queue.take()
+        assert failed is not None
+        assert running is not None
         failed.fail("no such file")
         queue.add_many([b"c.png"])
         lines = dht("queue", "cli").text.splitlines()
-        assert lines[0].startswith("1 job waiting, the next one for ") and "0 delayed, 1 dead, 0 done" in lines[0]
+        assert lines[0].startswith("1 job waiting, the next one for ")
+        assert "0 delayed, 1 dead, 0 done" in lines[0]
         assert "has been running a job for 0 s" in lines[1]
         shown = msgspec.json.decode(dht("queue", "cli", "--json").text)
         assert shown["waiting"] == shown["dead"] == len(shown["running"]) == 1
@@ -196,15 +211,18 @@ def test_queue_command_adds_jobs_and_shows_their_states(dht: Any, cluster: Any, 
         dht("queue", "cli", "--repair").text == "requeued the jobs of 0 dead workers, and deleted 0 orphaned chunks\n"
     )
     assert dht("queue", "cli", "--add", names, "--dead").code == 2
-    assert "cli" in dht("queue").text.splitlines() and '{"name":"cli"}' in dht("queue", "--json").text.replace(" ", "")
+    assert "cli" in dht("queue").text.splitlines()
+    assert '{"name":"cli"}' in dht("queue", "--json").text.replace(" ", "")
 
 
 def test_a_queue_can_be_deleted(dht: Any) -> None:
     dht("queue", "old", "--add", "-", stdin=b"1\n2\n")
     for action in ("--delete", "--dead", "--drop-dead"):
         done = dht("queue", "drained", "--wait", action)
-        assert done.code == 0 and f"warning: {action} acts before --wait" in done.err
-    assert dht("queue", "--delete").code == 2 and "old" in dht("queue").text.split("\n")
+        assert done.code == 0
+        assert f"warning: {action} acts before --wait" in done.err
+    assert dht("queue", "--delete").code == 2
+    assert "old" in dht("queue").text.split("\n")
     assert msgspec.json.decode(dht("queue", "old", "--delete", "--json").text) == {"deleted": "old"}
     assert "old" not in dht("queue").text.split("\n")
 
@@ -219,7 +237,8 @@ def test_text_is_not_mistaken_for_a_binary_format(dht: Any) -> None:
         assert dht("queue", "genes", "--add", "-", stdin=text).text == "2 jobs added\n"
     for binary, what in ((b"PAR1\x15\x04\x15", "Parquet"), (bz2.compress(b"job"), "bzip2")):
         code, _, error = dht("queue", "genes", "--add", "-", stdin=binary)
-        assert code and what in error
+        assert code
+        assert what in error
 
 
 @pytest.mark.parametrize("options", [(), ("--atomic",)], ids=["batches", "atomic"])
@@ -227,7 +246,8 @@ def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
     dht: Any, cluster: Any, monkeypatch: pytest.MonkeyPatch, options: tuple[str, ...]
 ) -> None:
     jobs = [b"%03d" % number + bytes(chunked_list.INLINE_BYTES) for number in range(60)]
-    new_jobs, ran = QueueDump.new_jobs, list[bytes]()
+    new_jobs = QueueDump.new_jobs
+    ran = list[bytes]()
 
     def finish_jobs() -> None:
         with SyncDHTClient.open(cluster.connect) as worker:  # Closing it waits until its chunks are deleted.
@@ -245,7 +265,8 @@ def test_jobs_that_finish_during_a_load_leave_no_dead_letters(
         assert any(run.level > chunked_list.PIECE for run in head_of(client.get("queue:busy:head")).runs)
         assert dht("load", *options, "-", stdin=dht("dump", "queue:busy:").out).code == 0
         finish_jobs()
-        assert client.queue("busy").status().dead == 0 and ran == 2 * jobs
+        assert client.queue("busy").status().dead == 0
+        assert ran == 2 * jobs
         client.delete_prefix("queue:busy:")
 
 
@@ -278,9 +299,12 @@ def test_submitted_jobs_are_listed_shown_and_cancelled(dht: Any, cluster: Any) -
         assert dht("queue", "followed", *several).code == 26
         assert [job.id for job in queue.jobs("cancelled")] == sorted([running, waiting])
         assert [job["retried"] for job in printed("--retry", failed, "--retry", counted)] == [True, False]
-        assert printed("--pause") == [{"paused": True}] and printed()[0]["paused"] and queue.take(timeout=0) is None
+        assert printed("--pause") == [{"paused": True}]
+        assert printed()[0]["paused"]
+        assert queue.take(timeout=0) is None
         assert "paused" in dht("queue", "followed").text
-        assert dht("queue", "followed", "--resume").code == 0 and queue.take(timeout=0).id == failed
+        assert dht("queue", "followed", "--resume").code == 0
+        assert queue.take(timeout=0).id == failed
 
 
 def test_a_job_that_was_handed_back_is_listed_as_waiting(
@@ -308,7 +332,8 @@ def test_the_status_has_the_limits_and_schedules(dht: Any, cluster: Any) -> None
 @pytest.mark.parametrize("since", ["nothing", "deleted", "retry_dead", "retry", "done", "done during the dump"])
 def test_a_load_dead_letters_only_a_job_that_has_failed(dht: Any, cluster: Any, since: str) -> None:
     with SyncDHTClient.open(cluster.connect) as client:
-        handle = (queue := client.queue("reloaded", tries=1)).submit(b"job")
+        queue = client.queue("reloaded", tries=1)
+        handle = queue.submit(b"job")
         queue.take().fail()
         dump = dht("dump", "queue:reloaded:~normal:" if "during" in since else "queue:reloaded:").out
         {"nothing": bool, "deleted": queue.delete, "retry": handle.retry}.get(since, queue.retry_dead)()
@@ -324,7 +349,8 @@ def test_a_load_dead_letters_only_a_job_that_has_failed(dht: Any, cluster: Any, 
 
 @pytest.mark.parametrize("lost", [0, 1])
 def test_a_load_reports_a_missing_chunk_and_keeps_the_other_jobs(dht: Any, cluster: Any, lost: int) -> None:
-    name, ran = f"gap{lost}", list[bytes]()
+    name = f"gap{lost}"
+    ran = list[bytes]()
     with SyncDHTClient.open(cluster.connect) as client:
         for _ in range(3):
             client.queue(name).add(bytes(chunked_list.INLINE_BYTES + 1))

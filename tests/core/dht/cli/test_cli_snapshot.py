@@ -103,7 +103,8 @@ def contents(folder):
 
 
 def refused(run, error, text):
-    assert (run.code, run.err.count("error:")) == (error.exit_code, 1) and text in run.err, run.err
+    assert (run.code, run.err.count("error:")) == (error.exit_code, 1), run.err
+    assert text in run.err, run.err
 
 
 async def transfer(client, committed):
@@ -146,7 +147,8 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
         assert (run.json["nodes"], list(run.json["absent"])) == (["n1", "n2", "n3"], ["n0"]), run.err
         assert not list(tmp_path.glob("node*/snapshots/*"))
         samples = {each.name: each.samples[0].value for each in NodeSamples(source.node(1), None)._snapshots()}
-        assert 0 < samples["dht_snapshot_pause_seconds"] < 5 and 0 <= samples["dht_snapshot_age_seconds"] < 60
+        assert 0 < samples["dht_snapshot_pause_seconds"] < 5
+        assert 0 <= samples["dht_snapshot_age_seconds"] < 60
 
     async def check(client):
         assert await client.get_many([*DATA, "deleted"]) == DATA | {"deleted": None}
@@ -154,7 +156,8 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
         assert await client.get_entry("expiring") == expiring
         assert await client.get_large("large") == b"x" * 100_000
         balances = await client.get_many(ACCOUNTS)
-        assert any(balances.values()) and sum(int(value or 0) for value in balances.values()) == 0
+        assert any(balances.values())
+        assert sum(int(value or 0) for value in balances.values()) == 0
         assert (await client.queue("jobs").status()).waiting == 200
         assert [hit.value for hit in await (await client.collection("items")).search([1, 0], 1)] == [b"item"]
         with pytest.raises(errors.FenceRejected):
@@ -183,7 +186,8 @@ def test_local_mode_backups_are_incremental_and_restorable(tmp_path, run_cli):
         first = client.snapshot(backup, max_pause=5)
         client.put("later", b"1")
         second = client.snapshot(backup, keep=1, max_pause=5)
-    assert first["transferred"] == first["bytes"] > 150_000 and second["transferred"] < second["bytes"] - 150_000
+    assert first["transferred"] == first["bytes"] > 150_000
+    assert second["transferred"] < second["bytes"] - 150_000
     assert second["deleted"] == [first["name"]]
     [manifest] = BackupDirectory(backup).survey()[0]
     assert {path.name for path in tmp_path.glob("backup/files/*")} == {
@@ -274,7 +278,8 @@ async def test_a_replica_that_was_damaged_before_the_backup_is_left_out(tmp_path
             assert not target.node(0).restoring
         # One sound copy of a large value is enough.
         run = await command("restore", tmp_path / ("one" if pattern == "*.sst" else "two"), on=target)
-        assert run.code == 0 and "without the damaged data of n0" in run.err
+        assert run.code == 0
+        assert "without the damaged data of n0" in run.err
         assert await (await target.client()).get_many(data) == data
 
 
@@ -292,13 +297,15 @@ async def test_compaction_does_not_hide_damage_from_a_snapshot(tmp_path, nodes_o
 
 
 async def test_a_snapshot_notices_damage_and_has_it_repaired(tmp_path, nodes_on_disk, command):
-    backup, data = tmp_path / "backup", {f"k{number}": os.urandom(9000) for number in range(5)}
+    backup = tmp_path / "backup"
+    data = {f"k{number}": os.urandom(9000) for number in range(5)}
     async with nodes_on_disk(3) as source:
         client = await source.client(timeout=30)
         await client.put_many(data, consistency="ALL")
         flip_a_byte(tmp_path / "node0", "values-*.dat")
         taken = await client.snapshot(backup, max_pause=5)
-        assert taken["nodes"] == ["n1", "n2"] and "its data is damaged" in taken["absent"]["n0"]
+        assert taken["nodes"] == ["n1", "n2"]
+        assert "its data is damaged" in taken["absent"]["n0"]
         await until(lambda: source.node(0).antientropy.scrubber.restored)
         await client.put("later", os.urandom(9000), consistency="ALL")
         for node in ("node1", "node2"):
@@ -314,7 +321,8 @@ async def test_a_damaged_manifest_affects_only_its_own_snapshot(tmp_path, nodes_
     async with nodes_on_disk(1) as cluster:
         client = await cluster.client()
         damaged = (await client.snapshot(backup, max_pause=5))["name"]
-        manifest, before = backup / "snapshots" / f"{damaged}.json", contents(backup / "files")
+        manifest = backup / "snapshots" / f"{damaged}.json"
+        before = contents(backup / "files")
         manifest.write_bytes(manifest.read_bytes()[:-5])
         (backup / "snapshots" / f"._{damaged}.json").write_bytes(b"left by a copy on macOS")
         (backup / "files" / "@eaDir").mkdir()
@@ -323,7 +331,8 @@ async def test_a_damaged_manifest_affects_only_its_own_snapshot(tmp_path, nodes_
         older = (await client.snapshot(backup, max_pause=5))["name"]
         run = await command("snapshot", "--to", backup, "--keep", 1, "--max-pause", 5, "--json", on=cluster)
     assert (run.code, run.json["deleted"], list(run.json["damaged"])) == (0, [older], [damaged])
-    assert damaged in run.err and before.items() <= contents(backup).items()
+    assert damaged in run.err
+    assert before.items() <= contents(backup).items()
     listed = await command("snapshot", "--list", "--to", backup)
     refused(listed, errors.StorageCorrupt, damaged)
     assert run.json["name"] in listed.text
@@ -369,7 +378,8 @@ async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_
         await client.put_many(DATA)
         names = [(await client.snapshot(max_pause=5))["name"] for _ in range(2)]
         run = await command("snapshot", "--keep", 2, "--max-pause", 5, on=cluster)
-        assert f"deleted {names[0]}" in run.text and str(tmp_path / "node1/snapshots") in run.text
+        assert f"deleted {names[0]}" in run.text
+        assert str(tmp_path / "node1/snapshots") in run.text
         listed = (await command("snapshot", "--list", "--json", on=cluster)).json["snapshots"]
         assert [(each["name"] == names[1], each["complete"]) for each in listed] == [(True, True), (False, True)]
         assert (await command("snapshot", "--copy", names[1], "--to", tmp_path / "b", on=cluster)).code == 0
@@ -380,10 +390,12 @@ async def test_snapshots_on_the_nodes_are_listed_rotated_copied_and_deleted(tmp_
         refused(await command("snapshot", "--delete", names[1], on=cluster), errors.InvalidRequest, "has a snapshot")
         await cluster.down(1)
         run = await command("snapshot", "--list", on=cluster)
-        assert run.code == errors.BatchError.exit_code and "on n1 are not listed" in run.err
+        assert run.code == errors.BatchError.exit_code
+        assert "on n1 are not listed" in run.err
         for _ in range(2):  # The second time, only the node that is down has it.
             run = await command("snapshot", "--delete", listed[1]["name"], on=cluster)
-            assert run.code == errors.BatchError.exit_code and "n1 may still have the snapshot" in run.err
+            assert run.code == errors.BatchError.exit_code
+            assert "n1 may still have the snapshot" in run.err
         with pytest.raises(errors.Unavailable, match="majority of every replica set: n1"):
             await client.snapshot()
     assert (await command("verify-backup", tmp_path / "b", "--json")).json == {"snapshots": names[1:], "records": 300}
@@ -395,7 +407,8 @@ async def test_encrypted_data_needs_its_keys_and_stays_encrypted(tmp_path, nodes
     *keys, wrong = [tmp_path / f"{number}.key" for number in range(3)]
     for path in (*keys, wrong):
         write_keys(path, [new_key()])
-    data, backup = DATA | {"secret": b"the plaintext" * 1000}, tmp_path / "backup"
+    data = DATA | {"secret": b"the plaintext" * 1000}
+    backup = tmp_path / "backup"
     async with nodes_on_disk(2, keys) as source:
         client = await source.client()
         await client.put_many(data)
@@ -424,7 +437,8 @@ async def test_only_admins_take_snapshots_and_roles_are_restored(tmp_path, nodes
     certificates.make("writer", "writer")
     certificates.make("agent", "agents")
     async with nodes_on_disk(1, certificates=certificates) as source:
-        admin, writer = await source.client(host="root"), await source.client(host="writer")
+        admin = await source.client(host="root")
+        writer = await source.client(host="writer")
         await admin._core.live().query("n0", "access", pack(RoleCommand("set", "agents", Role(read=("key:",)))))
         await admin.put_many(DATA)
         with pytest.raises(errors.AccessDenied):
@@ -507,7 +521,8 @@ async def test_damage_is_reported_and_nothing_is_restored(tmp_path, backup, comm
     older, latest = directory.survey()[0]
     [only_latest, *_] = {*latest.files["n0"].values()} - {*older.files["n0"].values()}
     [only_older, *_] = {*older.files["n0"].values()} - {*latest.files["n0"].values()}
-    file, manifest = directory.path_of(only_latest), backup / "snapshots" / f"{latest.info.name}.json"
+    file = directory.path_of(only_latest)
+    manifest = backup / "snapshots" / f"{latest.info.name}.json"
     for path, damaged, text in (
         (file, None, "is missing"),
         (file, file.read_bytes()[:-1], "fails its checksum"),
@@ -532,7 +547,8 @@ async def test_damage_is_reported_and_nothing_is_restored(tmp_path, backup, comm
 
 
 async def test_a_failed_transfer_harms_no_older_backup(tmp_path, backup, nodes_on_disk, command):
-    before, names = contents(backup), BackupDirectory(backup).names()
+    before = contents(backup)
+    names = BackupDirectory(backup).names()
     async with nodes_on_disk(1) as cluster:
         client = await cluster.client()
         await client.put_many(DATA)
@@ -542,7 +558,8 @@ async def test_a_failed_transfer_harms_no_older_backup(tmp_path, backup, nodes_o
         assert contents(backup) == before
         with pytest.raises(ZeroDivisionError):
             await client.snapshot(backup, keep=1, on_progress=lambda done, total: 1 / (done < total))
-        assert BackupDirectory(backup).names() == names and before.items() <= contents(backup).items()
+        assert BackupDirectory(backup).names() == names
+        assert before.items() <= contents(backup).items()
         with pytest.raises(errors.FolderUnusable, match="cannot write the backup"):
             await client.snapshot(tmp_path / "gone", on_progress=lambda *_: shutil.rmtree(tmp_path / "gone", True))
         (tmp_path / "file").touch()
@@ -570,7 +587,8 @@ async def test_bad_arguments_and_unsuitable_nodes(nodes_on_disk, command):
                 await client.snapshot(**arguments)
     for arguments in (("--to", ""), ("--list", "--keep", 1), ("--list", "--delete", "x"), ("--copy", "x")):
         assert (await command("snapshot", *arguments)).code == 2
-    answer, older = Queries.answer, {"n0"}
+    answer = Queries.answer
+    older = {"n0"}
 
     async def as_released(self, what, key):
         if what == "snapshot" and self._node.node_id in older:
@@ -580,7 +598,8 @@ async def test_bad_arguments_and_unsuitable_nodes(nodes_on_disk, command):
     async with nodes_on_disk(3) as cluster:
         client = await cluster.client()
         with mock.patch.object(Queries, "answer", as_released):
-            name = (taken := await client.snapshot(max_pause=5))["name"]
+            taken = await client.snapshot(max_pause=5)
+            name = taken["name"]
             assert taken["nodes"] == ["n1", "n2"]
             older.add("n1")
             with pytest.raises(errors.OlderNode, match=r"n0, n1 must run version 0\.8\.0"):
@@ -614,11 +633,13 @@ async def test_status_asks_through_the_one_node_that_it_reaches(nodes_on_disk, c
             run = await command("status", "--json", on=cluster)
         assert (run.code, run.json["failures_tolerated"]) == (0, 1)
         run = await command("status", "--connect", f"{cluster.addresses[0]},{other.addresses[0]}")
-        assert run.code != 0 and "belongs to a different cluster" in run.text + run.err
+        assert run.code != 0
+        assert "belongs to a different cluster" in run.text + run.err
 
 
 async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
-    find, answer = Connections._find, Queries._try_answer
+    find = Connections._find
+    answer = Queries._try_answer
 
     async def only_n0(self, connection):
         if connection.node.node_id != "n0":
@@ -629,7 +650,8 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
         unknown = errors.InvalidRequest(f"unknown query {request.what!r}").to_wire()
         return (b"", unknown) if "@" in request.what else await answer(self, session, request)
 
-    keys, backup = [tmp_path / "key"] * 3, tmp_path / "backup"
+    keys = [tmp_path / "key"] * 3
+    backup = tmp_path / "backup"
     write_keys(keys[0], [new_key()])
     async with nodes_on_disk(3, keys) as source, nodes_on_disk(2, keys) as target:
         await (await source.client()).put_many(DATA)
@@ -706,7 +728,8 @@ async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_
             (folder / "snapshots").touch()  # No directory can be created.
             before = set(folder.iterdir())
             await client.snapshot(tmp_path / "full", max_pause=5)
-            assert set(folder.iterdir()) == before and cluster.node(0).snapshots.confirmed_ms
+            assert set(folder.iterdir()) == before
+            assert cluster.node(0).snapshots.confirmed_ms
         (folder / "snapshots").unlink()
         with mock.patch.object(Path, "mkdir", autospec=True, side_effect=Path.mkdir) as mkdir:
             async with DHTClient.open(folder, read_only=True) as reader:
@@ -726,13 +749,16 @@ async def test_backup_skips_a_node_whose_table_was_corrupted_since_the_last_back
         for path, status in before.items():
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
         taken = await client.snapshot(tmp_path / "b", max_pause=5)
-        assert taken["nodes"] == ["n1", "n2"] and "has changed on the node's disk" in taken["absent"]["n0"]
+        assert taken["nodes"] == ["n1", "n2"]
+        assert "has changed on the node's disk" in taken["absent"]["n0"]
         await until(lambda: source.node(0).antientropy.scrubber.restored)
 
 
 @pytest.mark.parametrize("wrong_ms", [30 * 86_400_000, -30 * 86_400_000])
 async def test_snapshots_stay_in_order_although_a_clock_was_wrong(tmp_path, nodes_on_disk, command, wrong_ms):
-    backup, names, kept = tmp_path / "backup", [], []
+    backup = tmp_path / "backup"
+    names = []
+    kept = []
     async with nodes_on_disk(1) as cluster:
         for day, ahead_ms in enumerate((0, wrong_ms, 0, 0)):
             client = await cluster.client()
@@ -763,7 +789,9 @@ async def test_restore_needs_few_open_files_and_revives_no_keys_of_old_processes
         client = await source.client()
         await client.put_many(DATA | old, consistency="ALL")
         await client.snapshot(tmp_path / "backup", max_pause=5)
-    engine, peaks, expected = OpenDatabases.engine, [], DATA | dict.fromkeys(old)
+    engine = OpenDatabases.engine
+    peaks = []
+    expected = DATA | dict.fromkeys(old)
 
     def counted(self, folder):
         found = engine(self, folder)
@@ -784,7 +812,8 @@ async def test_restore_needs_few_open_files_and_revives_no_keys_of_old_processes
 
 @pytest.mark.parametrize("damaged", [("default",), ("keys",), ("default", "keys"), ("value file",)])
 async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_disk, command, damaged):
-    rng, state = random.Random(1), tmp_path / "node0"
+    rng = random.Random(1)
+    state = tmp_path / "node0"
     data = {rng.randbytes(20).hex(): rng.randbytes(9000 if number % 100 == 0 else 100) for number in range(700)}
     async with nodes_on_disk(1) as cluster:
         client = await cluster.client(timeout=30)
@@ -801,8 +830,11 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
     dumped = {line["key"]: base64.b64decode(line["value_base64"]) for line in lines if line["key"] in data}
     listed = {each["key"] for each in run.json.get("damaged_keys", ())}
     unnamed = {key for key in data for start, end in run.json.get("damaged_ranges", ()) if start <= key < end}
-    assert dumped.items() <= data.items() and len(dumped) > 650 and listed.isdisjoint(dumped)
-    assert data.keys() - dumped.keys() <= listed | unnamed and all(repr(key) in run.err for key in listed)
+    assert dumped.items() <= data.items()
+    assert len(dumped) > 650
+    assert listed.isdisjoint(dumped)
+    assert data.keys() - dumped.keys() <= listed | unnamed
+    assert all(repr(key) in run.err for key in listed)
     assert (run.code, bool(listed)) == ((0, False) if damaged == ("keys",) else (errors.BatchError.exit_code, True))
     assert bool(unnamed) == (len(damaged) == 2)
     assert len(lines) > len(dumped), "the queue is exported too"
@@ -829,13 +861,15 @@ async def test_status_names_a_snapshot_with_plaintext(nodes_on_disk, command):
     async with nodes_on_disk(1) as cluster:
         with mock.patch.object(cluster.stores[0], "sealing", return_value=sealed):
             text = (await command("status", on=cluster)).text
-            assert "snapshot NAME still has plaintext" in text and "still has plaintext: delete OLD" in text
+            assert "snapshot NAME still has plaintext" in text
+            assert "still has plaintext: delete OLD" in text
 
 
 @pytest.mark.posix
 async def test_a_node_whose_directory_was_replaced_takes_no_snapshot(tmp_path, nodes_on_disk):
     async with nodes_on_disk(1) as cluster:
-        store, folder = cluster.stores[0], tmp_path / "node0"
+        store = cluster.stores[0]
+        folder = tmp_path / "node0"
         await (await cluster.client()).put_many(DATA)
 
         @contextlib.asynccontextmanager
@@ -857,7 +891,9 @@ async def test_a_damaged_label_or_a_late_rotation_harms_no_other_snapshot(tmp_pa
         damaged, older, newer = [(await client.snapshot(max_pause=5))["name"] for _ in range(3)]
         (tmp_path / "node0/snapshots" / damaged / "SNAPSHOT").write_bytes(b"")
         run = await command("snapshot", "--list", on=cluster)
-        assert run.code == errors.BatchError.exit_code and damaged in run.err and newer in run.text
+        assert run.code == errors.BatchError.exit_code
+        assert damaged in run.err
+        assert newer in run.text
         info = await snapshots.find_snapshot(client._core, older)
         assert await snapshots._prune_nodes(client._core, info, 1) == []
         assert (await client.snapshot(keep=1, max_pause=5))["deleted"] == [older, newer]
@@ -895,7 +931,8 @@ def test_a_failed_listing_of_the_manifests_deletes_no_file(backup, monkeypatch, 
 
 
 async def test_dump_and_load_keep_ttls_although_versions_are_ahead(tmp_path, nodes_on_disk, command):
-    dump, rows = tmp_path / "dump.jsonl", tmp_path / "rows.json"
+    dump = tmp_path / "dump.jsonl"
+    rows = tmp_path / "rows.json"
     async with nodes_on_disk(1) as cluster:
         await (await cluster.client()).put("before", b"1", 600)
         cluster.see_ahead(0, 7_200_000)
@@ -903,12 +940,14 @@ async def test_dump_and_load_keep_ttls_although_versions_are_ahead(tmp_path, nod
         rows.write_bytes(msgspec.json.encode([row]))
         assert (await command("load", rows, on=cluster)).code == 0
         assert (await command("dump", "--to", dump, on=cluster)).code == 0
-        now_ms, node = cluster.clocks[0].wall_ms(), cluster.node(0)
+        now_ms = cluster.clocks[0].wall_ms()
+        node = cluster.node(0)
         # A wrong stored expiry blames the write, whose writer is the node or a client. Otherwise `dump` is wrong.
         evidence = [f"node: clock {node.clock.wall_ms() - now_ms:+} ms, uncertainty {node.clock.uncertainty_ms()} ms"]
         for key in ("before", "loaded"):
             if record := cluster.held(key)[0]:
-                expires_ms, version_ms = expires_ms_of(record) - now_ms, physical_ms(hlc_of(record)) - now_ms
+                expires_ms = expires_ms_of(record) - now_ms
+                version_ms = physical_ms(hlc_of(record)) - now_ms
                 writer = "the node" if int.from_bytes(record[8:12], "big") == node_hash("n0") else "a client"
                 evidence.append(f"{key}: expiry {expires_ms:+} ms, version {version_ms:+} ms, stamped by {writer}")
     ttls = {row["key"]: row["ttl_seconds"] for row in msgspec.json.Decoder().decode_lines(dump.read_bytes())}
@@ -925,12 +964,14 @@ def staying_writable(folder: Path, mode: int) -> Iterator[None]:
     for path in folder.iterdir():
         path.chmod(mode & 0o660)
     folder.chmod(mode)
-    before, umask = folder.stat(), os.umask(0o077)
+    before = folder.stat()
+    umask = os.umask(0o077)
     try:
         yield
     finally:
         os.umask(umask)
-    assert (folder / "CURRENT").exists() and folder.stat().st_mode == before.st_mode
+    assert (folder / "CURRENT").exists()
+    assert folder.stat().st_mode == before.st_mode
     for path in (folder, *folder.rglob("*")):
         found = path.stat()
         assert (found.st_uid, found.st_gid, found.st_mode & 0o666) == (before.st_uid, before.st_gid, mode & 0o660), path
@@ -939,7 +980,8 @@ def staying_writable(folder: Path, mode: int) -> Iterator[None]:
 @pytest.mark.posix
 @pytest.mark.parametrize("mode", [0o700, 0o770, 0o2770], ids=oct)
 async def test_a_restored_store_is_writable_by_the_users_of_its_directory(tmp_path, backup, command, mode):
-    (state := tmp_path / "state").mkdir()
+    state = tmp_path / "state"
+    state.mkdir()
     with staying_writable(state, mode):
         assert (await command("restore", backup, "--into", state)).code == 0
 
@@ -955,7 +997,8 @@ async def test_a_prepared_copy_is_writable_by_the_users_of_its_directory(tmp_pat
 
 
 async def test_a_restore_that_fails_while_it_moves_its_files_can_be_repeated(tmp_path, backup, command):
-    (state := tmp_path / "state").mkdir()
+    state = tmp_path / "state"
+    state.mkdir()
     with mock.patch("agi.core.dht.backup.restore.share", side_effect=[None, OSError(errno.ENOSPC, "full")]):
         refused(await command("restore", backup, "--into", state), errors.StorageFull, "full")
     assert (await command("restore", backup, "--into", state)).code == 0
@@ -999,7 +1042,9 @@ async def test_a_restore_needs_one_sound_copy_of_what_a_majority_had(
     tmp_path, nodes_on_disk, command, is_encrypted, newest_is_on
 ):
     """A damaged copy of an unacknowledged write may be left out. An acknowledged write needs one sound copy."""
-    key_file, old, new = tmp_path / "key", os.urandom(9000), os.urandom(90_000)
+    key_file = tmp_path / "key"
+    old = os.urandom(9000)
+    new = os.urandom(90_000)
     write_keys(key_file, [new_key()])
     with_key = ("--key-file", key_file) if is_encrypted else ()
     holders = {"all": [0, 1, 2], "n0": [0], "n0 n1": [0, 1]}[newest_is_on]

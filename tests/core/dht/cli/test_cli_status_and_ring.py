@@ -28,14 +28,25 @@ PLACES = {
 
 def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
     told = dht("status", "--json")
-    assert told.code == 0 and told.err == ""
+    assert told.code == 0
+    assert told.err == ""
     shown = told.json
-    assert shown["ready"] is True and shown["cluster"] == "dht" and shown["epoch"] == 1
+    assert shown["ready"] is True
+    assert shown["cluster"] == "dht"
+    assert shown["epoch"] == 1
     assert [node["node_id"] for node in shown["nodes"]] == ["n0", "n1", "n2"]
     for node, address in zip(shown["nodes"], cluster.cluster.addresses, strict=True):
-        assert node["address"] == address and node["reachable"] and node["error"] is None
-        assert node["ready"] and node["waiting_for"] == "" and node["storage"] == "memory" and node["epoch"] == 1
-        assert node["keys_exact"] is True and node["keys"] >= 0 and node["bytes"] >= 0 and node["boot"] >= 1
+        assert node["address"] == address
+        assert node["reachable"]
+        assert node["error"] is None
+        assert node["ready"]
+        assert node["waiting_for"] == ""
+        assert node["storage"] == "memory"
+        assert node["epoch"] == 1
+        assert node["keys_exact"] is True
+        assert node["keys"] >= 0
+        assert node["bytes"] >= 0
+        assert node["boot"] >= 1
         assert all(peer == {"connected": True, "status": "ALIVE", "error": ""} for peer in node["peers"].values())
         assert len(node["peers"]) == 2
     assert (shown["failures_tolerated"], shown["unchecked"]) == (1, [])
@@ -64,8 +75,10 @@ def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
         "replication is whole",
     ]
     one = dht("status", "--connect", f"127.0.0.1:1,{cluster.cluster.addresses[2]}")
-    assert one.code == 0 and one.text.splitlines()[1].startswith("n0")
-    assert one.err.startswith("no response from 127.0.0.1:1: ") and one.err.count("\n") == 1
+    assert one.code == 0
+    assert one.text.splitlines()[1].startswith("n0")
+    assert one.err.startswith("no response from 127.0.0.1:1: ")
+    assert one.err.count("\n") == 1
 
 
 @pytest.mark.parametrize("port", ["data_address", "http_address"])
@@ -79,7 +92,9 @@ def test_cli_can_connect_to_any_port_of_a_node(dht: Any, cluster: Any, port: str
 def test_another_service_is_not_mistaken_for_a_node(dht: Any, command: list[str]) -> None:
     with other_service() as address:
         ended = dht(*command, "--connect", address)
-    assert ended.code == 10 and ended.out == b"" and ended.err.count("\n") == 1, ended
+    assert ended.code == 10, ended
+    assert ended.out == b"", ended
+    assert ended.err.count("\n") == 1, ended
     assert ended.err.startswith(f"error: {address} is the port of another service: connect to the --port of a node")
 
 
@@ -108,13 +123,16 @@ def test_options_may_precede_the_command(run_cli: Any, cluster: Any, monkeypatch
         == "error: --timeout must be greater than 0; got 0\n"
     )
     ended = run_cli("--connect", address, "serve")
-    assert ended.code == 2 and "'serve' has no option --connect" in ended.err
+    assert ended.code == 2
+    assert "'serve' has no option --connect" in ended.err
 
 
 def test_a_slow_connect_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection, "NOTICE_AFTER_S", 0.01)
     ended = dht("get", "k", "--connect", "127.0.0.1:1", "--timeout", "0.5")
-    assert ended.code == 23 and ended.err.startswith("error: ") and ended.err.count("\n") == 1
+    assert ended.code == 23
+    assert ended.err.startswith("error: ")
+    assert ended.err.count("\n") == 1
     monkeypatch.setattr("sys.stderr.isatty", lambda: True)
     ended = dht("get", "k", "--connect", "127.0.0.1:1", "--timeout", "0.5")
     assert ended.err.startswith("no response from 127.0.0.1:1 yet; still trying\nerror: ")
@@ -132,8 +150,10 @@ def test_status_names_the_data_directories(dht: Any, monkeypatch: pytest.MonkeyP
     assert "data directory" not in dht("status").text  # These nodes have none.
     monkeypatch.setattr(node_queries, "survey", with_folders)
     lines = dht("status").text.splitlines()
-    assert lines[0].endswith("peers  data directory") and lines[1].endswith("2/2")
-    assert lines[2].endswith("2/2    /var/lib/[red]/n1") and lines[3].endswith("2/2")
+    assert lines[0].endswith("peers  data directory")
+    assert lines[1].endswith("2/2")
+    assert lines[2].endswith("2/2    /var/lib/[red]/n1")
+    assert lines[3].endswith("2/2")
 
 
 def test_a_table_keeps_names_whole_on_a_narrow_terminal(
@@ -145,7 +165,8 @@ def test_a_table_keeps_names_whole_on_a_narrow_terminal(
     output.table(("node", "address", "why"), [("n" * 30, "a" * 30, "two\nlines"), ("n1", "a1", "word " * 20)])
     lines = capsysbinary.readouterr().out.decode().splitlines()
     assert lines[1].split() == ["n" * 30, "a" * 30, "two\\nlines"]
-    assert len(lines) == 5 and " ".join(" ".join(line.split()) for line in lines[2:]) == "n1 a1" + " word" * 20
+    assert len(lines) == 5
+    assert " ".join(" ".join(line.split()) for line in lines[2:]) == "n1 a1" + " word" * 20
 
 
 def test_locate_shows_the_replicas_of_a_key(dht: Any) -> None:
@@ -154,12 +175,16 @@ def test_locate_shows_the_replicas_of_a_key(dht: Any) -> None:
     dht("put", "c:2", "value")
     dht("delete", "c:2")
     shown = dht("locate", "c:1", "--json").json
-    assert shown["key"] == "c:1" and 0 <= shown["token"] < 1 << 64
+    assert shown["key"] == "c:1"
+    assert 0 <= shown["token"] < 1 << 64
     assert sorted(replica["node_id"] for replica in shown["replicas"]) == ["n0", "n1", "n2"]
     held = [replica for replica in shown["replicas"] if replica["state"] == "live"]
-    assert len(held) >= 2 and all(r["version"] == version and r["bytes"] == 45 and r["expires_at"] for r in held)
+    assert len(held) >= 2
+    assert all(r["version"] == version and r["bytes"] == 45 and r["expires_at"] for r in held)
     text = dht("locate", "c:1").text
-    assert text.startswith(f"token {shown['token']}\n") and str(version) in text and " UTC" in text
+    assert text.startswith(f"token {shown['token']}\n")
+    assert str(version) in text
+    assert " UTC" in text
     states = [replica["state"] for replica in dht("locate", "c:2", "--json").json["replicas"]]
     assert states.count("tombstone") >= 2
     assert {r["state"] for r in dht("locate", "c:none", "--json").json["replicas"]} == {"absent"}
@@ -175,14 +200,17 @@ def test_ring_shows_the_ownership_share_of_each_node(
         nodes = {node["node_id"]: node for node in shown["nodes"]}
         assert sum(node["primary_share"] for node in nodes.values()) == pytest.approx(1)
         assert sum(node["replica_share"] for node in nodes.values()) == pytest.approx(3)
-        assert nodes["n1"]["virtual_nodes"] == 300 and nodes["n1"]["weight"] == 2
+        assert nodes["n1"]["virtual_nodes"] == 300
+        assert nodes["n1"]["weight"] == 2
         assert nodes["n1"]["primary_share"] == pytest.approx(0.4, abs=0.08)
         assert (nodes["n0"]["rack"], nodes["n0"]["zone"], nodes["n2"]["rack"]) == ("r1", "z1", "")
         assert all(node["reachable"] and node["state"] == "normal" for node in nodes.values())
         lines = run_cli("ring").text.splitlines()
-        assert lines[0].split()[:3] == ["node", "address", "state"] and len(lines) == 5
+        assert lines[0].split()[:3] == ["node", "address", "state"]
+        assert len(lines) == 5
         assert lines[2].split()[-4:] == ["300", "2", "r2", "z1"]
-        assert f"{nodes['n1']['primary_share']:.1%}" in lines[2] and f"{nodes['n1']['replica_share']:.1%}" in lines[2]
+        assert f"{nodes['n1']['primary_share']:.1%}" in lines[2]
+        assert f"{nodes['n1']['replica_share']:.1%}" in lines[2]
         told = run_cli("topology", "--json").json
         assert (told["generation"], told["epoch"], len(told["voters"])) == (1, 1, 3)
         assert {m["node_id"] for m in told["members"] if m["voter"]} == set(told["voters"])
@@ -244,17 +272,24 @@ def test_commands_while_nodes_die(run_cli: Any, helpers: Any, tmp_path: Path, mo
             )
 
         told = helpers.until(n0_is_missed)
-        assert told.code == 13 and told.json["ready"] is False and told.json["epoch"] == 1 and told.err == ""
+        assert told.code == 13
+        assert told.json["ready"] is False
+        assert told.json["epoch"] == 1
+        assert told.err == ""
         dead, *alive = told.json["nodes"]
-        assert dead["node_id"] == "n0" and not dead["reachable"] and "nothing is listening at" in dead["error"]
+        assert dead["node_id"] == "n0"
+        assert not dead["reachable"]
+        assert "nothing is listening at" in dead["error"]
         assert dead["address"] == started.cluster.addresses[0]
         assert all(node["ready"] for node in alive)
         assert all(node["peers"]["n0"]["connected"] is False and node["peers"]["n0"]["error"] for node in alive)
         lines = run_cli("status").text.splitlines()
         assert lines[1].split() == ["n0", started.cluster.addresses[0], "unreachable"]
-        assert lines[2].endswith("1/2") and not any(line.startswith("n1 to n0: ") for line in lines[4:])
+        assert lines[2].endswith("1/2")
+        assert not any(line.startswith("n1 to n0: ") for line in lines[4:])
         assert lines[4] == "failures tolerated now: 0 (quorums are 2 of 3 replicas)"
-        assert lines[5] == "replication is not whole:" and lines[6].startswith("n0 does not answer: ")
+        assert lines[5] == "replication is not whole:"
+        assert lines[6].startswith("n0 does not answer: ")
 
         def everybody_says_the_same() -> bool:
             """This takes a moment, because the nodes' views of the dead node are still converging."""
@@ -264,22 +299,31 @@ def test_commands_while_nodes_die(run_cli: Any, helpers: Any, tmp_path: Path, mo
         assert helpers.until(everybody_says_the_same)
         assert "normal, unreachable" in run_cli("ring").text.splitlines()[1]
         held = {r["node_id"]: r for r in run_cli("locate", "k", "--json").json["replicas"]}
-        assert held["n0"]["state"] == "unreachable" and held["n1"]["state"] == "live"
+        assert held["n0"]["state"] == "unreachable"
+        assert held["n1"]["state"] == "live"
         assert "unreachable: " in run_cli("locate", "k").text
         nobody = run_cli("status", "--connect", started.cluster.addresses[0])
-        assert nobody.code == 23 and nobody.out == b"" and nobody.err.startswith("error: ")
+        assert nobody.code == 23
+        assert nobody.out == b""
+        assert nobody.err.startswith("error: ")
 
         started.run(started.cluster.kill(1))
         for arguments in (["get", "k"], ["put", "k", "v"], ["delete", "k"], ["scan"], ["dump"]):
             failed = run_cli(*arguments, "--timeout", "1", stdin=b"")
-            assert failed.code in (12, 13, 26) and failed.out == b"" and failed.err.startswith("error: ")
+            assert failed.code in (12, 13, 26)
+            assert failed.out == b""
+            assert failed.err.startswith("error: ")
             assert "(needed 2 replicas, " in failed.err, arguments
         lines_in = b"".join(b'{"key": "l%d", "value": "v"}\n' % i for i in range(1500))
         failed = run_cli("load", "-", "--json", "--timeout", "1", stdin=lines_in)
-        assert failed.code == 26 and failed.json["loaded"] == 0 and failed.json["stopped"]
+        assert failed.code == 26
+        assert failed.json["loaded"] == 0
+        assert failed.json["stopped"]
         assert [each["source"] for each in failed.json["failed"]] == [f"-:{i + 1} (l{i})" for i in range(1000)]
         told = run_cli("status")
-        assert told.code == 13 and "waiting" in told.text.splitlines()[3] and "n2 is not ready: " in told.text
+        assert told.code == 13
+        assert "waiting" in told.text.splitlines()[3]
+        assert "n2 is not ready: " in told.text
 
 
 def test_a_cluster_that_has_not_formed(
@@ -288,14 +332,23 @@ def test_a_cluster_that_has_not_formed(
     with helpers.local_cluster(2, tmp_path, start=1) as started:
         monkeypatch.setenv("AGI_DHT_CONNECT", started.connect)
         told = run_cli("status", "--json")
-        assert told.code == 13 and told.json["cluster"] is None and told.json["epoch"] == 0
-        assert told.json["failures_tolerated"] is None and told.json["missing"] == []
+        assert told.code == 13
+        assert told.json["cluster"] is None
+        assert told.json["epoch"] == 0
+        assert told.json["failures_tolerated"] is None
+        assert told.json["missing"] == []
         waiting, missing = told.json["nodes"]
-        assert waiting["node_id"] == "n0" and waiting["reachable"] and not waiting["ready"] and waiting["waiting_for"]
-        assert missing["node_id"] == "" and missing["address"] == started.cluster.addresses[1]
+        assert waiting["node_id"] == "n0"
+        assert waiting["reachable"]
+        assert not waiting["ready"]
+        assert waiting["waiting_for"]
+        assert missing["node_id"] == ""
+        assert missing["address"] == started.cluster.addresses[1]
         assert "n0 waits: " in run_cli("status").text
         failed = run_cli("get", "k", "--timeout", "0.5")
-        assert failed.code in (13, 23) and failed.out == b"" and failed.err.startswith("error: ")
+        assert failed.code in (13, 23)
+        assert failed.out == b""
+        assert failed.err.startswith("error: ")
 
 
 @pytest.mark.heavy
@@ -305,7 +358,8 @@ def test_wait_healthy_waits_for_as_many_nodes_as_it_is_given(run_cli: Any, helpe
         joining = beside.submit(started.run, started.cluster.add_node())
         told = run_cli("wait-healthy", "--wait", "100", "--connect", two_addresses)
         joining.result()
-    assert told.code == 0 and "2 of 3 replicas exist" in told.err, told
+    assert told.code == 0, told
+    assert "2 of 3 replicas exist" in told.err, told
 
 
 def test_wait_healthy_waits_for_the_cluster_to_form(
@@ -316,15 +370,20 @@ def test_wait_healthy_waits_for_the_cluster_to_form(
         starting = beside.submit(started.run, started.cluster.start_node(1))
         told = run_cli("wait-healthy", "--wait", "30", "--connect", started.connect)
         starting.result()
-    assert told.code == 0 and told.text == "each node has every key, but there are too few nodes\n", told
+    assert told.code == 0, told
+    assert told.text == "each node has every key, but there are too few nodes\n", told
     told = run_cli("wait-healthy", "--wait", "0")
-    assert told.code == 10 and told.err == "error: --timeout must be greater than 0; got 0\n"
+    assert told.code == 10
+    assert told.err == "error: --timeout must be greater than 0; got 0\n"
 
 
 def test_an_unresponsive_address_respects_the_timeout(dht: Any, cluster: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         alone = dht("status", "--connect", address, "--timeout", "0.3")
-        assert alone.code in (12, 23) and alone.out == b"" and address in alone.err
+        assert alone.code in (12, 23)
+        assert alone.out == b""
+        assert address in alone.err
         beside = dht("status", "--connect", f"{address},{cluster.cluster.addresses[0]}", "--timeout", "1")
-        assert beside.code == 0 and beside.err.startswith(f"no response from {address}: ")
+        assert beside.code == 0
+        assert beside.err.startswith(f"no response from {address}: ")

@@ -35,9 +35,12 @@ def test_scan_shows_sizes_and_the_beginnings_of_values(dht: Any, monkeypatch: py
     on_terminal(monkeypatch)
     first, *lines = shown(dht("scan", "y:").text)
     assert first.split() == ["key", "size", "value", "begins", "with"]
-    assert lines[0].startswith("y:a") and "4.9 KiB  word word" in lines[0] and lines[0].endswith("…")
+    assert lines[0].startswith("y:a")
+    assert "4.9 KiB  word word" in lines[0]
+    assert lines[0].endswith("…")
     assert lines[1].endswith(" 8 B  one\\nline")
-    assert lines[2] == long and lines[3].endswith(" 1 B  x")
+    assert lines[2] == long
+    assert lines[3].endswith(" 1 B  x")
     assert dht("scan", "y:b", "--json").json["bytes"] == 8
 
 
@@ -45,7 +48,8 @@ def test_scan_shows_sizes_and_the_beginnings_of_values(dht: Any, monkeypatch: py
 def test_tables_have_titles_and_fit(dht: Any, command: str, monkeypatch: pytest.MonkeyPatch) -> None:
     on_terminal(monkeypatch)
     ended = dht(*command.split())
-    assert ended.code == 0 and len(shown(ended.text)) > 3
+    assert ended.code == 0
+    assert len(shown(ended.text)) > 3
 
 
 def test_status_describes_problems_in_words(

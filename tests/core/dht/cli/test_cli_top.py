@@ -17,25 +17,31 @@ from typing import Any
 import pytest
 from waiting import HANG_S, blocking_until
 
-ENTER, LEAVE = b"\x1b[?1049h", b"\x1b[?1049l"
+ENTER = b"\x1b[?1049h"
+LEAVE = b"\x1b[?1049l"
 
 
 def test_once_reports_whether_the_cluster_is_fully_replicated(dht: Any) -> None:
     assert dht("wait-healthy").code == 0
     shown = dht("top", "--once", "--json")
-    assert shown.code == 0 and shown.err == ""
-    assert shown.json["whole"] is True and shown.json["missing"] == [] and shown.json["failures_tolerated"] == 1
+    assert shown.code == 0
+    assert shown.err == ""
+    assert shown.json["whole"] is True
+    assert shown.json["missing"] == []
+    assert shown.json["failures_tolerated"] == 1
     assert [(row["node_id"], row["state"]) for row in shown.json["nodes"]] == [(f"n{i}", "ready") for i in range(3)]
     lines = dht("top", "--once").text.splitlines()
     assert lines[0] == "Replication is whole. 1 more node may fail."
-    assert lines[1].count("/s") == 3 and lines[2].split()[:2] == ["node", "state"]
+    assert lines[1].count("/s") == 3
+    assert lines[2].split()[:2] == ["node", "state"]
     assert [line.split()[0] for line in lines[3:]] == ["n0", "n1", "n2"]
 
 
 def test_invalid_interval_is_refused_before_any_request(dht: Any) -> None:
     for wrong in ("0", "-1", "nan", "1e9"):
         refused = dht("top", f"--interval={wrong}")
-        assert refused.code == 10 and "--interval must be 0.5 to 3600 seconds" in refused.err
+        assert refused.code == 10
+        assert "--interval must be 0.5 to 3600 seconds" in refused.err
 
 
 class Terminal:
@@ -99,14 +105,16 @@ def test_key_presses_sort_and_quit(terminal: Terminal) -> None:
     terminal.press(b"r")
     terminal.until(b"state ^")
     terminal.press(b"q")
-    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 0
+    assert _is_as_before(terminal)
+    assert terminal.process.wait(HANG_S) == 0
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT])
 def test_terminal_is_restored_after_a_signal(terminal: Terminal, number: signal.Signals) -> None:
     terminal.until(b"node v")
     terminal.process.send_signal(number)
-    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 128 + number
+    assert _is_as_before(terminal)
+    assert terminal.process.wait(HANG_S) == 128 + number
 
 
 def test_top_can_be_suspended(terminal: Terminal) -> None:
@@ -119,4 +127,5 @@ def test_top_can_be_suspended(terminal: Terminal) -> None:
     terminal.until(ENTER)
     terminal.until(b"node v")
     terminal.press(b"q")
-    assert _is_as_before(terminal) and terminal.process.wait(HANG_S) == 0
+    assert _is_as_before(terminal)
+    assert terminal.process.wait(HANG_S) == 0

@@ -72,7 +72,8 @@ def files(tmp_path: Path) -> Path:
 def test_a_directory_survives_a_round_trip(dht: Any, files: Path, tmp_path: Path) -> None:
     went = dht("load", str(files), "--prefix", "t:f/")
     assert went == (0, b"loaded 7 keys, 289 B\n", "")
-    assert dht("get", "t:f/sub/raw").out == bytes(range(256)) and dht("get", "t:f/sub/deep/empty").out == b""
+    assert dht("get", "t:f/sub/raw").out == bytes(range(256))
+    assert dht("get", "t:f/sub/deep/empty").out == b""
     out = tmp_path / "out"
     assert dht("dump", "t:f/", "--to", str(out)) == (0, b"dumped 7 keys, 289 B\n", "")
     assert _tree(out) == _tree(files)
@@ -80,11 +81,13 @@ def test_a_directory_survives_a_round_trip(dht: Any, files: Path, tmp_path: Path
         "dumped": 7, "bytes": 289, "locks": 0, "refused": 0, "refused_keys": [], "incomplete_keys": []
     }  # fmt: skip
     whole = dht("dump", "t:f/")
-    assert whole.code == 0 and whole.err == "dumped 7 keys, 289 B\n"
+    assert whole.code == 0
+    assert whole.err == "dumped 7 keys, 289 B\n"
     again = dht("load", "-", "--prefix", "t:copy/", stdin=whole.out)
     assert again.code == 0
     copied = [{**line, "key": line["key"].removeprefix("t:copy/")} for line in dht("dump", "t:copy/").lines]
-    assert copied == whole.lines and [line["key"] for line in copied] == sorted(f"t:f/{name}" for name in _tree(files))
+    assert copied == whole.lines
+    assert [line["key"] for line in copied] == sorted(f"t:f/{name}" for name in _tree(files))
     assert dht("dump", "t:copy/t:f/", "--to", str(tmp_path / "third")).code == 0
     assert _tree(tmp_path / "third") == _tree(files)
 
@@ -108,7 +111,8 @@ def test_special_files_in_a_directory_are_reported(
 
     monkeypatch.setattr(os, "open", denied)
     went = dht("load", str(files), "--prefix", "t:n/")
-    assert went.code == 26 and went.text == "loaded 8 keys, 294 B, 2 skipped\n"
+    assert went.code == 26
+    assert went.text == "loaded 8 keys, 294 B, 2 skipped\n"
     assert went.err.splitlines() == [
         "failed: bad\\xff: key must be valid Unicode: surrogates not allowed at index 7",
         "failed: closed: Permission denied",
@@ -116,7 +120,8 @@ def test_special_files_in_a_directory_are_reported(
         "skipped: pipe: not a regular file",
         "error: 2 of the files, rows or keys could not be imported; see above",
     ]
-    assert dht("get", "t:n/in").out == b"text\n" and dht("get", "t:n/out").code == 3
+    assert dht("get", "t:n/in").out == b"text\n"
+    assert dht("get", "t:n/out").code == 3
     went = dht("load", str(files), "--prefix", "t:n/", "--json")
     assert went.code == 26
     assert went.json == {
@@ -163,12 +168,15 @@ def test_json_lines_are_loaded_and_each_invalid_one_is_reported(dht: Any, tmp_pa
     file = tmp_path / "lines.jsonl"
     file.write_bytes(b"\n".join(lines))
     went = dht("load", str(file))
-    assert went.code == 26 and went.text == "loaded 6 keys, 23 B\n"
+    assert went.code == 26
+    assert went.text == "loaded 6 keys, 23 B\n"
     named = [line.split(": ")[1] for line in went.err.splitlines() if line.startswith("failed: ")]
     assert named == [f"{file}:{number}" for number in (5, 6, 7, 8, 9, 10, 11, 12, 13, 14)]
     assert went.err.splitlines()[-1] == "error: 10 of the files, rows or keys could not be imported; see above"
-    assert dht("get", "t:l/text").text == "café \u2028 😀" and dht("get", "t:l/raw").out == b"\xff\0"
-    assert dht("get", "t:l/twice").out == b"2" and dht("get", "t:l/last").out == b"last"
+    assert dht("get", "t:l/text").text == "café \u2028 😀"
+    assert dht("get", "t:l/raw").out == b"\xff\0"
+    assert dht("get", "t:l/twice").out == b"2"
+    assert dht("get", "t:l/last").out == b"last"
     assert dht("get", "t:l/ttl", "--json").json["expires_at"] is not None
     assert dht("get", "t:l/twice", "--json").json["expires_at"] is None
     assert dht("load", str(file), "--json").json["failed"][0] == {
@@ -180,11 +188,13 @@ def test_unterminated_oversized_line_is_skipped(dht: Any, monkeypatch: pytest.Mo
     monkeypatch.setattr(formats, "LINE_MAX", 50)
     long, short = (b'{"key": "t:%s", "value": "%s"}\n' % each for each in ((b"long", b"x" * 500), (b"short", b"v")))
     went = dht("load", "-", stdin=short + long + short + long)
-    assert went.code == 26 and went.err.splitlines()[:2] == [
+    assert went.code == 26
+    assert went.err.splitlines()[:2] == [
         "failed: -:2: the line is too long",
         "failed: -:4: the line is too long",
     ]
-    assert dht("get", "t:short").out == b"v" and dht("get", "t:long").code == 3
+    assert dht("get", "t:short").out == b"v"
+    assert dht("get", "t:long").code == 3
 
 
 def test_batches_respect_their_limits_and_are_split_by_ttl(dht: Any, puts: list[Any]) -> None:
@@ -201,7 +211,8 @@ def test_batches_respect_their_limits_and_are_split_by_ttl(dht: Any, puts: list[
     puts.clear()
     mixed = b"".join(line(f"t:m/{i}", b"v", ttl_seconds=[None, 60, 90.5][i % 3]) for i in range(9))
     assert dht("load", "-", stdin=mixed).code == 0
-    assert {ttl: len(keys) for keys, _, ttl in puts} == {None: 3, 60.0: 3, 90.5: 3} and len(puts) == 3
+    assert {ttl: len(keys) for keys, _, ttl in puts} == {None: 3, 60.0: 3, 90.5: 3}
+    assert len(puts) == 3
     assert dht("delete", *(f"t:large/{i}" for i in range(6))).code == 0
 
 
@@ -220,21 +231,24 @@ def test_key_that_fails_in_a_batch_is_reported_and_the_rest_is_loaded(
     bad = {"t:p/0007", "t:p/2999"}
     went = dht("load", "-", stdin=lines)
     why = "too few (needed 2 replicas, 1 answered)"
-    assert went.code == 26 and went.text == "loaded 2998 keys, 2.9 KiB\n"
+    assert went.code == 26
+    assert went.text == "loaded 2998 keys, 2.9 KiB\n"
     assert went.err == (
         f"failed: -:8 (t:p/0007): {why}\nfailed: -:3000 (t:p/2999): {why}\n"
         "error: 2 of the files, rows or keys could not be imported; see above\n"
     )
     bad = {f"t:p/{i:04}" for i in range(1000, 2000)}
     went = dht("load", "-", stdin=lines)
-    assert went.code == 26 and went.text == "loaded 1000 keys, 1000 B\n"
+    assert went.code == 26
+    assert went.text == "loaded 1000 keys, 1000 B\n"
     assert went.err.splitlines() == [
         f"failed: all 1000 keys from -:1001 (t:p/1000) to -:2000 (t:p/1999): {why}",
         "error: 1000 of the files, rows or keys could not be imported; see above",
         f"error: the import stopped after 2000 items: {why}",
     ]
     told = dht("load", "-", "--json", stdin=lines).json
-    assert told["stopped"] == why and len(told["failed"]) == 1000
+    assert told["stopped"] == why
+    assert len(told["failed"]) == 1000
     assert told["failed"][-1] == {"source": "-:2000 (t:p/1999)", "error": why}
 
 
@@ -248,8 +262,10 @@ def test_loading_expiring_keys_fails_fast_if_the_cluster_is_down(dht: Any, monke
     monkeypatch.setattr(SyncDHTClient, "put_many", put_many)
     lines = b"".join(b'{"key": "t:x/%d", "value": "v", "ttl_seconds": %d}\n' % (i, 60 + i) for i in range(1500))
     went = dht("load", "-", stdin=lines)
-    assert went.code == 26 and went.err.endswith("error: the import stopped after 1000 items: nobody answers\n")
-    assert went.err.startswith("failed: all 1000 keys from -:1 ") and sum(calls) < 2 * load.CALLS
+    assert went.code == 26
+    assert went.err.endswith("error: the import stopped after 1000 items: nobody answers\n")
+    assert went.err.startswith("failed: all 1000 keys from -:1 ")
+    assert sum(calls) < 2 * load.CALLS
 
 
 def test_wholly_unreadable_file_gives_one_error_message(dht: Any, tmp_path: Path) -> None:
@@ -262,15 +278,19 @@ def test_wholly_unreadable_file_gives_one_error_message(dht: Any, tmp_path: Path
     ):
         file.write_bytes(text)
         went = dht("load", str(file), "--json")
-        assert went.code == 10 and went.out == b"" and went.err.startswith(f"error: {file}:"), went
-        assert went.err.count("\n") == 1 and said in went.err, went.err
+        assert went.code == 10, went
+        assert went.out == b"", went
+        assert went.err.startswith(f"error: {file}:"), went
+        assert went.err.count("\n") == 1, went.err
+        assert said in went.err, went.err
     assert dht("scan", "t:half").out == b""
 
 
 def test_a_truncated_file_reports_how_much_was_loaded(dht: Any) -> None:
     rows = b",\n".join(b'{"key": "t:cut/%04d", "value": "v"}' % i for i in range(1500))
     went = dht("load", "-", stdin=b"[" + rows)
-    assert went.code == 26 and went.text == "loaded 1500 keys, 1.5 KiB\n"
+    assert went.code == 26
+    assert went.text == "loaded 1500 keys, 1.5 KiB\n"
     assert went.err == (
         "error: the import stopped after 1500 items: -: line 1500: the file ends inside an array, so it is truncated\n"
     )
@@ -279,7 +299,9 @@ def test_a_truncated_file_reports_how_much_was_loaded(dht: Any) -> None:
 
 def test_load_stops_after_too_many_failures(dht: Any) -> None:
     went = dht("load", "-", stdin=b'{"key": "t:f", "value": "v"}\n' + b"1,2,3\n" * 5000)
-    assert went.code == 26 and went.text == "loaded 0 keys, 0 B\n" and went.err.count("\n") == load.FAILURES_MAX + 2
+    assert went.code == 26
+    assert went.text == "loaded 0 keys, 0 B\n"
+    assert went.err.count("\n") == load.FAILURES_MAX + 2
     assert went.err.splitlines()[-1] == "error: the import stopped after 1000 items: 1000 failures"
 
 
@@ -318,27 +340,32 @@ def test_hostile_keys_are_refused_in_a_directory_and_kept_in_lines(dht: Any, clu
         client.delete_many([*HOSTILE, *fine])
     assert dht("scan", "t:h/").out == b""
     assert dht("load", str(file)).code == 0
-    assert dht("dump", "t:h/", "--to", str(file)).code == 0 and file.read_bytes() == first
+    assert dht("dump", "t:h/", "--to", str(file)).code == 0
+    assert file.read_bytes() == first
     assert sorted(path.name for path in tmp_path.iterdir()) == ["all.jsonl", "in"]
 
 
 def test_dump_and_load_skip_locks(dht: Any, cluster: Any, tmp_path: Path) -> None:
-    everything, locks = tmp_path / "all.jsonl", tmp_path / "locks.jsonl"
+    everything = tmp_path / "all.jsonl"
+    locks = tmp_path / "locks.jsonl"
     dht("put", "loc", "v")
     with SyncDHTClient() as client:
         client.connect(cluster.cluster.addresses)
         with client.lock("t:backup", ttl=30):
             told = dht("dump", "loc", "--to", str(everything), "--json")
-            assert told.json["dumped"] == 1 and told.json["locks"] >= 1
+            assert told.json["dumped"] == 1
+            assert told.json["locks"] >= 1
             assert told.err == f"skipped locks ({keys_text(told.json['locks'])}): `agi-dht dump lock:` exports them\n"
             assert [line["key"] for line in map(msgspec.json.decode, everything.read_bytes().splitlines())] == ["loc"]
             told = dht("dump", "lock:t:b", "--to", str(locks), "--json")
             assert (told.json["dumped"], told.json["locks"], told.err) == (1, 0, "")
         told = dht("load", str(locks))
-        assert told.code == 0 and told.text == "loaded 0 keys, 0 B, 1 skipped\n"
+        assert told.code == 0
+        assert told.text == "loaded 0 keys, 0 B, 1 skipped\n"
         assert told.err == f"skipped: {locks}:1: 'lock:t:backup' is a lock\n"
         free = client.lock_status("t:backup")
-        assert free is not None and free.holder == ""
+        assert free is not None
+        assert free.holder == ""
 
 
 def test_dump_writes_to_a_non_empty_directory_only_on_request(dht: Any, tmp_path: Path) -> None:
@@ -348,7 +375,9 @@ def test_dump_writes_to_a_non_empty_directory_only_on_request(dht: Any, tmp_path
     (out / "file").write_bytes(b"old")
     (out / "other").write_bytes(b"other")
     went = dht("dump", "t:o/", "--to", str(out))
-    assert went.code == 10 and went.out == b"" and "the directory is not empty" in went.err
+    assert went.code == 10
+    assert went.out == b""
+    assert "the directory is not empty" in went.err
     assert dht("dump", "t:o/", "--to", str(out), "--overwrite").code == 0
     assert _tree(out) == {"file": b"new", "other": b"other"}
 
@@ -358,9 +387,11 @@ def test_ttls_are_kept_in_json_lines_and_reported_lost_in_directories(dht: Any, 
     dht("put", "t:e/2", "v")
     first, second = dht("dump", "t:e/").lines
     assert 990 < first.pop("ttl_seconds") <= 1000
-    assert first == {"key": "t:e/1", "value": "v"} and second == {"key": "t:e/2", "value": "v"}
+    assert first == {"key": "t:e/1", "value": "v"}
+    assert second == {"key": "t:e/2", "value": "v"}
     went = dht("dump", "t:e/", "--to", str(tmp_path / "out"))
-    assert went.code == 0 and went.err == "dropped the TTL of 1 key: only JSON output keeps TTLs\n"
+    assert went.code == 0
+    assert went.err == "dropped the TTL of 1 key: only JSON output keeps TTLs\n"
 
 
 def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -376,8 +407,11 @@ def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeyp
     monkeypatch.setattr(dump_command, "_values", broken)
     before = file.read_bytes()
     went = dht("dump", "t:k/", "--to", str(file))
-    assert went.code == 12 and went.out == b"" and went.err.startswith("error: a part of the ring is not covered")
-    assert file.read_bytes() == before and [path.name for path in tmp_path.iterdir()] == ["file.jsonl"]
+    assert went.code == 12
+    assert went.out == b""
+    assert went.err.startswith("error: a part of the ring is not covered")
+    assert file.read_bytes() == before
+    assert [path.name for path in tmp_path.iterdir()] == ["file.jsonl"]
 
 
 def test_the_file_name_selects_the_output_format(dht: Any, tmp_path: Path) -> None:
@@ -396,11 +430,14 @@ def test_the_file_name_selects_the_output_format(dht: Any, tmp_path: Path) -> No
         with read(tmp_path / name, "rb") as file:
             assert json.load(file) == [json.loads(line) for line in lines.splitlines()], name
         dht("delete", "t:n/1", "t:n/2")
-        assert dht("load", str(tmp_path / name)).code == 0 and dht("dump", "t:n/").out == lines
+        assert dht("load", str(tmp_path / name)).code == 0
+        assert dht("dump", "t:n/").out == lines
     assert dht("dump", "t:none", "--to", str(tmp_path / "b.json")).code == 0
     assert (tmp_path / "b.json").read_bytes() == b"[]\n"
     refused = dht("dump", "t:n/", "--to", str(tmp_path / "b.csv"))
-    assert refused.code == 2 and "use b.jsonl or b.json" in refused.err and not (tmp_path / "b.csv").exists()
+    assert refused.code == 2
+    assert "use b.jsonl or b.json" in refused.err
+    assert not (tmp_path / "b.csv").exists()
 
 
 def test_progress_is_a_few_plain_lines_without_a_terminal(capsys: pytest.CaptureFixture[str]) -> None:
@@ -414,7 +451,9 @@ def test_progress_is_a_few_plain_lines_without_a_terminal(capsys: pytest.Capture
 
     assert lines(all_of(900), 900) == []
     tenths = lines(all_of(100_000), 100_000)
-    assert len(tenths) == 10 and tenths[0] == "loaded 10000 of 100000" and tenths[-1] == "loaded 100000 of 100000"
+    assert len(tenths) == 10
+    assert tenths[0] == "loaded 10000 of 100000"
+    assert tenths[-1] == "loaded 100000 of 100000"
     assert lines(all_of(100_000), None) == [f"loaded {10_000 * 2**i}" for i in range(4)]
     assert len(lines(lambda progress: progress.advance(10**9), None)) == 1
 
@@ -429,7 +468,8 @@ def test_progress_is_a_bar_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
         progress.note("skipped: [red]\x1b[1m: a pipe")
         progress.advance(6)
     shown = terminal.getvalue()
-    assert "10/10" in shown and "skipped: [red]\\x1b[1m: a pipe\n" in shown
+    assert "10/10" in shown
+    assert "skipped: [red]\\x1b[1m: a pipe\n" in shown
 
 
 def test_large_values_are_exported_whole(dht: Any, tmp_path: Path) -> None:
@@ -437,22 +477,26 @@ def test_large_values_are_exported_whole(dht: Any, tmp_path: Path) -> None:
     for name, value in values.items():
         (tmp_path / name).write_bytes(value)
         assert dht("put", f"t:w/{name}", "--large", "--file", str(tmp_path / name)).code == 0
-    file, folder = tmp_path / "all.jsonl", tmp_path / "folder"
+    file = tmp_path / "all.jsonl"
+    folder = tmp_path / "folder"
     assert dht("dump", "t:w/", "--to", str(file)).text == "dumped 3 keys, 11.4 MiB\n"
-    assert dht("dump", "t:w/", "--to", str(folder)).code == 0 and _tree(folder) == values
+    assert dht("dump", "t:w/", "--to", str(folder)).code == 0
+    assert _tree(folder) == values
     assert dht("load", str(file), "--prefix", "t:w2/").text == "loaded 3 keys, 11.4 MiB\n"
     assert dht("load", str(folder), "--prefix", "t:w3/").text == "loaded 3 keys, 11.4 MiB\n"
     for name, value in values.items():
         assert dht("get", f"t:w2/t:w/{name}").out == dht("get", f"t:w3/{name}").out == value
     lines = file.read_bytes().splitlines(keepends=True)
-    assert len(lines) == 5 and json.loads(lines[-1])["piece"] == "3/3"
+    assert len(lines) == 5
+    assert json.loads(lines[-1])["piece"] == "3/3"
     for kept, said in (
         (lines[:-1], "the piece after piece 2 of 't:w/split' is missing"),
         ([*lines[:2], lines[3]], "the pieces before piece 2 of 't:w/split' are missing"),
         ([*lines[:3], lines[4], lines[0]], "the piece after piece 1 of 't:w/split' is missing"),
     ):
         went = dht("load", "-", "--prefix", "t:w4/", stdin=b"".join(kept))
-        assert went.code == 26 and said.replace("t:w/", "t:w4/t:w/") in went.err
+        assert went.code == 26
+        assert said.replace("t:w/", "t:w4/t:w/") in went.err
     assert dht("get", "t:w4/t:w/split").code == 3
 
 
@@ -488,11 +532,10 @@ def test_a_value_is_not_loaded_without_its_parts(
         file = tmp_path / "sessions.jsonl"
         assert dht("dump", "session:t", "--to", str(file)).text.startswith("dumped 6 keys")
         went = dht("dump", "session:t", "--to", str(tmp_path / "folder"))
-        assert (
-            went.code == 26
-            and "refused: 'session:t1': the value spans several keys, and some are outside the prefix" in went.err
-        )
-        assert client.delete_prefix("session:t") == 2 and not list(client.iterate_keys("session-part:t"))
+        assert went.code == 26
+        assert "refused: 'session:t1': the value spans several keys, and some are outside the prefix" in went.err
+        assert client.delete_prefix("session:t") == 2
+        assert not list(client.iterate_keys("session-part:t"))
         real = SyncDHTClient.put_many
 
         def put_many(self: SyncDHTClient, items: dict[str, bytes], **options: Any) -> dict[str, int]:
@@ -504,12 +547,16 @@ def test_a_value_is_not_loaded_without_its_parts(
         with monkeypatch.context() as patched:
             patched.setattr(SyncDHTClient, "put_many", put_many)
             went = dht("load", str(file))
-        assert went.code == 26 and "part of its value failed to import: 'session-part:t1:" in went.err
-        assert len(sessions.turns("t2")) == 90 and sessions.get("t1") is None
-        assert dht("load", str(file)).code == 0 and len(sessions.turns("t1")) == 90
+        assert went.code == 26
+        assert "part of its value failed to import: 'session-part:t1:" in went.err
+        assert len(sessions.turns("t2")) == 90
+        assert sessions.get("t1") is None
+        assert dht("load", str(file)).code == 0
+        assert len(sessions.turns("t1")) == 90
         client.delete(next(client.iterate_keys("session-part:t1:")))
         went = dht("dump", "session:t", "--to", str(file), "--json")
-        assert went.code == 26 and went.json["dumped"] == 5
+        assert went.code == 26
+        assert went.json["dumped"] == 5
         assert [each["key"] for each in went.json["incomplete_keys"]] == ["session:t1"]
         client.delete_prefix("session:t")
 
@@ -532,7 +579,8 @@ def test_load_reports_missing_parts(dht: Any, cluster: Any, tmp_path: Path) -> N
         assert went.code == 26
         assert went.err.splitlines()[0] == "failed: -:2: 3 of its parts are neither in the file nor in the cluster"
         for order in (stored, stored[::-1], ["t:o/weights"]):  # The last one finds them in the cluster.
-            assert load(order).code == 0 and client.get_large("t:o/weights") == bytes(3_000_000)
+            assert load(order).code == 0
+            assert client.get_large("t:o/weights") == bytes(3_000_000)
         client.delete_prefix("t:o/")
 
 
@@ -551,7 +599,8 @@ def test_an_incomplete_value_does_not_replace_an_intact_one(dht: Any, cluster: A
         client.delete_prefix("session:whole")
         sessions.create("whole")
         went = dht("load", "-", *options, stdin=b"".join(lines[1:]))
-        assert went.code != 0 and "1 of its parts is neither in the file nor in the cluster" in went.err
+        assert went.code != 0
+        assert "1 of its parts is neither in the file nor in the cluster" in went.err
         assert SyncSessions(client).turns("whole") == []
         assert dht("load", "-", *options, stdin=b"".join(lines[::-1])).code == 0
         assert len(SyncSessions(client).turns("whole")) == 100
@@ -561,18 +610,23 @@ def test_an_incomplete_value_does_not_replace_an_intact_one(dht: Any, cluster: A
 def test_atomic_load_reads_the_whole_input(dht: Any, tmp_path: Path) -> None:
     rows = _rows(*({"key": f"t:all/{i}", "value": random.Random(i).randbytes(2000).hex()} for i in (0, *range(200))))
     went = dht("load", "--atomic", "-", stdin=rows)
-    assert went.code == 10 and "at most 128 keys" in went.err
+    assert went.code == 10
+    assert "at most 128 keys" in went.err
     (tmp_path / "cut.jsonl.gz").write_bytes(gzip.compress(rows)[:200_000])
     went = dht("load", "--atomic", str(tmp_path / "cut.jsonl.gz"))
-    assert went.code == 10 and "nothing was loaded" in went.err
+    assert went.code == 10
+    assert "nothing was loaded" in went.err
     assert dht("dump", "t:all/").out == b""
 
 
 def test_the_addresses_of_redis_ports_are_not_copied(dht: Any) -> None:
-    assert dht("put", "resp:port:n0", "7").code == 0 and b"resp:port:" not in dht("dump", "resp:").out
+    assert dht("put", "resp:port:n0", "7").code == 0
+    assert b"resp:port:" not in dht("dump", "resp:").out
     assert dht("delete", "resp:port:n0").code == 0
     went = dht("load", "-", stdin=_rows({"key": "resp:port:n0", "value": "7"}))
-    assert went.code == 0 and "belongs to a Redis port" in went.err and dht("dump", "resp:port:").out == b""
+    assert went.code == 0
+    assert "belongs to a Redis port" in went.err
+    assert dht("dump", "resp:port:").out == b""
 
 
 def test_ttls_follow_the_clock_of_the_nodes(dht: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -604,9 +658,11 @@ def test_redis_import_keeps_types_and_ttls(dht: Any, tmp_path: Path) -> None:
             source.set(f"many:{i}", i)
         loaded = dht("load", f"{server.url}/3", "--json")
         report = json.loads(loaded.out)
-        assert report["loaded"] == 1207 and not report["skipped"]
+        assert report["loaded"] == 1207
+        assert not report["skipped"]
         missing = dht("load", "redis://127.0.0.1:1")
-    assert missing.code == 23 and "cannot read from redis://127.0.0.1:1" in missing.err
+    assert missing.code == 23
+    assert "cannot read from redis://127.0.0.1:1" in missing.err
     for key, value in {**values, b"\xff odd": b"v"}.items():
         assert from_redis_value(dht("get", name_of(key, prefix_of(3))).out) == value
     expires_at = dht("get", name_of(b"s", prefix_of(3)), "--json").json["expires_at"]
@@ -623,5 +679,6 @@ def test_an_atomic_load_stores_all_keys_or_none(dht: Any) -> None:
         ([json.dumps({"key": f"many:{i}", "value": ""}) for i in range(129)], "at most 128 keys"),
     ):
         done = dht("load", "-", "--atomic", "--prefix", "new:", stdin="\n".join(wrong).encode())
-        assert done.code == 10 and reason in done.err
+        assert done.code == 10
+        assert reason in done.err
     assert dht("scan", "new:").out == b""

@@ -152,7 +152,8 @@ def directories(tmp_path_factory):
 
     async def vote(path):
         """As version 0.8.0 did, when a restored directory was started with peers that were then stopped."""
-        store, config = RocksStore(path, token_bytes("xxh3")), load_config(None, {}, {})
+        store = RocksStore(path, token_bytes("xxh3"))
+        config = load_config(None, {}, {})
         await store.open()
         me = await Ledger(store).open("n0", config, random.Random(1))
         members = [Member("n0", me.disk_id, "n0:1"), Member("n1", "disk", "n1:1")]
@@ -189,7 +190,9 @@ class Operator:
     """Each method uses the directory in one way, and returns the values that it then finds."""
 
     def __init__(self, path, backup, run_cli):
-        self.path, self.backup, self.run_cli = path, backup, run_cli
+        self.path = path
+        self.backup = backup
+        self.run_cli = run_cli
 
     def _command(self, *arguments):
         done = self.run_cli(*map(str, arguments))
@@ -199,7 +202,8 @@ class Operator:
     def _serve(self, others=0, *, running=False, replaces=False, **settings):
         async def serve():
             async with Nodes() as nodes:
-                own, peers = nodes.address(), [nodes.address() for _ in range(others)]
+                own = nodes.address()
+                peers = [nodes.address() for _ in range(others)]
                 for address in peers:
                     other = await nodes.serve(None, address, [] if running else [own, *peers], **{"node.id": address})
                     await until(lambda other=other: not running or other.serving)
@@ -294,11 +298,13 @@ def test_a_directory_gives_all_of_its_data_or_names_the_right_command(
     kind, use, expected, directories, tmp_path, run_cli
 ):
     place = shutil.copytree(directories[kind], tmp_path / "place")
-    operator, before = Operator(place / "data", directories["backup"] / "data", run_cli), tree(place)
+    operator = Operator(place / "data", directories["backup"] / "data", run_cli)
+    before = tree(place)
     try:
         found = getattr(operator, use.replace("-", "_"))()
     except (Refused, DHTError) as error:
-        assert expected != "ALL" and ADVICE[expected] in str(error)
+        assert expected != "ALL"
+        assert ADVICE[expected] in str(error)
         if (kind, use) == ("prepared", "open"):  # Local mode opens the store to check it, so RocksDB renames files.
             assert not [path for path in tree(place).keys() - before.keys() if path.name.startswith("dht.")]
         elif not getattr(error, "waits", False):
@@ -319,8 +325,10 @@ async def test_a_copy_of_a_member_does_not_lead_to_the_live_cluster(tmp_path):
         members = [await nodes.serve(tmp_path / str(i), each, addresses) for i, each in enumerate(addresses)]
         await until(lambda: all(node.peers.usable and node.serving for node in members))
         taken = await (await nodes.client(members[0])).snapshot(max_pause=5)
-        before = tree(snapshot := Path(taken["folders"][members[0].node_id]))
-        assert "part of snapshot" in await refusal(snapshot) and tree(snapshot) == before
+        snapshot = Path(taken["folders"][members[0].node_id])
+        before = tree(snapshot)
+        assert "part of snapshot" in await refusal(snapshot)
+        assert tree(snapshot) == before
         copy = shutil.copytree(snapshot, tmp_path / "copy", ignore=shutil.ignore_patterns("SNAPSHOT"))
         assert "is running at" in await refusal(copy)
     copy = copy.rename(tmp_path / "0.removed-1")

@@ -167,7 +167,8 @@ def test_every_command_has_modes_and_every_option_a_value():
 @pytest.fixture(scope="module")
 def world(tmp_path_factory):
     """A node with some data, and a directory with the files that the modes name."""
-    folder, template = tmp_path_factory.mktemp("node"), tmp_path_factory.mktemp("template")
+    folder = tmp_path_factory.mktemp("node")
+    template = tmp_path_factory.mktemp("template")
     for name, text in FILES.items():
         (template / name).parent.mkdir(exist_ok=True)
         (template / name).write_text(text)
@@ -195,7 +196,8 @@ class Listening(click.exceptions.Exit):
 def calls(world, monkeypatch):
     """Records the calls that leave the command line, and replaces those that would block or harm the node."""
     made = []
-    topology, plan = world.client.topology(), world.client.plan("join")
+    topology = world.client.topology()
+    plan = world.client.plan("join")
     plan |= {"cluster": "", "generation": 0, "epoch": 0, "lost": [], "survivors": [], "voters": []}
     plan |= {"gone_share": 0, "doubtful_share": 0}
 
@@ -275,7 +277,8 @@ def steady(text):
 @pytest.mark.heavy
 def test_audit_verify_names_a_directory_without_logs(world, run_cli):
     done = run_cli("audit", "verify", str(world.names["audit"]), str(world.template / "tree"))
-    assert done.code == 0 and "tree has no audit log" in done.err
+    assert done.code == 0
+    assert "tree has no audit log" in done.err
 
 
 @pytest.mark.long
@@ -301,7 +304,8 @@ def test_no_option_is_ignored(name, world, calls, run_cli, tmp_path, monkeypatch
 
     ignored = []
     for mode in MODES[name]:
-        own, rest = name.split(), shlex.split(mode.format(**world.names))
+        own = name.split()
+        rest = shlex.split(mode.format(**world.names))
         run([*own, *rest])  # The first run may change the node's data.
         plain, said = run([*own, *rest])
         assert plain.code == 0, (mode, said)
@@ -316,7 +320,8 @@ def test_no_option_is_ignored(name, world, calls, run_cli, tmp_path, monkeypatch
             if word in rest or (f"{name} {mode}".strip(), word) in ALREADY_TRUE:
                 continue
             outcome, said = run(words)
-            assert "Traceback" not in said and not (outcome.code and outcome.files), words
+            assert "Traceback" not in said, words
+            assert not (outcome.code and outcome.files), words
             if outcome == plain and not re.search(r"^warning: --\S+ has no effect", said, re.MULTILINE):
                 ignored.append(shlex.join(words))
     assert not ignored, "\n".join(ignored)

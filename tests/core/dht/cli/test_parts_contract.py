@@ -55,14 +55,16 @@ async def write_journal(client: DHTClient, name: str) -> None:
 
 
 async def write_session(client: DHTClient, name: str) -> None:
-    await (store := Sessions(client)).create(name)
+    store = Sessions(client)
+    await store.create(name)
     for first in range(0, 200, 20):
         await store.append(name, [{"turn_id": f"t{number}", "text": "hi"} for number in range(first, first + 20)])
 
 
 async def read_queue(client: DHTClient, name: str) -> list[Any]:
     """Takes all jobs, so it comes last."""
-    queue, found = client.queue(name), []
+    queue = client.queue(name)
+    found = []
     for _ in range((await queue.status()).waiting):
         job = await queue.take(timeout=60)
         assert job is not None
@@ -114,15 +116,19 @@ class Dumped:
     """A value that has been written to the shared cluster, and the rows of its dump."""
 
     def __init__(self, kind: str, dht: Any, connect: str, directory: Path) -> None:
-        self.case, self.name = CASES[kind], f"contract-{directory.name}-key"
+        self.case = CASES[kind]
+        self.name = f"contract-{directory.name}-key"
         self.key = self.case.key.format(self.name)
-        self._dht, self._connect, self._file = dht, connect, directory / "dump.jsonl"
+        self._dht = dht
+        self._connect = connect
+        self._file = directory / "dump.jsonl"
         self.run(self.case.write)
         self.content = JOBS if kind == "queue" else self.run(self.case.read)
         dump = dht("dump", self.case.selects.format(self.name))
         assert dump.code == 0, dump.err
         self.rows: list[dict[str, Any]] = dump.lines
-        assert self.content and self.rows[-1]["key"] == self.key
+        assert self.content
+        assert self.rows[-1]["key"] == self.key
         self.parts = [row["key"] for row in self.rows[:-1]]
 
     def run(self, step: Step, prefix: str = "") -> Any:
@@ -159,9 +165,11 @@ def test_a_dump_has_the_parts_that_the_layout_names_and_restores_the_value(value
     }
     named = layout.references(value.key, stored[value.key])
     for part in named:  # The list grows.
-        assert layout.has_part(part, stored[part]) and layout.head(part) == value.key
+        assert layout.has_part(part, stored[part])
+        assert layout.head(part) == value.key
         named += layout.references(part, stored[part]) if layout.is_inner and layout.is_inner(part) else []
-    assert set(named) == set(value.parts) and bool(named) == (layout is not large.CHUNKS)  # That is dumped whole.
+    assert set(named) == set(value.parts)
+    assert bool(named) == (layout is not large.CHUNKS)  # That is dumped whole.
     value.delete(list(stored))
     assert value.load(value.rows) == 0
     assert value.run(value.case.read) == value.content
@@ -196,7 +204,8 @@ def test_a_manifest_without_its_parts_is_loaded_only_if_they_may_have_expired(va
 async def test_parts_are_collected_once_their_manifest_has_expired(kind: str) -> None:
     case = CASES[kind]
     async with in_memory.Cluster(1, factor=1) as nodes:
-        client, collector = await nodes.client(), OrphanCollector(nodes.node(0), random.Random(1), 0)
+        client = await nodes.client()
+        collector = OrphanCollector(nodes.node(0), random.Random(1), 0)
 
         async def parts_after_sweeps() -> list[str]:
             for _ in range(2):
@@ -206,7 +215,8 @@ async def test_parts_are_collected_once_their_manifest_has_expired(kind: str) ->
         await case.write(client, "k")
         key = case.key.format("k")
         parts = await parts_after_sweeps()
-        assert parts and not any([whole.lacks async for whole in client.iterate_whole()])
+        assert parts
+        assert not any([whole.lacks async for whole in client.iterate_whole()])
         assert await client.touch(key, 3600)
         nodes.clocks[0].ahead_ms += 3_601_000
         left = await parts_after_sweeps()

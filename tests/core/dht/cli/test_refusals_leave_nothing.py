@@ -36,7 +36,10 @@ COMMANDS = [
 def test_a_refused_command_leaves_no_file(command, run_cli, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     done = run_cli(*shlex.split(command))
-    assert done.code and "Traceback" not in done.err and "No such" not in done.err and not list(tmp_path.iterdir())
+    assert done.code
+    assert "Traceback" not in done.err
+    assert "No such" not in done.err
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.heavy
@@ -45,7 +48,8 @@ def test_a_refused_command_leaves_no_file(command, run_cli, tmp_path, monkeypatc
 async def test_a_node_that_refuses_its_settings_leaves_no_store(setting, tmp_path):
     arguments = [*SERVE.split(), "--set", "audit.level=all", "--set", setting]
     node = await asyncio.create_subprocess_exec(sys.executable, "-m", "agi.core.dht.server", *arguments, cwd=tmp_path)
-    assert await asyncio.wait_for(node.wait(), 60) and not (tmp_path / "new").exists()
+    assert await asyncio.wait_for(node.wait(), 60)
+    assert not (tmp_path / "new").exists()
 
 
 @pytest.mark.heavy
@@ -107,4 +111,5 @@ async def test_delete_large_of_a_plain_value_needs_no_permissions_on_chunks(tmp_
     async with Cluster(1, factor=1, certificates=Certificates(tmp_path)) as cluster:
         admin = await cluster.client()
         await admin.put("a:1", b"plain")
-        assert await (await user(cluster, admin, "a:")).delete_large("a:1") and await admin.get("a:1") is None
+        assert await (await user(cluster, admin, "a:")).delete_large("a:1")
+        assert await admin.get("a:1") is None

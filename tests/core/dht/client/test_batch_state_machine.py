@@ -75,14 +75,16 @@ def ways() -> list[Way]:
 def batch(kind: BatchKind = BatchKind.PUT, state: BatchState = BatchState.COORDINATED) -> BatchProgress:
     """Returns a batch with its deadline at 10.0, sent to a coordinator at 1.0."""
     made = BatchProgress(kind, 10.0)
-    made.state, made.asked = state, AskedNode(1, "n1", "run", 1.0)
+    made.state = state
+    made.asked = AskedNode(1, "n1", "run", 1.0)
     return made
 
 
 def walk(way: Way) -> None:
     state, event, after, action = way
     moved = batch(state=state)
-    assert moved.take(event) is action and moved.state is after
+    assert moved.take(event) is action
+    assert moved.state is after
 
 
 @pytest.mark.parametrize("way", ways(), ids=lambda way: f"{way[0].name}, {way[1].name}")
@@ -169,7 +171,9 @@ def test_a_plain_write_with_versions_can_fail_over() -> None:
     tried.stamp = Stamp([7], 1, 0)
     assert tried.safe_to_resend_at(has_reply=False) == -math.inf
     tried.move()
-    assert tried.moved and tried.unsure and tried.late == ("n1",)
+    assert tried.moved
+    assert tried.unsure
+    assert tried.late == ("n1",)
 
 
 def test_timings_keep_their_order() -> None:

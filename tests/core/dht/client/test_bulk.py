@@ -64,12 +64,14 @@ async def test_few_parts_are_in_flight_and_each_has_the_full_timeout() -> None:
         await asyncio.sleep(0)
         await asyncio.sleep(0)
     results, errors = await call
-    assert results == [b"%d" % i for i in range(20 * BATCH_KEYS_MAX)] and not errors
+    assert results == [b"%d" % i for i in range(20 * BATCH_KEYS_MAX)]
+    assert not errors
     assert rounds == [PARTS_MAX, 1] * 4  # Many parts at once would take the nodes long.
 
 
 async def test_remaining_parts_are_not_sent_if_none_makes_progress() -> None:
-    nodes, late = Nodes(), Unavailable("no answer by the deadline")
+    nodes = Nodes()
+    late = Unavailable("no answer by the deadline")
     call = nodes.ask(20 * BATCH_KEYS_MAX)
     await until(lambda: len(nodes.parts) == PARTS_MAX)
     nodes.now = 2.0
@@ -81,8 +83,10 @@ async def test_remaining_parts_are_not_sent_if_none_makes_progress() -> None:
     nodes.now = 4.0
     nodes.parts[-1].fail(late)
     results, errors = await call
-    assert results[:3] == [b"0", b"1", None] and list(errors) == list(range(2, 20 * BATCH_KEYS_MAX))
-    assert errors[5 * BATCH_KEYS_MAX - 1] is late and "not sent" in str(errors[5 * BATCH_KEYS_MAX])
+    assert results[:3] == [b"0", b"1", None]
+    assert list(errors) == list(range(2, 20 * BATCH_KEYS_MAX))
+    assert errors[5 * BATCH_KEYS_MAX - 1] is late
+    assert "not sent" in str(errors[5 * BATCH_KEYS_MAX])
 
 
 async def test_large_batches_return_every_key() -> None:
@@ -96,10 +100,12 @@ async def test_large_batches_return_every_key() -> None:
 
         cluster.rule(count)
         versions = await client.put_many(dict.fromkeys(KEYS, b"1"))
-        assert list(versions) == KEYS and len(set(versions.values())) == len(KEYS)
+        assert list(versions) == KEYS
+        assert len(set(versions.values())) == len(KEYS)
         assert await client.get_many(KEYS) == dict.fromkeys(KEYS, b"1")
         assert await client.delete_many(iter(KEYS)) == dict.fromkeys(KEYS, True)
-        assert len(in_flight) >= 3 * 13 and max(in_flight) <= PARTS_MAX * BATCH_KEYS_MAX
+        assert len(in_flight) >= 3 * 13
+        assert max(in_flight) <= PARTS_MAX * BATCH_KEYS_MAX
         assert client._core.admission.pending == 0
 
 
@@ -113,7 +119,8 @@ async def test_unresponsive_cluster_fails_a_large_batch_as_soon_as_a_small_one()
                 await call
             assert CLOCK.monotonic() - began < 1.5
             errors = failed.value.failed
-            assert list(errors) == KEYS and {type(error) for error in errors.values()} <= {
+            assert list(errors) == KEYS
+            assert {type(error) for error in errors.values()} <= {
                 Unavailable,
                 TimedOut,
                 OutcomeUnknown,
@@ -125,7 +132,8 @@ async def test_unresponsive_cluster_fails_a_large_batch_as_soon_as_a_small_one()
 @pytest.mark.parametrize("last_read_bytes", [10, 200_000])
 async def test_a_read_that_flow_control_splits_has_time_while_it_progresses(last_read_bytes: int) -> None:
     async with Cluster(1) as cluster:
-        client, keys = await cluster.client(), KEYS[: 4 * BATCH_KEYS_MAX]
+        client = await cluster.client()
+        keys = KEYS[: 4 * BATCH_KEYS_MAX]
         await client.put("last", bytes(last_read_bytes))
         await client.get("last")
         cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaRead | Get) else None)
@@ -136,7 +144,8 @@ async def test_a_read_that_flow_control_splits_has_time_while_it_progresses(last
 @pytest.mark.parametrize("last_read_bytes", [10, 4000])
 async def test_a_read_that_nodes_truncate_has_time_while_it_progresses(last_read_bytes: int, level: str) -> None:
     async with Cluster(1) as cluster:
-        client, keys = await cluster.client(), KEYS[:BATCH_KEYS_MAX]
+        client = await cluster.client()
+        keys = KEYS[:BATCH_KEYS_MAX]
         await client.put_many(dict.fromkeys(keys, bytes(30_000)) | {"last": bytes(last_read_bytes)})
         await client.get("last")
         cluster.rule(lambda src, dst, message: (0.04,) if isinstance(message, ReplicaRead | Get) else None)

@@ -60,7 +60,8 @@ async def test_cache_sees_a_write_that_started_before_its_first_read(cluster: Cl
 
 
 async def test_a_cached_value_needs_no_read_until_it_changes(cluster: Cluster) -> None:
-    client, other = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    other = await cluster.client()
     await client.put_many({"config:a": b"1", "config:b": b"2"})
     async with client.cache("config:", max_stale=0.5) as cache:
         await cache.get("config:a")
@@ -73,11 +74,13 @@ async def test_a_cached_value_needs_no_read_until_it_changes(cluster: Cluster) -
         reads = _count_reads(cluster)
         for _ in range(20):
             await asyncio.sleep(0.05)
-            assert await cache.get("config:b") == b"2" and await cache.get("config:c") is None
+            assert await cache.get("config:b") == b"2"
+            assert await cache.get("config:c") is None
         assert reads == [], "it is older than max_stale, but the nodes reported no change"
         await other.put("config:b", b"3")
         await until(lambda: cache._lookup("config:b") is None)
-        assert await cache.get("config:b") == b"3" and reads
+        assert await cache.get("config:b") == b"3"
+        assert reads
 
 
 async def test_a_cache_reflects_its_clients_writes_immediately(cluster: Cluster) -> None:
@@ -113,7 +116,8 @@ async def test_a_value_stays_cached_while_a_node_is_down(cluster: Cluster) -> No
 async def test_freshness_depends_on_the_replicas_that_answered_the_read(cluster: Cluster) -> None:
     """A write has reached only n0 when n1 and n2 confirm the old value. It then reaches n1, whose invalidations the
     reader does not receive. Two of three replicas stay subscribed throughout, but neither has a change to report."""
-    client, writer = await cluster.client(host="reader"), await cluster.client()
+    client = await cluster.client(host="reader")
+    writer = await cluster.client()
     await writer.put("k", b"old", consistency="ALL")
 
     def lose(src: str, dst: str, message: Message) -> Sequence[float] | None:
@@ -142,7 +146,8 @@ async def test_freshness_depends_on_the_replicas_that_answered_the_read(cluster:
 async def test_entries_expire_after_max_stale_without_invalidations(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 0)
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.put("k", b"1")
         async with client.cache("", max_stale=0.3) as cache:
             assert await cache.get("k") == b"1"
@@ -163,7 +168,8 @@ async def test_misuse_raises_immediately_and_leaks_nothing(cluster: Cluster) -> 
     with pytest.raises(InvalidKey, match="prefix 'config:'; got 'plan:1'"):
         await cache.get("plan:1")
     await cache.get("config:1")
-    assert client._core.caches and len(client._core.live().watch_manager) == 1
+    assert client._core.caches
+    assert len(client._core.live().watch_manager) == 1
     del cache
     gc.collect()
     await until(lambda: not client._core.caches and not len(client._core.live().watch_manager))
@@ -221,12 +227,14 @@ async def test_a_value_with_a_ttl_is_cached(cluster: Cluster) -> None:
     async with client.cache("", max_stale=60) as cache:
         assert await cache.get("k") == b"v"
         reads = _count_reads(cluster)
-        assert await cache.get("k") == b"v" and not reads
+        assert await cache.get("k") == b"v"
+        assert not reads
 
 
 async def test_get_many_has_a_bounded_number_of_reads_in_flight(cluster: Cluster, monkeypatch) -> None:
     monkeypatch.setattr("agi.core.dht.client.api.cache.BATCH_KEYS_MAX", 10)
-    client, sizes = await cluster.client(), []
+    client = await cluster.client()
+    sizes = []
     values = {f"k{number}": b"%d" % number for number in range(35)} | {"empty": b""}
     await client.put_many(values)
     cluster.rule(lambda src, dst, message: sizes.append(len(message.keys)) if type(message) is ReplicaRead else None)
@@ -241,7 +249,8 @@ async def test_write_burst_sends_a_cache_a_bounded_number_of_invalidations(
     cluster: Cluster, cache_keys_max: int
 ) -> None:
     """If even the larger set overflows, the cache forgets its values, and then stays valid as before."""
-    client, writer = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    writer = await cluster.client()
     await writer.put_many({f"k{number:03}": b"old" for number in range(500)}, consistency="ALL")
     for node in cluster.living():
         node.feeds.pace = FeedPace(keys_max=10, cache_keys_max=cache_keys_max)
@@ -253,7 +262,8 @@ async def test_write_burst_sends_a_cache_a_bounded_number_of_invalidations(
         await writer.put_many(burst, consistency="ALL")
         await asyncio.sleep(0.25)
         assert await cache.get_many(burst) == burst
-        since, feeds = client._core.clock.monotonic(), cache._listener._hearing.feeds.values()
+        since = client._core.clock.monotonic()
+        feeds = cache._listener._hearing.feeds.values()
         await until(lambda: all(feed.proven > since for feed in feeds))
     assert all(node.metrics.watch_records <= len(burst) for node in cluster.living())
 
@@ -262,7 +272,8 @@ async def test_write_burst_sends_a_cache_a_bounded_number_of_invalidations(
 def test_a_transaction_that_only_reads_a_key_does_not_change_it(size: int) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        banks, reader = [await cluster.client(), await cluster.client()], await cluster.client()
+        banks = [await cluster.client(), await cluster.client()]
+        reader = await cluster.client()
         await reader.update("config:fee", lambda _: bytes(size))
 
         async def pay(tx) -> None:
@@ -281,7 +292,8 @@ def test_a_transaction_that_only_reads_a_key_does_not_change_it(size: int) -> No
             for _ in range(20):
                 await asyncio.gather(*(bank.transact(pay) for bank in banks))  # After a conflict, it locks its keys.
                 await asyncio.sleep(0.1)
-                assert len(cache) == 1 and copy.changes == changes
+                assert len(cache) == 1
+                assert copy.changes == changes
             await banks[0].transact(raise_fee)
             await asyncio.sleep(0.1)
             assert await cache.get("config:fee") == copy["config:fee"] == b"2" * size

@@ -15,7 +15,8 @@ async def test_writer_suspended_between_chunk_retries_stores_a_complete_value(mo
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(coordinated=True)
-        put_many, failed = client.put_many, []
+        put_many = client.put_many
+        failed = []
 
         async def fail_once(items: dict[str, bytes], **options: Any) -> dict[str, int]:
             if len(items) == 1 or failed:
@@ -27,4 +28,5 @@ async def test_writer_suspended_between_chunk_retries_stores_a_complete_value(mo
 
         monkeypatch.setattr(client, "put_many", fail_once)
         await client.put_large("k", bytes(3000), ttl_seconds=600)
-        assert failed and await client.get("k") == bytes(3000)
+        assert failed
+        assert await client.get("k") == bytes(3000)

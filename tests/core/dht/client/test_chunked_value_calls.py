@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 from cluster import WAIT_S, Cluster, ThreadedCluster
+from node.console_support import _ask, _console
 from node.served import failure, serving
-from node.test_console import _ask, _console
 from redis_callers import Caller
 from waiting import HANG_S
 from wine import large_grpc_messages
@@ -67,11 +67,18 @@ def same(found: object, wanted: object) -> bool:
 
 @checks("get get_entry get_many get_entries get_large exists open_reader")
 def _reads(client: SyncDHTClient) -> None:
-    assert same(client.get(KEY), OLD) and same(client.get_large(KEY), OLD) and client.exists(KEY)
+    assert same(client.get(KEY), OLD)
+    assert same(client.get_large(KEY), OLD)
+    assert client.exists(KEY)
     assert same(client.get_many([KEY, "none"]), {KEY: OLD, "none": None})
-    entry, reader = client.get_entry(KEY), client.open_reader(KEY)
-    assert entry and same(entry.value, OLD) and same(client.get_entries([KEY]), {KEY: entry})
-    assert reader and reader.version == entry.version and reader.read(len(OLD) - 9) == OLD[-9:]
+    entry = client.get_entry(KEY)
+    reader = client.open_reader(KEY)
+    assert entry
+    assert same(entry.value, OLD)
+    assert same(client.get_entries([KEY]), {KEY: entry})
+    assert reader
+    assert reader.version == entry.version
+    assert reader.read(len(OLD) - 9) == OLD[-9:]
     with client.lock("l") as lock:
         assert same(client.get(KEY, fence=lock), OLD)
 
@@ -80,7 +87,8 @@ def _reads(client: SyncDHTClient) -> None:
 def _scans(client: SyncDHTClient) -> None:
     client.put_many({"v:a": b"1", "v:z": b"2"})
     wanted = [("v:a", b"1"), (KEY, OLD), ("v:z", b"2")]
-    assert same(client.scan("v:"), wanted) and same(list(client.iterate("v:", reverse=True)), wanted[::-1])
+    assert same(client.scan("v:"), wanted)
+    assert same(list(client.iterate("v:", reverse=True)), wanted[::-1])
     assert same([(entry.key, entry.value) for entry in client.iterate_entries("v:")], wanted)
     assert same([(each.entry.key, each.entry.value) for each in client.iterate_whole("v:")], wanted)
     assert list(client.iterate_keys("v:")) == ["v:a", KEY, "v:z"]
@@ -93,28 +101,40 @@ def _writes(client: SyncDHTClient) -> None:
         with pytest.raises(VersionConflict):
             client.put(KEY, OLD, **refused)
     before = client.get_entry(KEY)
-    assert before and before.version == version and same(before.value, NEW)
+    assert before
+    assert before.version == version
+    assert same(before.value, NEW)
     client.put(KEY, memoryview(OLD), if_version=version, keep_ttl=True)  # type: ignore[arg-type]
     after = client.get_entry(KEY)
-    assert after and after.expires_at == before.expires_at and same(after.value, OLD)
+    assert after
+    assert after.expires_at == before.expires_at
+    assert same(after.value, OLD)
     with pytest.raises(InvalidValue):
         client.put_many({KEY: NEW, "v:a": "text"})  # type: ignore[dict-item]
     assert same(client.get(KEY), OLD)
     versions = client.put_many({KEY: NEW, "v:a": b"1"})
-    assert list(versions) == [KEY, "v:a"] and all(versions.values())
+    assert list(versions) == [KEY, "v:a"]
+    assert all(versions.values())
     assert same(client.get_many(versions), {KEY: NEW, "v:a": b"1"})
     with client.open_writer(KEY, if_version=versions[KEY]) as writer:
         writer.write(OLD[: 2 << 20])
     client.put_large("v:a", OLD[: 2 << 20])
-    assert same(client.get(KEY), OLD[: 2 << 20]) and same(client.get("v:a"), OLD[: 2 << 20])
+    assert same(client.get(KEY), OLD[: 2 << 20])
+    assert same(client.get("v:a"), OLD[: 2 << 20])
     assert len(list(client.iterate_keys("large:"))) == 4
 
 
 @checks("update compare_and_set incr touch")
 def _changes(client: SyncDHTClient) -> None:
-    assert client.touch(KEY, 60) and (before := client.get_entry(KEY)) and before.expires_at
+    assert client.touch(KEY, 60)
+    before = client.get_entry(KEY)
+    assert before
+    assert before.expires_at
     assert same(client.update(KEY, lambda value: value and value[::-1], keep_ttl=True), NEW)
-    assert (after := client.get_entry(KEY)) and after.expires_at == before.expires_at and same(after.value, NEW)
+    after = client.get_entry(KEY)
+    assert after
+    assert after.expires_at == before.expires_at
+    assert same(after.value, NEW)
     with pytest.raises(NotACounter):
         client.incr(KEY)
     for expected in (OLD, b"short"):
@@ -122,18 +142,22 @@ def _changes(client: SyncDHTClient) -> None:
             client.compare_and_set(KEY, expected, b"1")
         assert refused.value.version == after.version
     client.compare_and_set(KEY, NEW, b"1")
-    assert client.get(KEY) == b"1" and not list(client.iterate_keys("large:"))
+    assert client.get(KEY) == b"1"
+    assert not list(client.iterate_keys("large:"))
     client.update(KEY, lambda value: OLD + (value or b""))
     assert same(client.get(KEY), OLD + b"1")
-    assert client.update(KEY, lambda value: None) is None and not list(client.iterate_keys())
+    assert client.update(KEY, lambda value: None) is None
+    assert not list(client.iterate_keys())
 
 
 @checks("delete delete_many delete_large delete_prefix")
 def _deletes(client: SyncDHTClient) -> None:
-    assert client.delete_prefix("v:") == 1 and not list(client.iterate_keys())
+    assert client.delete_prefix("v:") == 1
+    assert not list(client.iterate_keys())
     for delete in (client.delete, lambda key: client.delete_many([key])[key], client.delete_large):
         client.put_large(KEY, OLD[: 2 << 20])
-        assert delete(KEY) and client.get(KEY) is None
+        assert delete(KEY)
+        assert client.get(KEY) is None
 
 
 @checks("transact " + " ".join(f"SyncTransaction.{name}" for name in ("get", "get_many", "put", "delete", "expect")))
@@ -150,12 +174,15 @@ def _transactions(client: SyncDHTClient) -> None:
 @checks("watch copy cache SyncCache.get SyncCache.get_many SyncCache.close")
 def _followers(client: SyncDHTClient) -> None:
     with client.watch(KEY) as watch, client.copy("") as copy, client.cache("") as cache:
-        assert same(watch.next(WAIT_S).value, OLD) and watch.next(WAIT_S).complete
-        assert same(dict(copy), {KEY: OLD}) and same(cache.get(KEY), OLD)
+        assert same(watch.next(WAIT_S).value, OLD)
+        assert watch.next(WAIT_S).complete
+        assert same(dict(copy), {KEY: OLD})
+        assert same(cache.get(KEY), OLD)
         version = client.put(KEY, NEW)
         copy.catch_up(WAIT_S)
         assert same(watch.next(WAIT_S), (KEY, NEW, version, False))
-        assert same(dict(copy), {KEY: NEW}) and same(cache.get_many([KEY]), {KEY: NEW})
+        assert same(dict(copy), {KEY: NEW})
+        assert same(cache.get_many([KEY]), {KEY: NEW})
 
 
 @checks("map")
@@ -163,13 +190,18 @@ def _views(client: SyncDHTClient) -> None:
     view = client.map("v:")
     assert same(view.setdefault("k", b""), OLD)
     view["k"] = NEW
-    assert same(view.popitem(), ("k", NEW)) and not list(client.iterate_keys())
-    view, items = client.map(), {"a": b"1", "large:q": b"2", KEY: OLD}
+    assert same(view.popitem(), ("k", NEW))
+    assert not list(client.iterate_keys())
+    view = client.map()
+    items = {"a": b"1", "large:q": b"2", KEY: OLD}
     view.update(items)
     with client.open_writer("unfinished") as writer:
         writer.write(bytes(17 << 20))
-        assert list(view) == list(items) and same(dict(view.items()), items) and len(client.map("large:")) == 1
-        assert same([view.popitem() for _ in items], list(items.items())) and not view
+        assert list(view) == list(items)
+        assert same(dict(view.items()), items)
+        assert len(client.map("large:")) == 1
+        assert same([view.popitem() for _ in items], list(items.items()))
+        assert not view
 
 
 @checks("queue collection drop_collection")
@@ -180,7 +212,8 @@ def _features(client: SyncDHTClient) -> None:
     client.put("c:a", items.packed([1], OLD))
     assert items.update_fields("a", {"n": 1})
     assert same([hit.value for hit in items.search([1], where={"n": 1})], [OLD])
-    assert client.drop_collection("c:") and len(list(client.iterate_keys("large:"))) == 9
+    assert client.drop_collection("c:")
+    assert len(list(client.iterate_keys("large:"))) == 9
 
 
 def test_every_public_call_has_a_check() -> None:
@@ -221,13 +254,16 @@ async def expiries(client: DHTClient, key: str = KEY) -> list[float]:
 @pytest.mark.parametrize("key", [KEY, "k" * 1000])
 async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
     async with Cluster(3) as cluster:
-        client, other, ids = await cluster.client(), await cluster.client(host="other"), set()
+        client = await cluster.client()
+        other = await cluster.client(host="other")
+        ids = set()
         await client.put_large(key, SHORT, ttl_seconds=100)
         for ttls in ((50,), (1000,), (5000, 2000, 3000), (None,), (10,)):
             assert all(await asyncio.gather(*((client, other)[n % 2].touch(key, ttl) for n, ttl in enumerate(ttls))))
             value, *chunks = await expiries(client, key)
             assert len(chunks) == (5 if large.is_collectable(key) else 6), "a long key has an owner record"
-            assert min(chunks) >= value and await client.get(key) == SHORT
+            assert min(chunks) >= value
+            assert await client.get(key) == SHORT
             assert any(
                 value - core_of(client).time.version_ms() == pytest.approx((ttl or value) * 1000, abs=9000)
                 for ttl in ttls
@@ -241,7 +277,8 @@ async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
 @pytest.mark.usefixtures("small_chunks")
 async def test_a_value_does_not_expire_while_touch_copies_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
-        client, read = await cluster.client(), large.read_range
+        client = await cluster.client()
+        read = large.read_range
         await client.put_large(KEY, SHORT, ttl_seconds=20)
 
         async def slowly(*given: Any) -> bytes | None:
@@ -249,7 +286,8 @@ async def test_a_value_does_not_expire_while_touch_copies_it(monkeypatch: pytest
             return await read(*given)
 
         monkeypatch.setattr(large, "read_range", slowly)
-        assert await client.touch(KEY, 3600) and await client.get(KEY) == SHORT
+        assert await client.touch(KEY, 3600)
+        assert await client.get(KEY) == SHORT
 
 
 @pytest.mark.usefixtures("small_chunks")
@@ -261,7 +299,9 @@ async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch
         await clients[0].put_large(KEY, SHORT)
         await asyncio.gather(*(clients[n % 2].update(KEY, lambda value, n=n: value + b"%d" % n) for n in range(6)))
         value = await clients[0].get(KEY)
-        assert value and value.startswith(SHORT) and sorted(value[5000:]) == list(b"012345")
+        assert value
+        assert value.startswith(SHORT)
+        assert sorted(value[5000:]) == list(b"012345")
         assert len(await expiries(clients[0])) == 7
         calls = list[bytes]()
         await asyncio.gather(*(clients[0].update(KEY, lambda old: calls.append(old) or old + b"x") for _ in range(8)))
@@ -272,7 +312,8 @@ async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch
 async def test_calls_queued_behind_a_failing_update_time_out_with_it() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        values, attempts = large_values.LargeValues(client), list[int]()
+        values = large_values.LargeValues(client)
+        attempts = list[int]()
 
         async def attempt(*_: object) -> None:
             attempts.append(1)
@@ -282,16 +323,21 @@ async def test_calls_queued_behind_a_failing_update_time_out_with_it() -> None:
         first = values._retry_on_conflict(KEY, values.write_terms(KEY, None, WAIT_S), attempt)
         others = [values._retry_on_conflict(KEY, values.write_terms(KEY, None, 0.01), attempt) for _ in range(3)]
         errors = await asyncio.gather(first, *others, return_exceptions=True)
-        assert len(attempts) == 1 and [type(error) for error in errors] == [Unavailable] + [TimedOut] * 3
+        assert len(attempts) == 1
+        assert [type(error) for error in errors] == [Unavailable] + [TimedOut] * 3
 
 
 async def test_a_value_may_start_like_a_manifest() -> None:
     async with Cluster(1) as cluster:
-        client, manifest = await cluster.client(), large.packed(large.LargeHead(5, 1, "0" * 16))
+        client = await cluster.client()
+        manifest = large.packed(large.LargeHead(5, 1, "0" * 16))
         for value in (large.MARK, large.MARK + b"x", large.packed(large.LargeHead(5, 0, "0" * 16))):
             await client.put(KEY, value, ttl_seconds=100)
-            assert await client.touch(KEY, 200) and await client.scan() == [(KEY, value)]
-            assert (reader := await client.open_reader(KEY)) and await reader.read() == value
+            assert await client.touch(KEY, 200)
+            assert await client.scan() == [(KEY, value)]
+            reader = await client.open_reader(KEY)
+            assert reader
+            assert await reader.read() == value
             async with client.watch(KEY) as watch:
                 assert (await watch.next(WAIT_S)).value == value
             await client.compare_and_set(KEY, value, b"plain")
@@ -304,7 +350,8 @@ async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(once=["v:"])
         await client.put(KEY, large.packed(large.LargeHead(3, 1 << 20, small=b"old")), ttl_seconds=50)
-        assert await client.touch(KEY, 100) and await client.get(KEY) == await client.get(KEY) == b"old"
+        assert await client.touch(KEY, 100)
+        assert await client.get(KEY) == await client.get(KEY) == b"old"
         await client.compare_and_set(KEY, b"old", b"new")
         assert await client.get_large(KEY) == b"new"
 
@@ -315,14 +362,16 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
     monkeypatch.setattr("agi.core.dht.watch.inbox.READY_BYTES_MAX", 9000)
     monkeypatch.setattr(scan, "VALUE_BYTES_MAX", 1000)
     monkeypatch.setattr(scan, "LARGE_VALUES_BYTES_MAX", 12_000)
-    read, reads = large.read_range, list[Any]()
+    read = large.read_range
+    reads = list[Any]()
     monkeypatch.setattr(large, "read_range", lambda *given: reads.append(given) or read(*given))
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for n in range(8):
             await client.put_large(f"v:{n}", SHORT)
         async for key, value in client.iterate("v:"):
-            assert value == SHORT and len(reads) == int(key[2:]) + 1
+            assert value == SHORT
+            assert len(reads) == int(key[2:]) + 1
         assert len(await client.scan("v:", 2)) == 2
         reads.clear()
         with pytest.raises(InvalidRequest, match="found 15000: use iterate"):
@@ -355,13 +404,16 @@ async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None
 @large_grpc_messages
 async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, stub, middle = await cluster.client(timeout=HANG_S), served.stub, b"ab" * 600_000
+        client = await cluster.client(timeout=HANG_S)
+        stub = served.stub
+        middle = b"ab" * 600_000
         await client.put(KEY, OLD, ttl_seconds=100)
         await client.put_large("v:m", middle)
         assert same((await stub.Get(pb.GetRequest(key="v:m"))).record.value, middle)
         assert "is larger" in (await failure(stub.Get(pb.GetRequest(key=KEY))))[1].message
         first, second = (await stub.BatchGet(pb.BatchGetRequest(keys=[KEY, "v:m"]))).results
-        assert "is larger" in first.error.message and same(second.record.value, middle)
+        assert "is larger" in first.error.message
+        assert same(second.record.value, middle)
         entries = (await stub.Scan(pb.ScanRequest(prefix="v:"))).entries
         assert same([(each.large, each.record.value) for each in entries], [(True, b""), (False, middle)])
         stream = stub.Watch(pb.WatchRequest(key=KEY))
@@ -385,7 +437,9 @@ async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> No
 )  # fmt: skip
 async def test_redis_commands_treat_a_chunked_string_like_a_plain_one(command: str) -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, ask, results = await cluster.client(), Caller(await cluster.client()), []
+        client = await cluster.client()
+        ask = Caller(await cluster.client())
+        results = []
         for put in (client.put, client.put_large):
             await client.delete("j")
             await put("k", SHORT, ttl_seconds=100)
@@ -405,8 +459,11 @@ async def test_redis_commands_fetch_only_the_chunks_that_they_need(monkeypatch: 
     needed |= {"GETRANGE k 998 1002": 2, "SUBSTR k -3 9999": 1, "GETRANGE k 9000 9001": 0, "GETRANGE k -1 -5": 0}
     needed |= {"TTL k": 0, "MEMORY USAGE k": 0, "GETRANGE k 1500 7": 0, "SET k x XX get": 5}
     async with Cluster(1, factor=1) as cluster:
-        client, port = await cluster.client(), await cluster.client()
-        ask, read, fetched = Caller(port), core_of(port).read_quorum_many, list[bytes]()
+        client = await cluster.client()
+        port = await cluster.client()
+        ask = Caller(port)
+        read = core_of(port).read_quorum_many
+        fetched = list[bytes]()
         monkeypatch.setattr(
             type(core_of(port)),
             "read_quorum_many",

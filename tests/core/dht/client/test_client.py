@@ -108,20 +108,25 @@ async def test_an_overwrite_keeps_created_at_and_a_delete_resets_it() -> None:
         first_version = await client.put("k", b"1")
         first = await client.get_entry("k")
         assert first is not None
-        assert first.version == first_version and first.key == "k" and first.value == b"1" and first.expires_at is None
+        assert first.version == first_version
+        assert first.key == "k"
+        assert first.value == b"1"
+        assert first.expires_at is None
         assert first.created_at == first.updated_at == first_version >> 16
         for clock in cluster.clocks:
             clock.ahead_ms = 50
         await client.put("other", b"")  # The client learns the nodes' clocks from this.
         second_version = await client.put("k", b"2")
         second = await client.get_entry("k")
-        assert second is not None and second.version == second_version > first_version
+        assert second is not None
+        assert second.version == second_version > first_version
         assert second.created_at == first.created_at
         assert second.updated_at >= first.updated_at + 40
         assert await client.delete("k")
         await client.put("k", b"3")
         third = await client.get_entry("k")
-        assert third is not None and third.version > second_version
+        assert third is not None
+        assert third.version > second_version
         assert third.created_at >= first.created_at + 40
 
 
@@ -170,7 +175,8 @@ async def test_ttl_expiry() -> None:
         await client.put("kept", b"2")  # A put without a TTL removes the old one.
         await client.put_many({"m3": b"3"}, ttl_seconds=0)
         entry = await client.get_entry("k")
-        assert entry is not None and entry.expires_at is not None
+        assert entry is not None
+        assert entry.expires_at is not None
         assert abs(entry.expires_at - entry.updated_at - 60_000) <= 1
         cluster.pass_time(59_000)
         assert await client.get("k") == b"1"
@@ -193,14 +199,15 @@ async def test_batch_calls_return_a_result_for_each_key() -> None:
         client = await cluster.client()
         items = {f"k{i}": b"%d" % i for i in range(200)}
         versions = await client.put_many(items)
-        assert list(versions) == list(items) and len(set(versions.values())) == 200
+        assert list(versions) == list(items)
+        assert len(set(versions.values())) == 200
         assert await client.get_many([*items, "absent"]) == {**items, "absent": None}
         assert await client.delete_many(["k0", "absent", "k1"]) == {"k0": True, "absent": False, "k1": True}
         assert await client.get_many(["k0", "k1", "k2"]) == {"k0": None, "k1": None, "k2": b"2"}
         assert await client.get_many(["k2", "k2"]) == {"k2": b"2"}
-        assert (
-            await client.get_many([]) == {} and await client.put_many({}) == {} and await client.delete_many([]) == {}
-        )
+        assert await client.get_many([]) == {}
+        assert await client.put_many({}) == {}
+        assert await client.delete_many([]) == {}
 
 
 async def test_batch_entries_have_versions_and_timestamps() -> None:
@@ -236,7 +243,8 @@ async def test_calls_in_one_loop_iteration_are_batched() -> None:
         values = await asyncio.gather(*(client.get(f"k{i}") for i in range(300)))
         await asyncio.gather(*(client.delete(f"k{i}") for i in range(300)))
         assert values == [b"%d" % i for i in range(300)]
-        assert (frames["ReplicaPut"], frames["ReplicaDelete"]) == (3, 3) and not frames["Put"] + frames["Delete"]
+        assert (frames["ReplicaPut"], frames["ReplicaDelete"]) == (3, 3)
+        assert not frames["Put"] + frames["Delete"]
         assert frames["Get"] + frames["ReplicaRead"] <= 2
 
 
@@ -258,8 +266,10 @@ async def test_a_large_automatic_batch_is_split_into_frames() -> None:
         await asyncio.gather(*(client.put(key, b"") for key in keys))
         assert all(value == b"" for value in await asyncio.gather(*(client.get(key) for key in keys)))
         assert all(await asyncio.gather(*(client.delete(key) for key in keys)))
-        assert len(writes) >= 6 and sum(writes) == 2 * len(keys)
-        assert len(reads) >= 2 and sum(reads) >= len(keys)  # Slow reads are hedged.
+        assert len(writes) >= 6
+        assert sum(writes) == 2 * len(keys)
+        assert len(reads) >= 2
+        assert sum(reads) >= len(keys)  # Slow reads are hedged.
 
 
 async def test_values_beyond_one_frame_are_split_on_the_way_in_and_out() -> None:
@@ -273,7 +283,8 @@ async def test_values_beyond_one_frame_are_split_on_the_way_in_and_out() -> None
             )
         )
         await client.put_many(items)
-        assert max(frames) <= BATCH_BYTES_MAX and sum(frames) == 24 << 20
+        assert max(frames) <= BATCH_BYTES_MAX
+        assert sum(frames) == 24 << 20
         assert await client.get_many(items) == items
         assert dict(await client.scan("k")) == items
         got = await asyncio.gather(*(client.get(key) for key in items))
@@ -309,7 +320,8 @@ async def test_partly_failed_batch_reports_the_failed_keys_and_keeps_the_rest() 
             await client.put_many(dict.fromkeys(keys, b"new"))
         assert set(put.value.failed) == lost
         for error in put.value.failed.values():
-            assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
+            assert type(error) is Unavailable
+            assert (error.needed, error.answered) == (2, 1)
         with pytest.raises(BatchError) as got:
             await client.get_many(keys)
         assert set(got.value.failed) == lost
@@ -375,7 +387,8 @@ async def test_bad_input_is_refused_and_changes_nothing() -> None:
         for page_size in [0, 1001, True, 2.5]:
             with pytest.raises(InvalidRequest):
                 _ = [pair async for pair in client.iterate("k", page_size=page_size)]  # type: ignore[arg-type]
-        assert sent == [] and cluster.held("k") == before
+        assert sent == []
+        assert cluster.held("k") == before
         assert await client.get_many(["k", "a"]) == {"k": b"1", "a": None}
 
 
@@ -480,9 +493,11 @@ async def test_close_fails_calls_made_while_it_releases_its_locks() -> None:
 def test_a_cancelled_close_still_gives_up_locks_and_connections(iterations: int) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await client.queue("q").add(b"job")
-        assert await client.queue("q").take() and await client.try_lock("l", ttl=1)
+        assert await client.queue("q").take()
+        assert await client.try_lock("l", ttl=1)
         closing = asyncio.create_task(client.close())
         for _ in range(iterations):
             await asyncio.sleep(0)
@@ -645,8 +660,10 @@ async def test_a_write_whose_link_broke_is_retried_at_the_same_node_and_applied_
         for remote in list(client._core.live().cluster.up):
             cluster.network.cut(remote.links[0])
         version = await call
-        assert [put.retry for put in puts] == [False, True] and puts[0].id == puts[1].id
-        assert cluster.held("k") == before and before[0] is not None
+        assert [put.retry for put in puts] == [False, True]
+        assert puts[0].id == puts[1].id
+        assert cluster.held("k") == before
+        assert before[0] is not None
         assert version == int.from_bytes(before[0][:8], "big")
 
 
@@ -712,7 +729,8 @@ async def test_small_batches_use_one_coordinator_and_large_ones_are_routed_to_re
     ring = Ring([Node(name, "127.0.0.1", 7000) for name in "abcde"], factor=3)
     for count in (1, 2, 1000):
         ((name, places),) = spread([b"%d" % i for i in range(count)], list("abcde"), ring).items()
-        assert places == list(range(count)) and name in "abcde"
+        assert places == list(range(count))
+        assert name in "abcde"
     assert spread([b"1"], list("abcde"), ring).keys() <= {*ring.replicas(b"1")}
     keys = [b"%d" % i for i in range(1001)]
     dealt = spread(keys, list("abcde"), ring)
@@ -725,7 +743,9 @@ async def test_cluster_queries() -> None:
         client = await cluster.client()
         await client.put("k", b"1")
         topology = await client.topology()
-        assert topology["cluster"] == "dht" and topology["epoch"] == 1 and topology["factor"] == 3
+        assert topology["cluster"] == "dht"
+        assert topology["epoch"] == 1
+        assert topology["factor"] == 3
         assert [member["node_id"] for member in topology["members"]] == ["n0", "n1", "n2"]
         located = await client.locate("k")
         assert {name: held["state"] for name, held in located["replicas"].items()} == dict.fromkeys(
@@ -733,9 +753,12 @@ async def test_cluster_queries() -> None:
         )
         await cluster.down(1)
         status = await client.status()
-        assert status["n0"]["ready"] and "error" in status["n1"] and status["n2"]["keys"] == 1
+        assert status["n0"]["ready"]
+        assert "error" in status["n1"]
+        assert status["n2"]["keys"] == 1
         stats = await client.stats()
-        assert sum(stats[name]["puts"] for name in ("n0", "n2")) <= 1 and "error" in stats["n1"]
+        assert sum(stats[name]["puts"] for name in ("n0", "n2")) <= 1
+        assert "error" in stats["n1"]
         assert (await client.locate("k"))["replicas"]["n1"]["state"] == "unreachable"
 
 
@@ -782,7 +805,8 @@ async def test_retry_count_defaults_to_the_clusters_setting() -> None:
 
 async def test_in_flight_queries_at_a_node_are_bounded() -> None:
     async with Cluster(1, factor=1) as cluster:
-        node, release = cluster.node(0), asyncio.Event()
+        node = cluster.node(0)
+        release = asyncio.Event()
 
         async def slow(what: str, key: bytes) -> bytes:
             await release.wait()

@@ -84,7 +84,8 @@ async def test_subclasses_and_numpy_scalars_are_accepted_as_their_values(call: C
             neighbours = [asyncio.create_task(client.put("n", b"1")), asyncio.create_task(client.incr("i"))]
             await call(client)
             assert await client.get("k") == b"v"
-            assert await neighbours[0] and await neighbours[1] == 1
+            assert await neighbours[0]
+            assert await neighbours[1] == 1
 
 
 async def test_other_numeric_types_work_in_counters_and_comparisons() -> None:
@@ -115,7 +116,8 @@ async def test_objects_that_only_pose_as_values_are_refused() -> None:
         for timeout in (mock.Mock(spec=int), [], numpy.nan):
             with pytest.raises(InvalidRequest):
                 await client.get("k", timeout=timeout)
-        assert await neighbour and await client.get("k") is None
+        assert await neighbour
+        assert await client.get("k") is None
 
 
 async def test_an_iterator_that_raises_half_way_writes_nothing() -> None:
@@ -156,7 +158,8 @@ async def test_an_unserializable_request_fails_only_itself(
             with pytest.raises(DHTError, match="could not send"):
                 await client.get("b")
         monkeypatch.undo()
-        assert await client.get("b") == b"1" and not client._core.live().dispatcher.reads.in_flight
+        assert await client.get("b") == b"1"
+        assert not client._core.live().dispatcher.reads.in_flight
         assert "could not be sent" in caplog.text
 
 
@@ -171,7 +174,8 @@ async def test_a_bug_in_reply_handling_fails_no_other_call(monkeypatch: pytest.M
         monkeypatch.setattr(client._core.live().dispatcher.reads, "start", answer_and_fail)
         async with asyncio.timeout(WAIT_S):
             found = await asyncio.gather(client.get("a", timeout=5), client.delete("b"), return_exceptions=True)
-        assert isinstance(found[0], Unavailable) and found[1] is False
+        assert isinstance(found[0], Unavailable)
+        assert found[1] is False
 
 
 async def test_deadlines_are_enforced_when_a_periodic_check_raises(caplog: pytest.LogCaptureFixture) -> None:
@@ -205,8 +209,10 @@ async def test_a_malformed_reply_is_retried_at_another_node() -> None:
 
         cluster.rule(spoil)
         async with asyncio.timeout(WAIT_S):
-            assert await client.get("k") == b"1" and len(spoilt) == 2
-            assert await client.put("k", b"2") and len(spoilt) > 2
+            assert await client.get("k") == b"1"
+            assert len(spoilt) == 2
+            assert await client.put("k", b"2")
+            assert len(spoilt) > 2
             assert await client.get("k", consistency="ALL") == b"2"
 
 

@@ -206,7 +206,8 @@ def test_pydantic_models_are_decoded_to_their_type(kind) -> None:
     for codec, value in ((kind(Model), Model(name="a")), (kind(list[Model]), [Model(name="a")])):
         back = codec.decode(codec.encode(value))
         back = back[0] if isinstance(back, list) else back
-        assert type(back) is Model and back.fields == {"name": "a"}
+        assert type(back) is Model
+        assert back.fields == {"name": "a"}
     with pytest.raises(InvalidValue, match="field required"):
         kind(Model).decode(kind().encode({}))
     assert kind(Decimal).decode(kind(Decimal).encode(Decimal("0.10"))) == Decimal("0.10")
@@ -245,7 +246,8 @@ def test_raw_accepts_only_bytes_and_copies_buffers() -> None:
     buffer = bytearray(b"x")
     stored = RAW.encode(buffer)  # type: ignore[arg-type]
     buffer[0] = 0
-    assert stored == b"x" and type(stored) is bytes
+    assert stored == b"x"
+    assert type(stored) is bytes
     with pytest.raises(InvalidValue):
         RAW.encode("x")  # type: ignore[arg-type]
 
@@ -256,11 +258,13 @@ def test_raw_accepts_only_bytes_and_copies_buffers() -> None:
 )
 def test_codecs_can_be_pickled_and_copied(codec: Codec[Any], value: Any) -> None:
     for again in (pickle.loads(pickle.dumps(codec)), copy.copy(codec), copy.deepcopy(codec)):
-        assert type(again) is type(codec) and again.decode(codec.encode(value)) == value
+        assert type(again) is type(codec)
+        assert again.decode(codec.encode(value)) == value
 
 
 def _npy(array: Any) -> bytes:
-    numpy.save(file := io.BytesIO(), array)
+    file = io.BytesIO()
+    numpy.save(file, array)
     return file.getvalue()
 
 
@@ -284,7 +288,8 @@ def test_arrays_round_trip_and_are_writable(array: Any) -> None:
     stored = Arrays().encode(array)
     back = pickle.loads(pickle.dumps(Arrays())).decode(stored)
     assert (back.dtype, back.shape, back.tobytes()) == (array.dtype, array.shape, array.tobytes())
-    assert back.flags.writeable and stored == _npy(array)
+    assert back.flags.writeable
+    assert stored == _npy(array)
 
 
 @pytest.mark.parametrize(

@@ -63,7 +63,8 @@ async def test_short_commands_need_one_node() -> None:
 
 
 async def test_client_prefers_nodes_on_its_own_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "127.0.0.1" in own_hosts("127.0.0.1:7000") and "localhost" in own_hosts("n1:7000")
+    assert "127.0.0.1" in own_hosts("127.0.0.1:7000")
+    assert "localhost" in own_hosts("n1:7000")
     monkeypatch.setattr(connections, "own_hosts", lambda address: ("n5", "n6", "n7"))
     async with Cluster(NODES) as cluster:
         assert linked(await cluster.client(fresh=True)) == {"n5", "n6", "n7"}
@@ -124,15 +125,18 @@ def test_all_clients_choose_the_same_coordinator_for_a_register() -> None:
 
 
 def test_locks_are_spread_and_only_those_of_a_failed_node_move() -> None:
-    members, keys = [*"abc"], [b"lock:%d" % number for number in range(90)]
-    chosen, after_failure = by_key(keys, members, None, members), by_key(keys, ["a", "c"], None, members)
+    members = [*"abc"]
+    keys = [b"lock:%d" % number for number in range(90)]
+    chosen = by_key(keys, members, None, members)
+    after_failure = by_key(keys, ["a", "c"], None, members)
     assert all(len(chosen[name]) > 20 for name in members)
     assert after_failure == {"a": chosen["a"], "c": sorted(chosen["b"] + chosen["c"])}
 
 
 async def test_clients_send_a_lock_to_the_coordinator_that_nodes_forward_it_to() -> None:
     async with Cluster(3) as cluster:
-        client, sent = await cluster.client(), set()
+        client = await cluster.client()
+        sent = set()
         cluster.rule(lambda src, dst, message: sent.update((op.key, dst) for op in getattr(message, "ops", ())))
         for name in "abcdefgh":
             async with client.lock(name) as lock:
@@ -157,11 +161,13 @@ def test_all_other_keys_share_a_coordinator_if_every_node_has_them(connected: st
 @pytest.mark.parametrize("second_link", ["joins the pool", "is discarded"])
 async def test_no_large_reply_is_lost_on_a_new_link(second_link: str) -> None:
     """Messages arrive in bursts, so a reply can come in the same read as the handshake."""
-    value, step_s = bytes(BULK_VALUE_BYTES), 1 / 64
+    value = bytes(BULK_VALUE_BYTES)
+    step_s = 1 / 64
     async with Cluster(1) as cluster:
         await (await cluster.client()).put("k", value)
         client = await cluster.client(fresh=True, connection_pool_size=2 if second_link == "joins the pool" else 1)
-        session, now = client._core.live(), asyncio.get_running_loop().time
+        session = client._core.live()
+        now = asyncio.get_running_loop().time
         cluster.rule(lambda src, dst, message: [step_s - now() % step_s])
         if second_link == "is discarded":
             await session.dialer.link_to_seed(cluster.addresses[0], 1)
@@ -173,7 +179,8 @@ async def test_no_large_reply_is_lost_on_a_new_link(second_link: str) -> None:
 
         await asyncio.gather(*map(scan_after, range(20)))
         links = session.cluster.up[0].links
-        assert len(links) == (2 if second_link == "joins the pool" else 1) and links[-1].has_carried_bulk
+        assert len(links) == (2 if second_link == "joins the pool" else 1)
+        assert links[-1].has_carried_bulk
 
 
 async def test_the_limit_on_watches_grows_with_the_number_of_clients(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,7 +201,8 @@ async def test_no_large_reply_is_lost_on_the_link_of_a_probe() -> None:
         await client.put("k", value)
         probe, _ = await cluster.node(0).peers.greeter.greet(cluster.addresses[1], NullLinkHandler())
         reply = await (await cluster.wire(0)).ask(Get(0, Consistency.ALL, 1000, [b"k"]))
-        assert reply.records[0].endswith(value) and not probe.has_carried_bulk
+        assert reply.records[0].endswith(value)
+        assert not probe.has_carried_bulk
         probe.close()
 
 

@@ -70,12 +70,14 @@ async def test_all_replicas_get_the_same_record_from_the_client() -> None:
         await until(lambda: versions(cluster, "k") == {first})
         held = {cluster.held("k")[i] for i in cluster.holders("k")}
         [record] = held
-        assert record is not None and record[HEADER:] == b"1"
+        assert record is not None
+        assert record[HEADER:] == b"1"
         assert 55_000 < expires_ms_of(record) - physical_ms(first) < 61_000
         second = await client.put("k", b"2")
         await until(lambda: versions(cluster, "k") == {second})
         entry = await client.get_entry("k")
-        assert entry is not None and second > first
+        assert entry is not None
+        assert second > first
         assert (entry.value, entry.version, entry.expires_at) == (b"2", second, None)
         assert entry.created_at == created_ms_of(record)  # It is still the same key.
 
@@ -136,13 +138,15 @@ async def test_put_to_a_register_goes_through_its_coordinator() -> None:
         first = await client.put("k", b"1", if_absent=True)
         seen = sent(cluster)
         second = await client.put("k", b"2")
-        assert isinstance(seen[-1][1], Update) and second > first
+        assert isinstance(seen[-1][1], Update)
+        assert second > first
         seen.clear()
         second = await client.put("k", b"2")
         assert [type(message) for _, message in seen] == [Update]  # The client knows the register now.
         assert await client.put("k", b"3", if_version=second) > second
         assert await client.get("k") == b"3"
-        assert await client.put_many({"k": b"4", "plain": b"1"}) and await client.get("k") == b"4"
+        assert await client.put_many({"k": b"4", "plain": b"1"})
+        assert await client.get("k") == b"4"
         assert await client.delete_many(["k", "plain", "nothing"]) == {"k": True, "plain": True, "nothing": False}
         assert await client.delete("k") is False
 
@@ -195,7 +199,8 @@ async def test_put_is_idempotent_when_a_coordinator_resends_it() -> None:
 async def test_retried_put_does_not_overwrite_a_later_write() -> None:
     """The put was stored before another one arrived. The replicas remember that, so it is not written again."""
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(timeout=8.0), await cluster.client(host="other")
+        client = await cluster.client(timeout=8.0)
+        other = await cluster.client(host="other")
         silent(cluster, "n0", "n1")
         put = asyncio.ensure_future(client.put("k", b"mine"))
         await until(lambda: 0 not in versions(cluster, "k"))
@@ -216,7 +221,8 @@ async def test_background_repair_of_a_put_does_not_overwrite_a_later_put() -> No
         await until(lambda: sum(isinstance(message, Put) for _, message in seen) == 2)
         heard()
         await until(lambda: not client._core.live().dispatcher.coordinated)
-        assert versions(cluster, "k") == {last} and await client.get("k") == b"2"
+        assert versions(cluster, "k") == {last}
+        assert await client.get("k") == b"2"
 
 
 async def test_after_a_failure_all_puts_use_coordinators_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,7 +305,8 @@ async def test_bad_requests_change_nothing() -> None:
         async def refused(kind: type[DHTError], **wrong: Any) -> None:
             request: dict[str, Any] = {"first": now, "keys": [b"k"], "values": [b"v"], "epoch": 1, "writer": 1, **wrong}
             reply = await wire.ask(ReplicaPut(id=0, trace="t", **request))
-            assert reply.error is not None and type(from_wire(*reply.error)) is kind
+            assert reply.error is not None
+            assert type(from_wire(*reply.error)) is kind
 
         await refused(InvalidRequest, keys=[], values=[])
         await refused(InvalidRequest, values=[])
@@ -316,7 +323,8 @@ async def test_bad_requests_change_nothing() -> None:
         assert cluster.stores[0].read([b"k", b"k" * (KEY_BYTES_MAX + 1)]) == [None, None]
         for told in ([now, now + 1], [REGISTERED], [0]):
             reply = await wire.ask(Put(0, 2, 1000, [b"k"], [b"v"], versions=told, writer=1))
-            assert reply.error is not None and type(from_wire(*reply.error)) is InvalidRequest
+            assert reply.error is not None
+            assert type(from_wire(*reply.error)) is InvalidRequest
         assert cluster.stores[0].read([b"k"]) == [None]
 
 
@@ -360,5 +368,6 @@ async def test_a_ttl_counts_from_the_wall_clock_although_versions_are_ahead(conn
         await client.put("large", bytes(VALUE_BYTES_MAX + 1), keep_ttl=True)
         for key in ("k", "large"):
             entry = await client.get_entry(key)
-            assert entry is not None and entry.expires_at is not None
+            assert entry is not None
+            assert entry.expires_at is not None
             assert 500_000 < entry.expires_at - cluster.clocks[0].wall_ms() < 610_000

@@ -58,7 +58,8 @@ async def test_batch_queries_each_node_once_and_a_quorum_of_each_keys_replicas()
             assert await client.get_many(NAMES) == ITEMS
             assert all(isinstance(message, ReplicaRead) for _, message in seen)
             by_node = Counter(dst for dst, _ in seen)
-            assert max(by_node.values()) == 1 and len(by_node) <= 4  # One of three replicas is not needed.
+            assert max(by_node.values()) == 1
+            assert len(by_node) <= 4  # One of three replicas is not needed.
             idle.update(set(cluster.names) - set(by_node))
             of_key = Counter(key for _, message in seen for key in message.keys)
             assert of_key == {name.encode(): 2 for name in NAMES}
@@ -96,7 +97,8 @@ async def test_single_call_is_sent_immediately_and_later_ones_share_frames(monke
     async with Cluster(3) as cluster:
         await filled(cluster)
         client = await cluster.client()
-        seen, made = asked(cluster), list[Batch]()
+        seen = asked(cluster)
+        made = list[Batch]()
         begin = Batch.__init__
         monkeypatch.setattr(Batch, "__init__", lambda self, *about: made.append(self) or begin(self, *about))
         for name in NAMES[:5]:
@@ -185,9 +187,8 @@ async def test_direct_read_requires_the_value_to_be_unexpired_on_every_queried_r
             seen.clear()
             assert await client.get("k", consistency=level) == value
             replicas = [dst for dst, message in seen if isinstance(message, ReplicaRead)]
-            assert replicas and any(isinstance(message, Get) for _, message in seen) == (
-                cluster.names[fast] in replicas
-            )
+            assert replicas
+            assert any(isinstance(message, Get) for _, message in seen) == (cluster.names[fast] in replicas)
 
 
 @pytest.mark.parametrize("ahead_ms", [-7_200_000, 7_200_000])
@@ -214,7 +215,8 @@ async def test_lost_or_slow_node_affects_only_its_own_keys() -> None:
         for _ in range(3):
             assert await client.get_many(NAMES) == ITEMS
         fallen = {key.decode() for _, message in seen if isinstance(message, Get) for key in message.keys}
-        assert fallen and all(1 in cluster.holders(name) for name in fallen)
+        assert fallen
+        assert all(1 in cluster.holders(name) for name in fallen)
         hold()
         await cluster.down(1)
         await until(lambda: len(client._core.live().cluster.up) == 4)
@@ -253,7 +255,8 @@ async def test_retry_budget_limits_retries_when_all_reads_are_late(monkeypatch: 
 
 @pytest.mark.parametrize("kind", ["chunks", "values"])
 async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str) -> None:
-    value, now = bytes(600_000), asyncio.get_running_loop().time
+    value = bytes(600_000)
+    now = asyncio.get_running_loop().time
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=20.0)
         await (client.put_large("k", value * 2) if kind == "chunks" else client.put_many({"k": value, "l": value}))
@@ -263,18 +266,22 @@ async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str)
         await asyncio.sleep(1)
         seen = asked(cluster)
         recover = cluster.rule(lambda src, dst, _: (1.0,) if dst == "client" else None)
-        assert await read() == expected and not any(isinstance(message, Get) for _, message in seen)
+        assert await read() == expected
+        assert not any(isinstance(message, Get) for _, message in seen)
         recover()
         await asyncio.sleep(30)
         cluster.rule(lambda src, dst, _: LOST if (src, dst) == ("n1", "client") else None)
         for _ in range(3):
             began = now()
-            assert await read() == expected and now() - began < 0.5
+            assert await read() == expected
+            assert now() - began < 0.5
         assert any(isinstance(message, Get) for _, message in seen)
 
 
 async def test_large_reads_wait_for_a_busy_node_for_half_of_their_timeout() -> None:
-    values, now, waits = dict.fromkeys("kl", bytes(600_000)), asyncio.get_running_loop().time, []
+    values = dict.fromkeys("kl", bytes(600_000))
+    now = asyncio.get_running_loop().time
+    waits = []
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=8.0)
         await client.put_many(values)
@@ -291,7 +298,8 @@ async def test_large_reads_wait_for_a_busy_node_for_half_of_their_timeout() -> N
 
 
 async def test_large_reads_leave_a_node_that_answers_everything_else() -> None:
-    values, now = dict.fromkeys("kl", bytes(600_000)), asyncio.get_running_loop().time
+    values = dict.fromkeys("kl", bytes(600_000))
+    now = asyncio.get_running_loop().time
 
     async def write() -> None:
         while True:
@@ -302,13 +310,15 @@ async def test_large_reads_leave_a_node_that_answers_everything_else() -> None:
         client = await cluster.client(timeout=60.0)
         await client.put_many(values)
         await client.get_many(values)
-        writing, seen = asyncio.create_task(write()), asked(cluster)
+        writing = asyncio.create_task(write())
+        seen = asked(cluster)
         cluster.rule(
             lambda src, dst, m: LOST if (src, dst) == ("n1", "client") and type(m) is ReplicaReadReply else None
         )
         for _ in range(3):
             began = now()
-            assert await client.get_many(values) == values and now() - began < 0.75
+            assert await client.get_many(values) == values
+            assert now() - began < 0.75
         assert any(isinstance(message, Get) for _, message in seen)
         writing.cancel()
 
@@ -354,7 +364,8 @@ async def test_one_replica_sends_a_large_value_and_the_other_its_header() -> Non
         for _ in range(3):
             assert await client.get_many([*large, "absent"]) == {**large, "absent": None}
         assert [message.headers for _, message in seen if isinstance(message, ReplicaRead)] == 3 * [False, True]
-        assert len(seen) == len(replies) == 6 and len({dst for dst, _ in seen}) == 3
+        assert len(seen) == len(replies) == 6
+        assert len({dst for dst, _ in seen}) == 3
         sizes = Counter(len(record) for reply in replies for record in reply.records if record is not None)
         assert sizes == {HEADER: 3 * 6, HEADER + 2 * LARGE_RECORD_BYTES: 3 * 6}
 
@@ -385,7 +396,8 @@ def test_headers_confirm_only_their_own_records() -> None:
     names = [b"a", b"b", b"c", b"d"]
     records: list[bytes | None] = [pack(name, name * LARGE_RECORD_BYTES, hlc=1, writer=1) for name in names]
     headers = [record and record[:HEADER] for record in records]
-    whole, other = Remote("n0", ""), Remote("n1", "")
+    whole = Remote("n0", "")
+    other = Remote("n1", "")
 
     def compared(records: list[bytes | None], headers: list[bytes | None]) -> tuple[set[int], set[int]]:
         """Returns the places that differ, and those that are asked for again."""
@@ -445,7 +457,8 @@ async def test_removed_member_gets_no_further_requests() -> None:
         assert up == sorted(session.cluster.nodes) == ["n0", "n1", "n2", "n3"]
         seen = asked(cluster)
         await asyncio.gather(*calls)
-        assert seen and all(dst != "n4" for dst, _ in seen)
+        assert seen
+        assert all(dst != "n4" for dst, _ in seen)
 
 
 def test_few_nodes_are_queried_and_none_if_a_key_lacks_a_quorum() -> None:

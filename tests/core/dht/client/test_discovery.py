@@ -40,7 +40,8 @@ async def service(answer: bytes, *, first: bool = False) -> AsyncIterator[str]:
 
 
 async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt, answers = TopologyTracker.adopt, []
+    adopt = TopologyTracker.adopt
+    answers = []
 
     def at_old_addresses_first(tracker: TopologyTracker, topology: dict[str, Any]) -> None:
         answers.append(topology)
@@ -58,7 +59,8 @@ async def test_the_member_list_is_refetched_while_addresses_change(monkeypatch: 
         async with DHTClient(seed_transport=transport, data_transport=transport) as client:
             began = CLOCK.monotonic()
             await client.connect(cluster.addresses, timeout=60)
-            assert CLOCK.monotonic() - began < 5 and len(answers) >= 3
+            assert CLOCK.monotonic() - began < 5
+            assert len(answers) >= 3
             assert await client.get("k") is None
 
 
@@ -82,7 +84,8 @@ async def test_a_hung_first_address_hardly_delays_connecting() -> None:
         cluster.rule(lambda source, target, _: LOST if "n0" in (source, target) else None)
         began = CLOCK.monotonic()
         client = await cluster.client(fresh=True)
-        assert CLOCK.monotonic() - began < 1.5 and await client.get("k") is None
+        assert CLOCK.monotonic() - began < 1.5
+        assert await client.get("k") is None
 
 
 async def test_monitoring_does_not_wait_for_an_address_that_drops_packets() -> None:
@@ -185,7 +188,8 @@ async def test_connect_keeps_trying_an_address_where_a_node_may_start() -> None:
         async with service(answer) as address:
             assert await diagnose_address(address) is None
     error = await diagnose_address(address)
-    assert isinstance(error, ConnectFailed) and f"nothing is listening at {address}" in str(error)
+    assert isinstance(error, ConnectFailed)
+    assert f"nothing is listening at {address}" in str(error)
     client = DHTClient()
     with pytest.raises(ConnectFailed, match="nothing is listening"):
         await client.connect(address, timeout=0.5)
@@ -193,14 +197,16 @@ async def test_connect_keeps_trying_an_address_where_a_node_may_start() -> None:
 
 async def test_an_unresolvable_host_and_a_closed_port_give_different_errors(monkeypatch: pytest.MonkeyPatch) -> None:
     error = await diagnose_address("dth..1:7000")  # Not a valid host name.
-    assert isinstance(error, ConnectFailed) and "dth..1 has no address" in str(error)
+    assert isinstance(error, ConnectFailed)
+    assert "dth..1 has no address" in str(error)
 
     async def look_up(*_: object) -> None:
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(asyncio, "open_connection", look_up)
     error = await diagnose_address("dth-1:7000")
-    assert isinstance(error, ConnectFailed) and error.message == "dth-1 has no address: Name or service not known"
+    assert isinstance(error, ConnectFailed)
+    assert error.message == "dth-1 has no address: Name or service not known"
 
 
 async def test_batch_calls_refuse_a_single_key_in_place_of_a_list() -> None:

@@ -38,7 +38,8 @@ def test_blocking_methods_have_current_docstrings_in_their_source(module: Any) -
 @blocking_modules
 def test_blocking_methods_accept_and_forward_every_argument(module: Any) -> None:
     for kind, method in SCRIPT["methods"](module):
-        name, original = f"{kind.__name__}.{method.name}", getattr(SCRIPT["wrapped_class"](kind), method.name, None)
+        name = f"{kind.__name__}.{method.name}"
+        original = getattr(SCRIPT["wrapped_class"](kind), method.name, None)
         if not callable(original):
             continue
         ours, theirs = (
@@ -55,7 +56,8 @@ def test_the_generated_forwarders_are_current(name: str) -> None:
     def classes(source: str) -> list[str]:
         return [ast.unparse(node) for node in ast.parse(source).body if isinstance(node, ast.ClassDef)]
 
-    source, kinds = inspect.getsource(importlib.import_module(name)), SCRIPT["FORWARDERS"][name]
+    source = inspect.getsource(importlib.import_module(name))
+    kinds = SCRIPT["FORWARDERS"][name]
     assert classes(source) == classes(SCRIPT["forwarders"](kinds)), "run `make generate`"
     assert not re.search(r"\bawait\b|async with", source)
     assert [kind for kind in kinds if name not in {base.__module__ for base in kind.__mro__}] == []
@@ -124,7 +126,8 @@ def test_open_can_be_entered_awaited_or_run_as_a_task(nodes: Any) -> None:
         await use(*await asyncio.gather(DHTClient.open(place)))
         cancelled = asyncio.create_task(DHTClient.open(place))
         await asyncio.sleep(0)
-        assert cancelled.get_stack() and cancelled.cancel()
+        assert cancelled.get_stack()
+        assert cancelled.cancel()
         with pytest.raises(asyncio.CancelledError):
             await cancelled
 

@@ -66,7 +66,8 @@ def paced(record_bytes: int) -> tuple[Pacing, list[Batch]]:
 
 def test_small_reads_are_sent_unchanged() -> None:
     pacing, sent = paced(100)
-    assert not pacing.queue_if_large(batch(1000, Heard())) and not sent
+    assert not pacing.queue_if_large(batch(1000, Heard()))
+    assert not sent
     assert not Pacing(lambda part: None, RecordSizes()).queue_if_large(batch(10_000, Heard()))
 
 
@@ -86,13 +87,17 @@ def test_large_reads_go_in_parts_within_the_window() -> None:
             part.part([0]).ok([None])  # The answer comes in two parts.
             part.part(range(1, len(part.keys))).fail(Unavailable("late"))
         seen += 1
-    assert sorted(sink.places + sink.failed) == list(range(64)) and sink.failed
-    assert pacing.in_flight == 0 and pacing.queue_if_large(batch(1, sink)) and len(sent) == seen + 1
+    assert sorted(sink.places + sink.failed) == list(range(64))
+    assert sink.failed
+    assert pacing.in_flight == 0
+    assert pacing.queue_if_large(batch(1, sink))
+    assert len(sent) == seen + 1
 
 
 def test_retried_rest_of_a_part_shares_its_window() -> None:
     pacing, sent = paced(MIB)
-    assert pacing.queue_if_large(batch(3, Heard())) and len(sent) == 1
+    assert pacing.queue_if_large(batch(3, Heard()))
+    assert len(sent) == 1
     rest = sent[0].part([1, 2])
     assert not pacing.queue_if_large(rest)
     in_flight = pacing.in_flight
@@ -104,8 +109,10 @@ def test_retried_rest_of_a_part_shares_its_window() -> None:
 
 def test_one_part_is_always_allowed_and_queued_parts_keep_their_deadline() -> None:
     pacing, sent = paced(8 * MIB)
-    early, late = Heard(), Heard()
-    assert pacing.queue_if_large(batch(2, early, deadline=1.0)) and pacing.queue_if_large(batch(2, late, deadline=9.0))
+    early = Heard()
+    late = Heard()
+    assert pacing.queue_if_large(batch(2, early, deadline=1.0))
+    assert pacing.queue_if_large(batch(2, late, deadline=9.0))
     assert [len(part.keys) for part in sent] == [1, 1]
     assert pacing.withdraw_late(0.5) == []
     assert pacing.queue_if_large(batch(1, early, deadline=1.0))
@@ -120,7 +127,8 @@ def test_parts_that_finish_synchronously_do_not_recurse() -> None:
     pacing = Pacing(lambda part: part.fail(Unavailable("no node is reachable")), RecordSizes())
     pacing.sizes.learn([b"x" * 4 * MIB])
     assert pacing.queue_if_large(batch(5000, sink))
-    assert len(sink.failed) == 5000 and pacing.in_flight == 0
+    assert len(sink.failed) == 5000
+    assert pacing.in_flight == 0
 
 
 async def test_many_callers_of_large_values_share_no_frame_that_is_too_large() -> None:
@@ -145,7 +153,8 @@ async def test_many_callers_of_large_values_share_no_frame_that_is_too_large() -
         cluster.rule(rule)
         calls = [client.get(f"k{i % 16}") for i in range(64)]
         assert await asyncio.gather(*calls) == [LARGE[f"k{i % 16}"] for i in range(64)]
-        assert max(asked) * MIB < PACED_BYTES * 4 and len(asked) >= 2 * 64 // 3
+        assert max(asked) * MIB < PACED_BYTES * 4
+        assert len(asked) >= 2 * 64 // 3
         assert most * MIB <= WINDOW_BYTES + PART_BYTES
 
 
@@ -183,7 +192,8 @@ async def test_coordinator_returns_what_fits_and_marks_the_rest_truncated() -> N
         client = await cluster.client()
         await client.put_many(LARGE, consistency="ALL")
         wire = await cluster.wire(0)
-        left, rounds = list(LARGE), 0
+        left = list(LARGE)
+        rounds = 0
         while left:
             reply = await wire.ask(Get(0, Consistency.ALL, 5000, [name.encode() for name in left]))
             assert reply.error is None
@@ -203,10 +213,12 @@ def record(key: bytes, size: int) -> bytes:
 
 
 def test_truncated_reply_has_at_least_one_record() -> None:
-    small, large = b"s" * 10, b"l" * 100
+    small = b"s" * 10
+    large = b"l" * 100
     assert cut([small, None, small], 20) == [small, None, small]
     assert cut([small, small, None, small], 20) == [small, small, None]
-    assert cut([large, small], 20) == [large] and cut([None, large], 20) == [None]
+    assert cut([large, small], 20) == [large]
+    assert cut([None, large], 20) == [None]
 
 
 @pytest.mark.real_time
@@ -219,7 +231,8 @@ async def test_a_store_stops_reading_once_the_reply_is_full(tmp_path: Path) -> N
         store.write(Stored(records, keys))
         store._cache.clear()
         found = store.read_within(keys, 5000)
-        assert found == list(records.values())[: len(found)] and 1 <= len(found) <= 6
+        assert found == list(records.values())[: len(found)]
+        assert 1 <= len(found) <= 6
         assert store.read_within([b"absent", *keys[:2]], 5000)[0] is None
         assert store.read_within(keys[:1], 1) == [records[keys[0]]]
         assert store.read(keys) == list(records.values())
@@ -242,8 +255,10 @@ async def test_reads_are_admitted_by_their_expected_size() -> None:
         calls = [asyncio.create_task(wire.ask(Get(0, Consistency.ALL, 1000, keys))) for _ in range(4)]
         replies: list[GetReply] = await asyncio.gather(*calls)
         refused = [reply for reply in replies if reply.error is not None]
-        assert len(refused) == 3 and {type(from_wire(*r.error)) for r in refused if r.error} == {Overloaded}
+        assert len(refused) == 3
+        assert {type(from_wire(*r.error)) for r in refused if r.error} == {Overloaded}
         release()
         for _ in range(4):  # The whole budget was released. A read above the limit is admitted if it runs alone.
             reply = await wire.ask(Get(0, Consistency.ALL, 5000, keys))
-            assert reply.error is None and reply.records[0] is not None
+            assert reply.error is None
+            assert reply.records[0] is not None

@@ -54,7 +54,8 @@ def test_a_child_never_holds_its_parents_lock_but_may_use_the_fence(client: Sync
         client.put("k", b"child", fence=lock, timeout=20)
 
     with client.lock("l", ttl=60) as lock:
-        assert succeeds_in_a_child(check) and lock.held
+        assert succeeds_in_a_child(check)
+        assert lock.held
     assert client.get("k") == b"child"
 
 
@@ -68,21 +69,29 @@ def test_a_child_forked_inside_a_transaction_runs_its_own(client: SyncDHTClient)
 
 def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: SyncDHTClient) -> None:
     client.put("setting:a", b"1")
-    queue, semaphore, reader = client.queue("q"), client.semaphore("s", 2), client.open_reader("setting:a")
-    items, sessions, closed = client.collection("items:", dims=2), SyncSessions(client), client.cache("setting:")
+    queue = client.queue("q")
+    semaphore = client.semaphore("s", 2)
+    reader = client.open_reader("setting:a")
+    items = client.collection("items:", dims=2)
+    sessions = SyncSessions(client)
+    closed = client.cache("setting:")
     handle = queue.submit(b"job")
     closed.close()
 
     def check() -> None:
-        client.put("setting:b", mine := str(os.getpid()).encode())
+        mine = str(os.getpid()).encode()
+        client.put("setting:b", mine)
         settings.catch_up(20)
-        assert settings["setting:b"] == cache.get("setting:b") == mine and reader.read() == b"1"
+        assert settings["setting:b"] == cache.get("setting:b") == mine
+        assert reader.read() == b"1"
         while watch.next(20).value != mine:
             pass
         queue.work(bytes.upper, idle=0)
-        assert handle.result(20) == b"JOB" and next(queue.as_completed([handle])) is handle
+        assert handle.result(20) == b"JOB"
+        assert next(queue.as_completed([handle])) is handle
         items.put("a", [1, 0])
-        assert [hit.key for hit in items.search([1, 0])] == ["a"] and sessions.get("none") is None
+        assert [hit.key for hit in items.search([1, 0])] == ["a"]
+        assert sessions.get("none") is None
         with semaphore as permit:
             assert permit.slot == 1  # The parent holds the other.
         with pytest.raises(InvalidRequest, match="closed"):
@@ -92,9 +101,12 @@ def test_objects_that_hold_nothing_work_in_a_child_and_its_children(client: Sync
         check()
         assert succeeds_in_a_child(check)
 
-    cache, settings, watch = client.cache("setting:"), client.copy("setting:"), client.watch("setting:b")
+    cache = client.cache("setting:")
+    settings = client.copy("setting:")
+    watch = client.watch("setting:b")
     with cache, settings, watch, semaphore:
-        assert cache.get("setting:b") is None and succeeds_in_a_child(check_twice)
+        assert cache.get("setting:b") is None
+        assert succeeds_in_a_child(check_twice)
         assert cache.get("setting:a") == settings["setting:a"] == b"1"
 
 
@@ -105,7 +117,8 @@ def test_a_job_and_a_writer_stay_with_the_parent(client: SyncDHTClient) -> None:
                 call()
 
     client.queue("held").add(b"job")
-    job, writer = client.queue("held").take(), client.open_writer("written")
+    job = client.queue("held").take()
+    writer = client.open_writer("written")
     assert succeeds_in_a_child(check)
     job.done()
     assert writer.commit()

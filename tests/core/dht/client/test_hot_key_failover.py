@@ -18,7 +18,8 @@ STALL_S = 2.0
 
 async def stalled(cluster, direction, delays=(STALL_S,)):
     """Returns a client whose messages to or from the coordinator of "hot" are late, and a healthy one."""
-    client, other = await cluster.client(timeout=20.0), await cluster.client(host="other")
+    client = await cluster.client(timeout=20.0)
+    other = await cluster.client(host="other")
     await client.incr("hot")
     first = client._core.live().cluster.decider(b"hot").node_id
     route = ("client", first) if direction == "request" else (first, "client")
@@ -41,7 +42,8 @@ async def test_each_operation_of_a_batch_takes_effect_once(direction):
         await displace(other)
         total = 1101 + 2 * HISTORY_OPS
         assert await calls == ([5, 101, 1101] if direction == "reply" else [5, total - 1000, total])
-        assert await other.incr("hot", 0) == total and await other.incr("cold", 0) == 5
+        assert await other.incr("hot", 0) == total
+        assert await other.incr("cold", 0) == 5
 
 
 @pytest.mark.parametrize("direction", ["request", "reply"])
@@ -79,7 +81,8 @@ async def test_a_lock_does_not_wait_for_the_first_coordinator():
 
     turns = []
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
         async with client.lock("hot"):
             first = client._core.live().cluster.decider(LOCK_PREFIX + b"hot").node_id
         cluster.rule(cut_off_at_the_first_write)

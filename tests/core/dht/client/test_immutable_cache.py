@@ -35,7 +35,8 @@ async def test_write_once_value_is_fetched_only_once() -> None:
         await client.put("plan:1", b"one")
         await client.put("other:1", b"two")
         assert await client.get("plan:2") is None
-        assert await client.get("plan:1") == b"one" and await client.get("other:1") == b"two"
+        assert await client.get("plan:1") == b"one"
+        assert await client.get("other:1") == b"two"
         with silence(cluster):
             assert await client.get("plan:1") == b"one"
         await client.put("plan:2", b"later")
@@ -50,7 +51,8 @@ async def test_write_once_value_is_fetched_only_once() -> None:
 
 async def test_a_cached_value_expires_and_an_explicit_level_bypasses_the_cache() -> None:
     async with Cluster(3) as cluster:
-        client, plain = await cluster.client(once=("plan:",)), await cluster.client(host="other")
+        client = await cluster.client(once=("plan:",))
+        plain = await cluster.client(host="other")
         await plain.put("plan:1", b"one", ttl_seconds=0.4)
         await plain.put("plan:2", b"one")
         assert await client.get("plan:1") == await client.get("plan:2") == b"one"

@@ -62,7 +62,8 @@ def client() -> Iterator[SyncDHTClient]:
 @contextmanager
 def handler_that_raises(make_error) -> Iterator[None]:
     def handler(*_):
-        if (error := make_error()) is not None:
+        error = make_error()
+        if error is not None:
             raise error
 
     previous = signal.signal(signal.SIGUSR1, handler)
@@ -75,11 +76,14 @@ def handler_that_raises(make_error) -> Iterator[None]:
 @contextmanager
 def interrupted_by(client: SyncDHTClient, error: BaseException) -> Iterator[None]:
     """Holds up the client's thread until a call waits for it, and then interrupts that call."""
-    loop, holding, raised = client._loop, threading.Event(), threading.Event()
+    loop = client._loop
+    holding = threading.Event()
+    raised = threading.Event()
 
     def hold():
         holding.set()
-        known, until = set(loop._calls), time.monotonic() + WAIT_S
+        known = set(loop._calls)
+        until = time.monotonic() + WAIT_S
         while set(loop._calls) <= known and not raised.wait(0.0005) and time.monotonic() < until:
             pass
         if not raised.is_set():
@@ -130,7 +134,8 @@ def run(method) -> None:
     arguments = {**ARGUMENTS, "file": io.BytesIO(b"1"), "bodies": [b"1"]}
     if method.__name__ == "as_completed":
         arguments["jobs"] = [method.__self__.handle(ARGUMENTS["job_id"])]
-    if isinstance(result := method(**{each.name: arguments.get(each.name) for each in required}), Iterator):
+    result = method(**{each.name: arguments.get(each.name) for each in required})
+    if isinstance(result, Iterator):
         next(result)
 
 
@@ -139,11 +144,13 @@ def run(method) -> None:
 def test_every_blocking_call_and_iterator_passes_the_exception_on(client, kind, error_type, monkeypatch) -> None:
     monkeypatch.setattr(client, "_blocking", None)  # The fast path has its own test.
     for name in blocking_calls(kind, MAKERS[kind](client, f"{kind}-{error_type.__name__}")):
-        target, error = MAKERS[kind](client, f"{kind}-{name}-{error_type.__name__}"), error_type(name)
+        target = MAKERS[kind](client, f"{kind}-{name}-{error_type.__name__}")
+        error = error_type(name)
         with pytest.raises(error_type) as caught, interrupted_by(client, error):
             run(getattr(target, name))
             pytest.fail(f"{kind}.{name} has returned")
-        assert caught.value is error and client.get("stored") == b"1"
+        assert caught.value is error
+        assert client.get("stored") == b"1"
 
 
 @pytest.mark.parametrize("error_type", ERRORS)
@@ -193,7 +200,9 @@ def test_a_job_that_never_reached_the_caller_goes_back(client, monkeypatch) -> N
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 def test_no_exception_is_lost_at_any_point_of_the_fast_path(client) -> None:
-    rng, armed, ended = random.Random(1), [], threading.Event()
+    rng = random.Random(1)
+    armed = []
+    ended = threading.Event()
 
     def send_signals():
         while not ended.wait(rng.uniform(0, 0.002)):
@@ -207,7 +216,8 @@ def test_no_exception_is_lost_at_any_point_of_the_fast_path(client) -> None:
 
     with handler_that_raises(lambda: armed.pop() if armed else None):
         gc.disable()  # Python ignores an exception in a finalizer.
-        (sender := threading.Thread(target=send_signals)).start()
+        sender = threading.Thread(target=send_signals)
+        sender.start()
         try:
             for _ in range(12):
                 while not (client._blocking._wires.by_node and client._blocking._is_free()):

@@ -48,13 +48,15 @@ async def keys(client: DHTClient) -> list[str]:
 async def test_a_large_value_round_trips_and_leaks_no_chunks(size: int) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        assert await client.get_large("k") is None and await client.delete_large("k") is False
+        assert await client.get_large("k") is None
+        assert await client.delete_large("k") is False
         for seed in range(2):
             await client.put_large("k", some(size, seed))
             assert await client.get_large("k") == some(size, seed)
             assert len(await keys(client)) == 1 + (-(-size // 1000) if size > 1000 else 0)
         assert await client.delete_large("k") is True
-        assert await client.get_large("k") is None and await keys(client) == []
+        assert await client.get_large("k") is None
+        assert await keys(client) == []
 
 
 async def test_put_large_accepts_a_value_above_the_put_limit(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -90,7 +92,8 @@ async def test_chunks_expire_with_their_manifest(monkeypatch: pytest.MonkeyPatch
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put_large("k", some(5000), ttl_seconds=0.6)
-        assert await client.get_large("k") == some(5000) and len(await keys(client)) == 6
+        assert await client.get_large("k") == some(5000)
+        assert len(await keys(client)) == 6
         await asyncio.sleep(0.65)
         assert await client.get_large("k") is None
         await asyncio.sleep(0.3)
@@ -121,8 +124,10 @@ async def test_readers_and_writers_that_race_see_whole_values() -> None:
         reading = False
         assert min(await asyncio.gather(*readers)) > 0
         kept = await clients[0].get_large("k")
-        assert kept in values and len(await keys(clients[0])) == 1 + -(-len(kept) // 1000)
-        assert await clients[1].delete_large("k") and await keys(clients[0]) == []
+        assert kept in values
+        assert len(await keys(clients[0])) == 1 + -(-len(kept) // 1000)
+        assert await clients[1].delete_large("k")
+        assert await keys(clients[0]) == []
 
 
 async def test_a_large_put_survives_a_node_crash() -> None:
@@ -165,7 +170,8 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
     broken: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
         if broken != "first put":
             await client.put_large("k", some(5000, 1))
 
@@ -197,7 +203,9 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
 
 
 async def test_a_large_cluster_sends_each_chunk_once_and_passes_over_a_replica_without_it() -> None:
-    value, copies, lacking = some(20_000, 1), [], []
+    value = some(20_000, 1)
+    copies = []
+    lacking = []
 
     def count(src: str, dst: str, message: Message) -> None:
         if isinstance(message, ReplicaReadReply):
@@ -215,7 +223,8 @@ async def test_a_large_cluster_sends_each_chunk_once_and_passes_over_a_replica_w
         cluster.rule(count)
         for get in (client.get, client.get_large):
             copies.clear()
-            assert await get("k") == value and 0 < len(copies) <= 20
+            assert await get("k") == value
+            assert 0 < len(copies) <= 20
         for number in range(6):
             lacking[:] = [f"n{number}"]
             assert await client.get_large("k") == value
@@ -270,7 +279,8 @@ async def learn_the_time(cluster, *clients) -> None:
 @pytest.mark.parametrize("cleaner", ["delete_large", "during the commit"])
 async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other", coordinated=True)
+        client = await cluster.client()
+        other = await cluster.client(host="other", coordinated=True)
         writers = [client.open_writer("k") for _ in range(3)]
         for writer in writers:
             await writer.write(some(5000))
@@ -300,7 +310,8 @@ async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
     old: bytes | None, collected: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with Cluster(1) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other", coordinated=True)
+        client = await cluster.client()
+        other = await cluster.client(host="other", coordinated=True)
         if old:
             await client.put("k", old)
         execute = core_of(client).execute
@@ -332,7 +343,8 @@ async def test_a_pause_does_not_let_a_manifest_outlive_its_chunks(monkeypatch: p
         monkeypatch.setattr(core_of(client), "execute", paused)
         await client.put_large("k", some(5000), ttl_seconds=3600)
         manifest, *chunks = [entry.expires_at or 0 async for entry in client.iterate_entries()]
-        assert len(chunks) == 5 and 0 < min(chunks) - manifest < 2000 * chunk_store.OUTLIVE_S
+        assert len(chunks) == 5
+        assert 0 < min(chunks) - manifest < 2000 * chunk_store.OUTLIVE_S
 
 
 def test_a_late_retry_is_refused_for_every_coordinator() -> None:
@@ -340,15 +352,19 @@ def test_a_late_retry_is_refused_for_every_coordinator() -> None:
     op = Op(b"n" * 16, b"k", PUT, IF_VERSION, b"new", version=5, retry=True, deadline_ms=100)
     assert apply(op, b"k", State(5, b"old"), 100, lambda last: last + 1)[0].value == b"new"
     state, result = apply(op, b"k", State(5, b"old"), 101, lambda last: last + 1)
-    assert state.value == b"old" and result.error
+    assert state.value == b"old"
+    assert result.error
     first = outcome(op, state, state, None, 0, 0, late=False)
-    assert first is not None and first.error
+    assert first is not None
+    assert first.error
 
 
 @pytest.mark.parametrize("fails", [False, True])
 async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transfer_window, "WINDOW_BYTES", 8000)
-    store, sending, most = ChunkStore._store, list[int](), list[int]()
+    store = ChunkStore._store
+    sending = list[int]()
+    most = list[int]()
 
     async def counting(self: ChunkStore, items: dict[str, bytes], *rest: Any) -> Any:
         if len(items) == 1:
@@ -370,7 +386,8 @@ async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytes
         puts = (client.put_large(f"k{n}", some(8000), timeout=0.25 if fails else None) for n in range(6))
         results = await asyncio.gather(*puts, return_exceptions=True)
         assert [type(each) for each in results] == [Unavailable if fails else type(None)] * 6
-        assert max(most) == 8 and len(most) == (2 if fails else 12)
+        assert max(most) == 8
+        assert len(most) == (2 if fails else 12)
 
 
 @pytest.mark.parametrize("failing_s", [0, 1, 10])
@@ -392,11 +409,13 @@ async def test_only_a_slow_failure_fails_the_transfers_behind_it(failing_s: int)
 
 async def test_delete_large_frees_all_chunks_of_a_long_key() -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, key = await cluster.client(), "k" * 1000
+        client = await cluster.client()
+        key = "k" * 1000
         await client.put_large(key, some(2000))
         await client.put(key, b"small")
         await client.put_large(key, some(2000))
-        assert await client.delete_large(key) and await keys(client) == []
+        assert await client.delete_large(key)
+        assert await keys(client) == []
 
 
 def refuse_puts(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -414,7 +433,8 @@ async def test_a_full_store_accepts_deletes_of_large_values(monkeypatch: pytest.
             await client.put_large(key, some(3000))
         await client.put("d", b"small")
         refuse_puts(client, monkeypatch)
-        assert await client.delete_large("a") and await client.delete_large("d")
+        assert await client.delete_large("a")
+        assert await client.delete_large("d")
         await client.update("b", lambda _: None)
         await client.compare_and_set("c", some(3000), None)
         assert await keys(client) == []
@@ -436,11 +456,13 @@ async def test_chunks_are_retried_until_the_timeout(kind: type[Unavailable], mon
     monkeypatch.setattr(chunk_store, "PAUSE_S", 0.001)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        put_many, refusals = client.put_many, 3 * chunk_store.ATTEMPTS
+        put_many = client.put_many
+        refusals = 3 * chunk_store.ATTEMPTS
 
         async def busy(items: dict[str, bytes], **options: Any) -> dict[str, int]:
             nonlocal refusals
-            if (refusals := refusals - 1) >= 0:
+            refusals = refusals - 1
+            if refusals >= 0:
                 raise BatchError(dict.fromkeys(items, kind("the link is full")))
             return await put_many(items, **options)
 
@@ -455,8 +477,10 @@ async def test_chunks_are_retried_until_the_timeout(kind: type[Unavailable], mon
 async def test_the_timeout_applies_to_every_request(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        core, timeouts = core_of(client), set[float | None]()
-        admit, page = core.admit, scan.scan_page
+        core = core_of(client)
+        timeouts = set[float | None]()
+        admit = core.admit
+        page = scan.scan_page
         monkeypatch.setattr(core, "admit", lambda *given: timeouts.add(given[1]) or admit(*given))
         monkeypatch.setattr(scan, "scan_page", lambda *given: timeouts.add(given[2]) or page(*given))
         for value in (some(3000), some(3000), b"small"):
@@ -479,7 +503,8 @@ async def test_a_write_at_all_can_be_read_from_one_replica(monkeypatch: pytest.M
             await client.put_many({"other": value}, consistency="ALL", timeout=0.1)
         await cluster.down(1)
         reader = await client.open_reader("k", consistency="ONE")
-        assert reader is not None and await reader.read(0, 5) == value[:5]
+        assert reader is not None
+        assert await reader.read(0, 5) == value[:5]
         assert await client.get("k", "ONE") == value
         assert await client.get_many(["k"], consistency="ONE") == {"k": value}
         assert await client.scan("k", consistency="ONE") == [("k", value)]
@@ -488,7 +513,8 @@ async def test_a_write_at_all_can_be_read_from_one_replica(monkeypatch: pytest.M
 async def test_a_small_stream_frees_the_chunks_that_the_nodes_cannot_collect() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        await client.put_large(key := "%" * 400, some(3000))
+        key = "%" * 400
+        await client.put_large(key, some(3000))
         async with client.open_writer(key) as writer:
             await writer.write(b"small")
         assert await keys(client) == [key]
@@ -497,7 +523,8 @@ async def test_a_small_stream_frees_the_chunks_that_the_nodes_cannot_collect() -
 @pytest.mark.parametrize("mark", MANIFESTS)
 async def test_data_that_looks_like_any_manifest_is_escaped(mark: bytes) -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, value = await cluster.client(), mark + b"data"
+        client = await cluster.client()
+        value = mark + b"data"
         await client.put_large("a", value)
         await client.update("b", lambda _: value)
         assert await client.get_many(["a", "b"]) == {"a": value, "b": value}

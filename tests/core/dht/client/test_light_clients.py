@@ -21,7 +21,8 @@ async def test_a_second_link_opens_only_for_large_values():
     async with Cluster(3) as cluster:
         hellos = []
         cluster.rule(lambda src, dst, m: hellos.append(dst) if src == "client" and isinstance(m, Hello) else None)
-        client, writer = await cluster.client(), await cluster.client(host="writer")
+        client = await cluster.client()
+        writer = await cluster.client(host="writer")
         await client.put("small", b"1")
         await client.incr("n")
         await asyncio.sleep(5)
@@ -34,7 +35,9 @@ async def test_a_second_link_opens_only_for_large_values():
 
 async def test_an_idle_client_sleeps_and_polls_a_few_bytes_but_notices_changes():
     async with Cluster(8) as cluster:
-        client, sizes, statuses = await cluster.client(fresh=True), [], {}
+        client = await cluster.client(fresh=True)
+        sizes = []
+        statuses = {}
         client.on_member_status(statuses.__setitem__)
         await client.put("k", b"1")
         await asyncio.sleep(5)
@@ -49,7 +52,9 @@ async def test_an_idle_client_sleeps_and_polls_a_few_bytes_but_notices_changes()
         with mock.patch.object(ticks, "_tick", wraps=ticks._tick) as tick:
             await asyncio.sleep(20)
         stop()
-        assert not tick.called and len(sizes) >= 14 and max(sizes) < 64
+        assert not tick.called
+        assert len(sizes) >= 14
+        assert max(sizes) < 64
         await cluster.down(0)
         await until(lambda: statuses.get("n0", MemberStatus.ALIVE) is not MemberStatus.ALIVE)
 

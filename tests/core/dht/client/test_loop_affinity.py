@@ -56,7 +56,9 @@ async def test_call_from_another_event_loop_raises_and_leaves_the_client_usable(
         thread.start()
         thread.join(HANG_S)
         assert len(errors) == len(CALLS)
-        assert await own == b"1" and await client.get("k") == b"1" and await client.put("k", b"3")
+        assert await own == b"1"
+        assert await client.get("k") == b"1"
+        assert await client.put("k", b"3")
 
 
 @pytest.mark.real_time
@@ -85,7 +87,8 @@ def test_client_is_closed_when_its_event_loop_ends() -> None:
 
 @pytest.mark.real_time
 def test_event_loop_may_move_to_another_thread() -> None:
-    nodes, loop = ThreadedCluster(1), asyncio.new_event_loop()
+    nodes = ThreadedCluster(1)
+    loop = asyncio.new_event_loop()
     client = DHTClient(seed_transport=NativeTransport(), data_transport=NativeTransport())
     try:
         loop.run_until_complete(client.connect(nodes.cluster.addresses))
@@ -164,7 +167,8 @@ def test_locks_and_clients_with_a_custom_transport_cannot_be_pickled_or_copied()
                         continue  # A second view of the same client is allowed.
                     with pytest.raises(InvalidRequest, match=advice):
                         send(thing)
-            assert lock is not None and pickle.loads(pickle.dumps(lock.fence)) == lock.fence
+            assert lock is not None
+            assert pickle.loads(pickle.dumps(lock.fence)) == lock.fence
         with pytest.raises(InvalidRequest, match="create and connect one there"):
             pickle.dumps(DHTClient())
     finally:
@@ -186,7 +190,8 @@ async def _make_unanswered_calls(cluster: Cluster, client: DHTClient) -> None:
 async def test_an_unclosed_client_warns_and_leaks_nothing() -> None:
     async with Cluster(3) as cluster:
         kept = await cluster.client()
-        tasks, sessions = len(asyncio.all_tasks()), []
+        tasks = len(asyncio.all_tasks())
+        sessions = []
         with pytest.warns(ResourceWarning, match="DHTClient was never closed") as warned:
             for _ in range(3):
                 client = await cluster.client()
@@ -200,7 +205,8 @@ async def test_an_unclosed_client_warns_and_leaks_nothing() -> None:
                 gc.collect()
             open_links = [each.dialer._links for each in sessions]
             await until(lambda: len(asyncio.all_tasks()) == tasks and not any(open_links))
-        assert len(warned) == 3 and all(each.closed for each in sessions)
+        assert len(warned) == 3
+        assert all(each.closed for each in sessions)
         assert await kept.get("k") == b"1"
 
 

@@ -43,18 +43,29 @@ def test_mapping_is_a_dict_of_the_keys_under_a_prefix(client: SyncDHTClient) -> 
     client.put_many({"a:1": b"one", "a:2": b"two", "b:1": b"other", "a": b"bare", "a;": b"after"})
     view = client.map("a:")
     assert isinstance(view, MutableMapping)
-    assert view["1"] == b"one" and "1" in view and "3" not in view
-    assert list(view) == ["1", "2"] and len(view) == 2 and bool(view)
-    assert list(view.items()) == [("1", b"one"), ("2", b"two")] and list(view.values()) == [b"one", b"two"]
-    assert view == {"1": b"one", "2": b"two"} and dict(view) == {"1": b"one", "2": b"two"}
-    assert b"two" in view.values() and ("2", b"two") in view.items() and ("2", b"one") not in view.items()
+    assert view["1"] == b"one"
+    assert "1" in view
+    assert "3" not in view
+    assert list(view) == ["1", "2"]
+    assert len(view) == 2
+    assert bool(view)
+    assert list(view.items()) == [("1", b"one"), ("2", b"two")]
+    assert list(view.values()) == [b"one", b"two"]
+    assert view == {"1": b"one", "2": b"two"}
+    assert dict(view) == {"1": b"one", "2": b"two"}
+    assert b"two" in view.values()
+    assert ("2", b"two") in view.items()
+    assert ("2", b"one") not in view.items()
     view["10"] = b"ten"
-    assert client.get("a:10") == b"ten" and list(view) == ["1", "10", "2"]
+    assert client.get("a:10") == b"ten"
+    assert list(view) == ["1", "10", "2"]
     del view["1"]
     assert client.get("a:1") is None
     assert "'a:'" in repr(view)
     view.clear()
-    assert len(view) == 0 and not view and view == {}
+    assert len(view) == 0
+    assert not view
+    assert view == {}
     assert client.scan() == [("a", b"bare"), ("a;", b"after"), ("b:1", b"other")]
     assert list(client.map()) == ["a", "a;", "b:1"]
 
@@ -69,13 +80,17 @@ def test_an_absent_key_raises_key_error(client: SyncDHTClient) -> None:
         view.pop("x")
     with pytest.raises(KeyError):
         view.popitem()
-    assert view.get("x") is None and view.get("x", b"d") == b"d" and view.pop("x", b"d") == b"d"
+    assert view.get("x") is None
+    assert view.get("x", b"d") == b"d"
+    assert view.pop("x", b"d") == b"d"
 
 
 def test_pop_setdefault_and_update(client: SyncDHTClient) -> None:
     view = client.map("m:")
-    assert view.setdefault("x", b"1") == b"1" and view.setdefault("x", b"2") == b"1"
-    assert view.pop("x") == b"1" and "x" not in view
+    assert view.setdefault("x", b"1") == b"1"
+    assert view.setdefault("x", b"2") == b"1"
+    assert view.pop("x") == b"1"
+    assert "x" not in view
     view.update({"b": b"2", "a": b"1"}, c=b"3")
     view.update([("d", b"4")])
     assert list(view) == ["a", "b", "c", "d"]
@@ -95,7 +110,8 @@ def test_invalid_keys(client: SyncDHTClient) -> None:
         with pytest.raises(InvalidKey):
             view[bad] = b"1"
     view[""] = b"the prefix itself"
-    assert client.get("m:") == b"the prefix itself" and list(view) == [""]
+    assert client.get("m:") == b"the prefix itself"
+    assert list(view) == [""]
     assert "" not in client.map()
     with pytest.raises(InvalidKey):
         client.map("\ud800")
@@ -122,7 +138,8 @@ def test_pop_decodes_in_the_callers_thread_and_returns_the_value_that_it_deleted
 
     view = client.map("pop:", codec=Meddling())
     view["k"] = "old"
-    assert view.pop("k") == "new" and "k" not in view
+    assert view.pop("k") == "new"
+    assert "k" not in view
     assert threads == [threading.current_thread()] * 2
 
 
@@ -145,8 +162,10 @@ def test_values_round_trip_through_each_codec(
     view = client.map("c:", codec=codec)
     view["k"] = value
     assert client.get("c:k") == stored
-    assert view["k"] == value and type(view["k"]) is type(value)
-    assert list(view.items()) == [("k", value)] and view.pop("k") == value
+    assert view["k"] == value
+    assert type(view["k"]) is type(value)
+    assert list(view.items()) == [("k", value)]
+    assert view.pop("k") == value
     view.update(k=value)
     assert list(view.values()) == [value]
 
@@ -180,7 +199,8 @@ def test_a_codec_failure_is_a_typed_error_and_changes_nothing(
             view["k"]
         with pytest.raises(InvalidValue):
             list(view.items())
-        assert "k" in view and list(view) == ["k"]  # The key still exists.
+        assert "k" in view
+        assert list(view) == ["k"]  # The key still exists.
         view.clear()
         assert client.get("c:k") is None
 
@@ -200,17 +220,24 @@ def test_lengths_and_keys_do_not_fetch_values(
             scan(request, reply, trace)
 
         monkeypatch.setattr(coordinator, "scan", spy)
-    assert len(view) == 20 and keys_only == [True]
-    assert len([*iter(view)]) == 20 and keys_only == [True, True]
-    assert len([*iter(view.items())]) == 20 and keys_only == [True, True, False]
+    assert len(view) == 20
+    assert keys_only == [True]
+    assert len([*iter(view)]) == 20
+    assert keys_only == [True, True]
+    assert len([*iter(view.items())]) == 20
+    assert keys_only == [True, True, False]
 
 
 def test_concurrent_callers_pop_each_value_once_and_agree_on_a_default(nodes: ThreadedCluster, client) -> None:
-    keys, together = [f"{number:02}" for number in range(20)], threading.Barrier(3, timeout=30)
+    keys = [f"{number:02}" for number in range(20)]
+    together = threading.Barrier(3, timeout=30)
 
     def work(name: bytes) -> tuple[list, list, list]:
         with nodes.client() as own:
-            view, defaults, popped, items = own.map("m:"), [], [], []
+            view = own.map("m:")
+            defaults = []
+            popped = []
+            items = []
             for key in keys:
                 together.wait()
                 defaults.append(view.setdefault(key, name))
@@ -226,7 +253,8 @@ def test_concurrent_callers_pop_each_value_once_and_agree_on_a_default(nodes: Th
     with ThreadPoolExecutor(3) as pool:
         defaults, popped, items = zip(*pool.map(work, [b"a", b"b", b"c"]), strict=True)
     assert defaults[0] == defaults[1] == defaults[2]
-    assert sorted(itertools.chain(*popped)) == keys[:10] and sorted(itertools.chain(*items)) == keys[10:]
+    assert sorted(itertools.chain(*popped)) == keys[:10]
+    assert sorted(itertools.chain(*items)) == keys[10:]
 
 
 def test_a_key_error_of_the_codec_is_not_an_absent_key(client: SyncDHTClient) -> None:
@@ -257,11 +285,13 @@ def test_a_loop_survives_the_deletion_of_its_next_keys(client: SyncDHTClient, ki
         next(loop)
         client.delete_prefix("m:")
         copy.catch_up(10)
-        assert len(list(loop)) <= 2 and len(copy) == 0
+        assert len(list(loop)) <= 2
+        assert len(copy) == 0
 
 
 def updated(view: Mapping[str, bytes]) -> dict[str, bytes]:
-    (target := dict[str, bytes]()).update(view)
+    target = dict[str, bytes]()
+    target.update(view)
     return target
 
 
@@ -289,7 +319,8 @@ def test_a_view_is_copied_although_its_keys_are_deleted_after_the_listing(
 
         with then_deleted(type(view).__iter__), then_deleted(type(view)._pairs):
             assert duplicate(view) == before
-        assert [view.get(key) for key in before] == [None] * 3 and duplicate(view) == {}
+        assert [view.get(key) for key in before] == [None] * 3
+        assert duplicate(view) == {}
 
 
 def test_a_lookup_after_a_listing_or_a_failed_copy_is_current(client: SyncDHTClient) -> None:

@@ -76,9 +76,14 @@ async def test_each_value_is_yielded_with_its_parts(client: DHTClient, monkeypat
     await client.put_large("model:w", bytes(5500), ttl_seconds=500)
     await talk(client, "s1", 100)
     found = await wholes(client)
-    assert len(found) == 122 and list(found) == sorted(found) and not any(whole.lacks for whole in found.values())
-    weights, session = found["model:w"], found["session:s1"]
-    assert weights.entry.value == bytes(5500) and weights.parts == [] and weights.entry.expires_at
+    assert len(found) == 122
+    assert list(found) == sorted(found)
+    assert not any(whole.lacks for whole in found.values())
+    weights = found["model:w"]
+    session = found["session:s1"]
+    assert weights.entry.value == bytes(5500)
+    assert weights.parts == []
+    assert weights.entry.expires_at
     assert [part.key.startswith("session-part:s1:") for part in session.parts] == [True, True]
     assert list(await wholes(client, "session")) == ["session:s1"]
     assert list(await wholes(client, "session-part:s1:")) == [part.key for part in session.parts], (
@@ -93,8 +98,10 @@ async def test_ordinary_keys_among_parts_are_yielded_and_deleted(client: DHTClie
     await client.put_many({**dict.fromkeys(own, b"85"), "mem:bob": b"", **hidden})  # Both values parse as protobuf.
     await talk(client, "s1", 100)
     found = [whole async for whole in client.iterate_whole()]
-    assert [whole.entry.key for whole in found] == [*own, "session:s1"] and not any(whole.lacks for whole in found)
-    assert await client.delete_prefix("j") == 3 and await client.delete_prefix("") == 8
+    assert [whole.entry.key for whole in found] == [*own, "session:s1"]
+    assert not any(whole.lacks for whole in found)
+    assert await client.delete_prefix("j") == 3
+    assert await client.delete_prefix("") == 8
     assert await keys(client) == sorted(hidden)
 
 
@@ -102,7 +109,8 @@ async def test_a_concurrently_replaced_value_is_a_consistent_snapshot(
     client: DHTClient, package: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.put_many({"photo:1:a": b"1", "photo:1:b": b"1", "album:1": b'["a", "b"]'})
-    read, times = client.get_entries, 0
+    read = client.get_entries
+    times = 0
 
     async def replaced_before(names: Any, **options: Any) -> Any:
         nonlocal times
@@ -114,8 +122,10 @@ async def test_a_concurrently_replaced_value_is_a_consistent_snapshot(
 
     monkeypatch.setattr(client, "get_entries", replaced_before)
     (whole,) = (await wholes(client, "album:")).values()
-    assert times == 4 and not whole.lacks
-    assert whole.entry.value == b'["3"]' and [part.value for part in whole.parts] == [b"3"]
+    assert times == 4
+    assert not whole.lacks
+    assert whole.entry.value == b'["3"]'
+    assert [part.value for part in whole.parts] == [b"3"]
 
 
 @pytest.mark.parametrize("photo", [b"small", bytes(5500), MARK], ids=["small", "chunked", "escaped"])
@@ -124,15 +134,18 @@ async def test_the_dump_of_a_single_node_has_whole_parts(
 ) -> None:
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
     async with Cluster(1) as cluster:
-        client, damaged = await cluster.client(), dict[str, str]()
+        client = await cluster.client()
+        damaged = dict[str, str]()
         await client.put_large("photo:1:a", photo)
         await client.put("album:1", b'["a"]')
         store = RescuingPartsStore(client, damaged.__setitem__, damaged.__setitem__)
         (album,) = await store.next_values(store.start_scan())
-        assert [part.value for part in album.parts] == [photo] and not damaged
+        assert [part.value for part in album.parts] == [photo]
+        assert not damaged
         if await client.delete_prefix(chunk_prefix("photo:1:a")):
             (album,) = await store.next_values(store.start_scan())
-            assert album.lacks and list(damaged) == ["photo:1:a"]
+            assert album.lacks
+            assert list(damaged) == ["photo:1:a"]
 
 
 async def test_missing_parts_are_reported(client: DHTClient, package: Path) -> None:
@@ -141,7 +154,8 @@ async def test_missing_parts_are_reported(client: DHTClient, package: Path) -> N
     assert found["album:1"].lacks == "1 of its 2 parts are missing, such as 'photo:1:a'"
     assert [part.key for part in found["album:1"].parts] == ["photo:1:b"]
     assert "cannot determine the parts of 'album:2'" in found["album:2"].lacks
-    assert found["x"].entry.value == MARK + b"?" and not found["x"].lacks
+    assert found["x"].entry.value == MARK + b"?"
+    assert not found["x"].lacks
     assert await client.delete_prefix("") == 3
 
 
@@ -192,15 +206,15 @@ async def test_a_growing_conversation_is_read_completely(client: DHTClient) -> N
     async def go_on() -> None:
         count = 90
         while not over.is_set():
-            await talk(client, "s", count := count + 7)
+            count = count + 7
+            await talk(client, "s", count)
 
     speaker = asyncio.create_task(go_on())
     try:
         for _ in range(30):
             whole = (await wholes(client, "session:"))["session:s"]
-            assert not whole.lacks and [part.key for part in whole.parts] == parts.parts_of(
-                "session:s", whole.entry.value
-            )
+            assert not whole.lacks
+            assert [part.key for part in whole.parts] == parts.parts_of("session:s", whole.entry.value)
     finally:
         over.set()
         await speaker
@@ -216,13 +230,15 @@ def test_an_invalid_declaration_is_named_in_the_error(package: Path, told: str) 
 @pytest.mark.parametrize("key", ["a", "a:b", "100%3A:~:%", "é\0\n", "x" * 900])
 def test_a_chunk_name_identifies_its_key(key: str) -> None:
     piece = f"{chunk_prefix(key)}{new_id(key, '0123456789abcdef')}:00000001"
-    assert CHUNKS.head(piece) == key and len(piece.encode()) <= 1024
+    assert CHUNKS.head(piece) == key
+    assert len(piece.encode()) <= 1024
 
 
 def test_a_chunk_name_does_not_identify_a_long_key() -> None:
     for key in ("x" * 1024, ":" * 400):
         piece = f"{chunk_prefix(key)}{new_id(key, '0123456789abcdef')}:00000001"
-        assert CHUNKS.head(piece) is None and len(piece.encode()) <= 1024
+        assert CHUNKS.head(piece) is None
+        assert len(piece.encode()) <= 1024
 
 
 def test_scan_range_can_exclude_prefixes() -> None:
@@ -231,13 +247,16 @@ def test_scan_range_can_exclude_prefixes() -> None:
         return [(span.low.decode(), span.high.decode()) for span in cursor.without([b"m:", b"c-:", b"c:"])]
 
     assert left("", "") == [("", "c-:"), ("c-;", "c:"), ("c;", "m:"), ("m;", "")]
-    assert left("c:1", "d") == [("c;", "d")] and left("c", "c-:5") == [("c", "c-:")]
-    assert left("d", "e") == [("d", "e")] and left("m:", "m;") == []
+    assert left("c:1", "d") == [("c;", "d")]
+    assert left("c", "c-:5") == [("c", "c-:")]
+    assert left("d", "e") == [("d", "e")]
+    assert left("m:", "m;") == []
 
 
 def test_doctest() -> None:
     result = doctest.testmod(parts)
-    assert result.attempted > 0 and result.failed == 0
+    assert result.attempted > 0
+    assert result.failed == 0
 
 
 async def test_a_chunked_manifest_is_read_with_its_parts(package) -> None:
@@ -255,7 +274,8 @@ async def test_a_chunked_manifest_that_lacks_a_part_keeps_its_content(client: DH
     await client.put_large("album:1", album)
     whole = (await wholes(client))["album:1"]
     assert len(whole.entry.value) == len(album)
-    assert [part.key for part in whole.parts] == ["photo:1:a"] and "photo:1:b" in whole.lacks
+    assert [part.key for part in whole.parts] == ["photo:1:a"]
+    assert "photo:1:b" in whole.lacks
 
 
 @pytest.mark.parametrize("size", [0, 8 << 20])

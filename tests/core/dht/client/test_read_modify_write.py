@@ -44,7 +44,8 @@ async def test_simultaneous_updates_share_writes_and_each_gets_its_own_result() 
 
 async def test_a_distant_client_is_not_starved_on_a_contended_key() -> None:
     async with Cluster(3) as cluster:
-        near, far = [await cluster.client(host=f"near{i}") for i in range(2)], await cluster.client(host="far")
+        near = [await cluster.client(host=f"near{i}") for i in range(2)]
+        far = await cluster.client(host="far")
         cluster.rule(lambda src, dst, message: (0.03,) if "far" in (src, dst) else None)
 
         async def keep_busy(client: DHTClient) -> None:
@@ -90,7 +91,9 @@ async def test_combined_updates_handle_a_deletion_and_keep_the_last_ttl() -> Non
         changes += [append(client, 2), append(client, 3, ttl_seconds=60)]
         assert await asyncio.gather(*changes) == [b"1.", None, b"2.", b"2.3."]
         entry = await client.get_entry("log")
-        assert entry is not None and entry.value == b"2.3." and entry.expires_at is not None
+        assert entry is not None
+        assert entry.value == b"2.3."
+        assert entry.expires_at is not None
         assert await asyncio.gather(*(client.update("log", lambda value: None) for _ in range(3))) == [None] * 3
         assert await client.get_entry("log") is None
 
@@ -113,7 +116,9 @@ async def test_cancelling_one_update_does_not_affect_the_others() -> None:
         cluster.rule(lambda src, dst, message: (0.2,) if isinstance(message, Update) else None)
         first = append(client, 1)
         await asyncio.sleep(0.05)
-        short, cancelled, patient = append(client, 2, timeout=0.1), append(client, 3), append(client, 4)
+        short = append(client, 2, timeout=0.1)
+        cancelled = append(client, 3)
+        patient = append(client, 4)
         await asyncio.sleep(0)
         cancelled.cancel()
         with pytest.raises(Unavailable, match="other updates"):
@@ -153,7 +158,8 @@ async def test_an_unknown_outcome_is_raised_in_the_updates_that_wrote() -> None:
 
 async def test_functions_run_again_after_the_write_of_another_client() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
         cluster.rule(lambda src, dst, message: (0.1,) if src == "client" and writes(message) else None)
         seen: list[bytes | None] = []
 
@@ -161,16 +167,20 @@ async def test_functions_run_again_after_the_write_of_another_client() -> None:
             seen.append(value)
             raise KeyError(value)
 
-        writer, refused = append(client, 1), asyncio.create_task(client.update("log", refuse))
+        writer = append(client, 1)
+        refused = asyncio.create_task(client.update("log", refuse))
         await until(lambda: seen)
         await append(other, 2)
         with pytest.raises(KeyError, match=r"2\.1\."):
             await refused
-        assert await writer == b"2.1." and seen == [b"1.", b"2.1."]
+        assert await writer == b"2.1."
+        assert seen == [b"1.", b"2.1."]
 
 
 async def test_an_update_never_relies_on_a_read_that_began_before_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    read, has_read, go_on = record_reads.read_for_update, asyncio.Event(), asyncio.Event()
+    read = record_reads.read_for_update
+    has_read = asyncio.Event()
+    go_on = asyncio.Event()
 
     async def read_slowly(self: ClientCore, key: str, timeout: float) -> bytes | None:
         record = await read(self, key, timeout)
@@ -218,7 +228,8 @@ async def test_32_writers_lose_and_duplicate_no_update_while_a_node_dies() -> No
 
 async def test_updates_start_from_the_cached_value_and_detect_other_writers() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
         reads: list[Message] = []
 
         def rule(src: str, dst: str, message: Message) -> None:

@@ -26,7 +26,9 @@ from agi.core.dht.runtime.retry_policy import NO_FAILURES, PAUSE_FIRST_S, PAUSE_
 
 def retried(error, left_s=10.0, *, retries=3, refusals=math.inf, is_idempotent=True, **facts):
     """Returns the pauses before the retries of a request that keeps failing, and its final error."""
-    policy, failures, pauses = RetryPolicy(retries, refusals, rng=random.Random(1)), NO_FAILURES, []
+    policy = RetryPolicy(retries, refusals, rng=random.Random(1))
+    failures = NO_FAILURES
+    pauses = []
     while True:
         retry = policy.decide(error, failures, left_s - sum(pauses), is_idempotent=is_idempotent, **facts)
         if isinstance(retry, DHTError):
@@ -68,9 +70,11 @@ def test_some_failures_are_retried_until_the_deadline(error):
 
 
 def test_a_retry_is_immediate_if_waiting_cannot_help():
-    assert not any(retried(LinkClosed(), has_other_node=True)[0]) and all(retried(LinkClosed())[0])
+    assert not any(retried(LinkClosed(), has_other_node=True)[0])
+    assert all(retried(LinkClosed())[0])
     first, *later = retried(with_reason(Reason.CALL_EXPIRED, Unavailable()))[0]
-    assert not first and all(later)
+    assert not first
+    assert all(later)
 
 
 def test_backoff_grows():

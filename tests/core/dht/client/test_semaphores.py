@@ -21,12 +21,16 @@ def now() -> float:
 @in_virtual_time(3)
 async def test_at_most_n_holders_get_in_and_in_the_order_of_their_arrival(cluster: Cluster) -> None:
     semaphores = [(await cluster.client()).semaphore("gpus", 3) for _ in range(3)]
-    slots, order, peaks = set(), [], []
+    slots = set()
+    order = []
+    peaks = []
 
     async def hold(number: int) -> None:
         await asyncio.sleep(number / 100)
         async with semaphores[number % 3] as permit:
-            assert permit.slot not in slots and permit.slot < 3 and permit.held
+            assert permit.slot not in slots
+            assert permit.slot < 3
+            assert permit.held
             slots.add(permit.slot)
             order.append(number)
             peaks.append(len(slots))
@@ -35,14 +39,17 @@ async def test_at_most_n_holders_get_in_and_in_the_order_of_their_arrival(cluste
 
     began = now()
     await asyncio.gather(*map(hold, range(18)))
-    assert order == list(range(18)) and max(peaks) == 3 and now() - began < 12.5
+    assert order == list(range(18))
+    assert max(peaks) == 3
+    assert now() - began < 12.5
 
 
 @pytest.mark.parametrize(("clients", "callers"), [(1, 32), (16, 1), (2, 48)])
 def test_free_permits_are_handed_out_together(clients: int, callers: int) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        semaphores, entries = [(await cluster.client()).semaphore("s", 32) for _ in range(clients)], []
+        semaphores = [(await cluster.client()).semaphore("s", 32) for _ in range(clients)]
+        entries = []
         cluster.rule(lambda *_: (0.005,))
 
         async def hold(semaphore: Semaphore) -> None:
@@ -70,16 +77,19 @@ async def test_callers_without_time_get_exactly_the_free_permits(cluster: Cluste
 
 @in_virtual_time(3)
 async def test_a_partitioned_holder_loses_its_permit_to_one_with_a_higher_token(cluster: Cluster) -> None:
-    first, second = await cluster.client(host="cut"), await cluster.client()
+    first = await cluster.client(host="cut")
+    second = await cluster.client()
 
     async def take_over():
         async with second.semaphore("s", 1, ttl=2) as later:
-            assert not permit.held and later.token > permit.token
+            assert not permit.held
+            assert later.token > permit.token
             await second.put("k", b"later", fence=later)
 
     with pytest.raises(LockLost):
         async with first.semaphore("s", 1, ttl=2) as permit:
-            fence, taking = permit.fence, asyncio.create_task(take_over())
+            fence = permit.fence
+            taking = asyncio.create_task(take_over())
             cut_off(cluster, "cut")
             await asyncio.sleep(100)
     await asyncio.wait_for(taking, 3)
@@ -99,7 +109,8 @@ async def test_callers_that_disagree_on_n_are_never_inside_together(cluster: Clu
 
 @in_virtual_time()
 async def test_n_can_change_only_while_no_living_holder_has_another(cluster: Cluster) -> None:
-    first, second = await cluster.client(), await cluster.client()
+    first = await cluster.client()
+    second = await cluster.client()
     permits = [await first.semaphore("s", 3, ttl=2).acquire() for _ in range(3)]
     for permit in permits[:2]:
         await permit.release()
@@ -147,7 +158,8 @@ async def test_a_holder_beyond_unused_slots_is_found_for_as_long_as_it_holds(clu
 async def test_a_holder_that_stored_no_reach_is_found(cluster: Cluster) -> None:
     client = await cluster.client()
     older = client.semaphore("s", 64)
-    first, _ = await older._try_slot(0), await older._try_slot(40)
+    first = await older._try_slot(0)
+    _ = await older._try_slot(40)
     await first.release()
     with pytest.raises(InvalidRequest, match="held with n=64"):
         await client.semaphore("s", 2).acquire()
@@ -187,7 +199,8 @@ async def test_a_block_releases_only_its_own_permit(cluster: Cluster) -> None:
         async with semaphore as permit:
             yield permit
 
-    permit = await anext(first := holding())
+    first = holding()
+    permit = await anext(first)
     with pytest.raises(InvalidRequest, match="only one block"):
         await anext(holding())
     await asyncio.ensure_future(first.aclose())
@@ -213,7 +226,8 @@ def test_a_mutant_with_a_slot_too_many_is_caught(monkeypatch: pytest.MonkeyPatch
 @in_virtual_time(3)
 async def test_a_newcomer_overtakes_nobody_while_the_line_moves_up(cluster: Cluster) -> None:
     holder, first, second, newcomer = [(await cluster.client(host=name)).semaphore("s", 2) for name in "hfsn"]
-    permits, waiting = [await holder.acquire() for _ in range(2)], []
+    permits = [await holder.acquire() for _ in range(2)]
+    waiting = []
     for each in (first, second):
         waiting.append(asyncio.create_task(each.acquire()))
         await asyncio.sleep(0.1)
@@ -221,4 +235,5 @@ async def test_a_newcomer_overtakes_nobody_while_the_line_moves_up(cluster: Clus
     await asyncio.gather(*(each.release() for each in permits))
     await waiting[0]
     await asyncio.sleep(0.02)
-    assert await newcomer.try_acquire() is None and (await waiting[1]).held
+    assert await newcomer.try_acquire() is None
+    assert (await waiting[1]).held

@@ -45,12 +45,14 @@ async def _reads(cluster: Cluster, client: DHTClient, key: str) -> bytes | None:
 
 async def test_a_value_is_read_once_for_all_clients_of_a_host() -> None:
     async with Cluster(settings=SETTINGS) as cluster:
-        first, second = await cluster.client(), await cluster.client()
+        first = await cluster.client()
+        second = await cluster.client()
         await first.put("plan:1", b"one")
         await first.put("other:1", b"two")
         await _fill(first, "plan:1")
         assert await first.get("other:1") == b"two"
-        assert first._core.written_once.node is not None and second._core.written_once.node is not None
+        assert first._core.written_once.node is not None
+        assert second._core.written_once.node is not None
         assert first._core.written_once.node.node_id == second._core.written_once.node.node_id
         assert await _reads(cluster, first, "plan:1") == await _reads(cluster, second, "plan:1") == b"one"
         assert first._core.written_once.get(b"other:1") is None
@@ -99,12 +101,14 @@ async def test_a_node_without_shared_memory_still_serves(tmp_path: Path, monkeyp
     async with Cluster(settings=SETTINGS) as cluster:
         client = await cluster.client()
         await client.put("plan:1", b"one")
-        assert await client.get("plan:1") == b"one" and client._core.written_once.node is None
+        assert await client.get("plan:1") == b"one"
+        assert client._core.written_once.node is None
 
 
 async def test_a_client_caches_a_value_even_if_the_table_has_it() -> None:
     async with Cluster(settings=SETTINGS) as cluster:
-        first, second = await cluster.client(), await cluster.client(once=["plan:"])
+        first = await cluster.client()
+        second = await cluster.client(once=["plan:"])
         await first.put("plan:1", b"one")
         await _fill(first, "plan:1")
         assert await second.get("plan:1") == b"one"

@@ -58,16 +58,21 @@ async def test_any_writes_and_ranges_behave_like_bytes() -> None:
                     assert await writer.write(data) == len(data)
                     assert len(writer._chunks) <= 4
             reader = await client.open_reader("k")
-            assert reader is not None and (reader.size, reader.version) == (len(value), writer.version)
+            assert reader is not None
+            assert (reader.size, reader.version) == (len(value), writer.version)
             assert await reader.read() == await client.get_large("k") == value
             for _ in range(15):
-                offset, size = rng.randrange(len(value) + 20), rng.choice((0, 1, 100, 350, 2000))
-                wanted, buffer, file = value[offset : offset + size], bytearray(size), io.BytesIO()
+                offset = rng.randrange(len(value) + 20)
+                size = rng.choice((0, 1, 100, 350, 2000))
+                wanted = value[offset : offset + size]
+                buffer = bytearray(size)
+                file = io.BytesIO()
                 assert await reader.read(offset, size) == wanted
                 assert (
                     await reader.read_into(buffer, offset) == await reader.write_to(file, offset, size) == len(wanted)
                 )
-                assert buffer == wanted.ljust(size, b"\0") and file.getvalue() == wanted
+                assert buffer == wanted.ljust(size, b"\0")
+                assert file.getvalue() == wanted
             assert len(await keys(client)) == 1 + (-(-len(value) // 100) if len(value) > 100 else 0)
 
 
@@ -75,23 +80,31 @@ async def test_a_range_fetches_only_its_chunks(monkeypatch: pytest.MonkeyPatch) 
     async with Cluster(1) as cluster:
         client = await cluster.client()
         await client.put_large("k", some(2000))
-        reader, core, asked = await client.open_reader("k"), core_of(client), []
+        reader = await client.open_reader("k")
+        core = core_of(client)
+        asked = []
         read = core.read_quorum_many
         monkeypatch.setattr(
             core, "read_quorum_many", lambda keys, timeout: asked.append(len(keys)) or read(keys, timeout)
         )
-        assert reader is not None and await reader.read(1050, 100) == some(2000)[1050:1150] and asked == [2]
-        assert await reader.read() == some(2000) and max(asked) == 3
+        assert reader is not None
+        assert await reader.read(1050, 100) == some(2000)[1050:1150]
+        assert asked == [2]
+        assert await reader.read() == some(2000)
+        assert max(asked) == 3
 
 
 async def test_a_small_value_is_one_plain_put() -> None:
     async with Cluster(3) as cluster:
-        client, sent = await cluster.client(), list[Message]()
+        client = await cluster.client()
+        sent = list[Message]()
         cluster.rule(lambda src, dst, message: sent.append(message))
         async with client.open_writer("k", ttl_seconds=60) as writer:
             await writer.write(array.array("I", range(25)))
         entry = await core_of(client).read_entry("k", None, None)
-        assert entry is not None and entry.value == array.array("I", range(25)).tobytes() and entry.expires_at
+        assert entry is not None
+        assert entry.value == array.array("I", range(25)).tobytes()
+        assert entry.expires_at
         assert not any(isinstance(message, RegisterAccept) and b"k" in message.keys for message in sent)
 
 
@@ -127,7 +140,8 @@ async def test_only_a_clean_exit_commits(size: int) -> None:
         await writer.abort()
         with pytest.raises(InvalidRequest, match="aborted"):
             await writing
-        assert await client.get_large("k") == b"old" and await keys(client) == ["k"]
+        assert await client.get_large("k") == b"old"
+        assert await keys(client) == ["k"]
 
 
 @pytest.mark.parametrize("size", [10, 1000])
@@ -141,7 +155,8 @@ async def test_a_condition_has_one_winner_and_the_losers_leave_nothing(size: int
                 await writer.write(some(size, seed))
             ends = await asyncio.gather(*(writer.commit() for writer in writers), return_exceptions=True)
             (won,) = [seed for seed, end in enumerate(ends) if not isinstance(end, VersionConflict)]
-            assert await client.get_large("k") == some(size, won) and len(await keys(client)) == 1 + size // 100
+            assert await client.get_large("k") == some(size, won)
+            assert len(await keys(client)) == 1 + size // 100
             condition = {"if_version": ends[won]}
         with pytest.raises(VersionConflict, match="the key exists"):
             await client.open_writer("k", if_absent=True).write(some(1000))
@@ -156,7 +171,8 @@ async def test_a_reader_never_mixes_versions() -> None:
         ):
             await client.put_large("k", some(900))
             reader = await client.open_reader("k")
-            assert reader is not None and await reader.read(0, 10) == some(900)[:10]
+            assert reader is not None
+            assert await reader.read(0, 10) == some(900)[:10]
             await change()
             with pytest.raises(VersionConflict, match=what):
                 await reader.read(10)
@@ -171,7 +187,8 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
     monkeypatch.setattr(large_values, "ABANDONED_MS", 40)
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        writer, renewals = client.open_writer("k"), []
+        writer = client.open_writer("k")
+        renewals = []
         await writer.write(some(1000))
         write = writer._store.write_work_record
         writer._store.write_work_record = lambda *given: renewals.append(1) or write(*given)  # type: ignore[method-assign]
@@ -181,7 +198,8 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
         del writer
         gc.collect()
         await asyncio.sleep(0.05)
-        assert len(renewals) == count and await client.get_large("k") is None
+        assert len(renewals) == count
+        assert await client.get_large("k") is None
 
 
 async def test_a_cancelled_writer_does_not_wait_for_an_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -196,7 +214,8 @@ async def test_a_cancelled_writer_does_not_wait_for_an_unreachable_cluster(monke
         writing.cancel()
         await until(writing.done)
         heal()
-        assert writing.cancelled() and writer.closed
+        assert writing.cancelled()
+        assert writer.closed
 
 
 async def test_bad_arguments_are_refused() -> None:
@@ -239,10 +258,14 @@ def test_the_blocking_client_streams_files(nodes: ThreadedCluster, tmp_path: Pat
         with pytest.raises(InvalidValue), client.open_writer("k") as failed:
             failed.write(some(900))
             failed.write_from(io.StringIO("text"))  # type: ignore[arg-type]
-        reader, buffer = client.open_reader("k"), array.array("H", bytes(200))
-        assert reader is not None and reader.version == writer.version and writer.closed
+        reader = client.open_reader("k")
+        buffer = array.array("H", bytes(200))
+        assert reader is not None
+        assert reader.version == writer.version
+        assert writer.closed
         with Slow(tmp_path / "out", "w") as out:
             assert reader.write_to(out, 10) == 1224
         assert (tmp_path / "out").read_bytes() == reader.read(10) == some(1234)[10:]
-        assert reader.read_into(buffer, 50) == 200 and buffer.tobytes() == some(1234)[50:250]
+        assert reader.read_into(buffer, 50) == 200
+        assert buffer.tobytes() == some(1234)[50:250]
         assert len(list(client.iterate_keys())) == 14

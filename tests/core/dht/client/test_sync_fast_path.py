@@ -46,7 +46,8 @@ def _warm(client: SyncDHTClient) -> None:
 
 def _loop_calls(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> list[Any]:
     """Returns a list that grows with each call of the event loop."""
-    loop, calls = client._loop, []
+    loop = client._loop
+    calls = []
     assert loop is not None
     inner = loop.call
 
@@ -80,14 +81,17 @@ def test_single_thread_needs_no_event_loop(client: SyncDHTClient, monkeypatch: p
     client.put("k", b"0")
     calls = _loop_calls(client, monkeypatch)
     version = client.put("k", b"1")
-    assert client.get("k") == b"1" and client.get("none") is None
+    assert client.get("k") == b"1"
+    assert client.get("none") is None
     assert client.put("short", b"2", ttl_seconds=60) > version
     assert client.get("short") == b"2"
     assert not calls
     entry = client.get_entry("k")
-    assert entry is not None and (entry.value, entry.version) == (b"1", version)
+    assert entry is not None
+    assert (entry.value, entry.version) == (b"1", version)
     short = client.get_entry("short")
-    assert short is not None and short.expires_at is not None
+    assert short is not None
+    assert short.expires_at is not None
     assert 55_000 < short.expires_at - short.updated_at < 65_000
 
 
@@ -99,15 +103,18 @@ def test_both_paths_see_each_others_writes(client: SyncDHTClient) -> None:
         assert version > last
         last = version
         assert client.get("k") == client.get("k", timeout=5) == value
-    assert client.delete("k") and client.get("k") is None
+    assert client.delete("k")
+    assert client.get("k") is None
     client.put("k", b"again")
     assert client.get("k") == b"again"
 
 
 def test_fast_path_reads_counters_and_expiring_values(client: SyncDHTClient) -> None:
-    assert client.incr("n", 5) == 5 and client.get("n") == b"5"
+    assert client.incr("n", 5) == 5
+    assert client.get("n") == b"5"
     client.put("n", b"7")  # The key is a register now.
-    assert client.get("n") == b"7" and client.incr("n") == 8
+    assert client.get("n") == b"7"
+    assert client.incr("n") == 8
     client.put("gone", b"1", ttl_seconds=0.05)
     blocking_until(lambda: client.get("gone") is None)
 
@@ -122,7 +129,9 @@ def test_large_values_round_trip(client: SyncDHTClient) -> None:
 def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
     client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch, flaw: str
 ) -> None:
-    old, new, path = os.urandom(50_000), os.urandom(50_000), _fast_path(client)
+    old = os.urandom(50_000)
+    new = os.urandom(50_000)
+    path = _fast_path(client)
     client.put("wide", old, consistency="ALL")
     wrong = runner_of(client)(record_reads.read_for_update(client._core, "wide", HANG_S))
     client.put("wide", new, consistency="ALL")
@@ -134,7 +143,8 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
         return not calls and path._calls._sizes.mean_bytes >= LARGE_RECORD_BYTES
 
     blocking_until(is_direct)
-    receive, replaced = path._wires.receive, []
+    receive = path._wires.receive
+    replaced = []
 
     def flawed(timeout_ms: int) -> Any:
         heard = receive(timeout_ms)
@@ -206,7 +216,8 @@ def test_unanswered_call_times_out_at_its_deadline(nodes: ThreadedCluster) -> No
 
 def test_the_event_loop_inherits_the_deadline_of_a_put(client: SyncDHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_fast_path(client)._wires, "receive", lambda timeout_ms: [])
-    take_over, allowed_s = DirectPuts.take_over, []
+    take_over = DirectPuts.take_over
+    allowed_s = []
 
     def record(puts: DirectPuts, batch: Any, nodes: Any, sent: float, replies: Any) -> None:
         allowed_s.append(batch.deadline - sent)
@@ -317,7 +328,8 @@ def test_a_signal_handler_can_use_the_client_during_a_direct_call(
             assert pool.submit(client.put, "checkpoint", b"1").result(HANG_S)
         raise SystemExit
 
-    path, caller = _fast_path(client), threading.current_thread()
+    path = _fast_path(client)
+    caller = threading.current_thread()
     monkeypatch.setattr(path._wires, "receive", handler)
     with concurrent.futures.ThreadPoolExecutor(1) as pool, pytest.raises(SystemExit):
         blocking_until(lambda: client.get("absent"))

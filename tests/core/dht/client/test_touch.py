@@ -24,33 +24,42 @@ async def entry(client: DHTClient, key: str) -> Entry:
 async def test_the_expiry_changes_and_the_value_stays(conditional: bool) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        assert await client.touch("k", 60) is False and await client.get("k") is None
+        assert await client.touch("k", 60) is False
+        assert await client.get("k") is None
         await client.put("k", b"1", ttl_seconds=0.3, if_absent=conditional)
         before = await entry(client, "k")
         assert await client.touch("k", 60) is True
         after = await entry(client, "k")
-        assert after.value == b"1" and after.created_at == before.created_at and after.version > before.version
-        assert after.expires_at is not None and before.expires_at is not None
+        assert after.value == b"1"
+        assert after.created_at == before.created_at
+        assert after.version > before.version
+        assert after.expires_at is not None
+        assert before.expires_at is not None
         assert 59_000 < after.expires_at - before.expires_at < 61_000
         await asyncio.sleep(0.35)
         for never in (None, 0):
-            assert await client.touch("k", 60) and await client.touch("k", never)
+            assert await client.touch("k", 60)
+            assert await client.touch("k", never)
             assert (await entry(client, "k")).expires_at is None
         assert await client.touch("k", 0.05)
         await asyncio.sleep(0.1)
-        assert await client.get("k") is None and await client.touch("k", 60) is False
+        assert await client.get("k") is None
+        assert await client.touch("k", 60) is False
         await client.put("k", b"2")
         await client.delete("k")
-        assert await client.touch("k", 60) is False and await client.get("k") is None
+        assert await client.touch("k", 60) is False
+        assert await client.get("k") is None
 
 
 async def test_no_write_is_lost_between_touches() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
         await client.put("k", b"0")
         for i in range(1, 40):
             touched, _ = await asyncio.gather(other.touch("k", 60), client.put("k", b"%d" % i))
-            assert touched and await client.get("k") == b"%d" % i
+            assert touched
+            assert await client.get("k") == b"%d" % i
 
 
 async def test_bad_arguments_change_nothing() -> None:
@@ -86,7 +95,9 @@ async def test_touch_survives_a_node_failure_and_is_applied_once() -> None:
         await cluster.down(cluster.names.index(answers[0]))
         assert await touching is True
         after = await entry(client, "k")
-        assert after.value == b"1" and after.expires_at is not None and after.version == written > before
+        assert after.value == b"1"
+        assert after.expires_at is not None
+        assert after.version == written > before
 
 
 async def test_touch_without_a_majority_changes_nothing() -> None:
@@ -104,13 +115,17 @@ async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_cou
         client = await cluster.client()
         counts = await asyncio.gather(*(client.incr("n", initial_ttl=60) for _ in range(20)))
         expires_at = (await entry(client, "n")).expires_at
-        assert sorted(counts) == [*range(1, 21)] and expires_at is not None
+        assert sorted(counts) == [*range(1, 21)]
+        assert expires_at is not None
         cluster.pass_time(30_000)
-        assert await client.incr("n", initial_ttl=60) == 21 and (await entry(client, "n")).expires_at == expires_at
+        assert await client.incr("n", initial_ttl=60) == 21
+        assert (await entry(client, "n")).expires_at == expires_at
         cluster.pass_time(31_000)
-        assert await client.incr("n", initial_ttl=60) == 1 and (await entry(client, "n")).expires_at > expires_at
+        assert await client.incr("n", initial_ttl=60) == 1
+        assert (await entry(client, "n")).expires_at > expires_at
         await client.incr("lasting")
-        assert await client.incr("lasting", initial_ttl=60) == 2 and (await entry(client, "lasting")).expires_at is None
+        assert await client.incr("lasting", initial_ttl=60) == 2
+        assert (await entry(client, "lasting")).expires_at is None
         with pytest.raises(InvalidRequest, match="cannot be combined"):
             await client.incr("n", ttl_seconds=1, initial_ttl=1)
 
@@ -120,7 +135,9 @@ async def test_an_older_node_refuses_an_initial_ttl_and_serves_the_calls_beside_
     async with Cluster(1) as cluster:
         client = await cluster.client()
         refused, count = await asyncio.gather(client.incr("n", initial_ttl=1), client.incr("m"), return_exceptions=True)
-        assert isinstance(refused, OlderNode) and count == 1 and await client.get("n") is None
+        assert isinstance(refused, OlderNode)
+        assert count == 1
+        assert await client.get("n") is None
 
 
 async def test_every_ttl_may_be_a_timedelta() -> None:
@@ -143,9 +160,8 @@ async def test_every_ttl_may_be_a_timedelta() -> None:
         await client.touch("touch", hour)
         await client.transact(in_transaction)
         entries = [each async for each in client.iterate_entries("")]
-        assert len(entries) == 10 and all(
-            abs(each.expires_at - each.updated_at - 3_600_000) < 60_000 for each in entries
-        )
+        assert len(entries) == 10
+        assert all(abs(each.expires_at - each.updated_at - 3_600_000) < 60_000 for each in entries)
         async with client.lock("lock", ttl=timedelta(seconds=30)) as lock:
             assert lock.held
         with pytest.raises(InvalidTTL, match="must not be negative"):

@@ -58,7 +58,8 @@ async def test_node_spans_are_children_of_the_calls_span(program: Program) -> No
             await client.get("k", consistency="ALL")
         put, other, get = program.spans()
         assert [span.name for span in (put, other, get)] == ["put dht", "put dht", "get dht"]
-        assert put.attributes is not None and put.attributes["db.system.name"] == "agi-dht"
+        assert put.attributes is not None
+        assert put.attributes["db.system.name"] == "agi-dht"
         assert "k" not in map(str, put.attributes.values())
         trace_id, put_id = _ids(put)
         await until(lambda: sum(len(node.spans.of(trace_id)) for node in cluster.living()) == 3 + 1 + 2)
@@ -102,7 +103,8 @@ async def test_span_of_a_failed_call_records_the_error(program: Program) -> None
                 await client.get_many(["k", "l"])
     assert [span.name for span in program.spans()] == ["get dht", "get_many dht"]
     for span in program.spans():
-        assert span.status.status_code is StatusCode.ERROR and span.attributes is not None
+        assert span.status.status_code is StatusCode.ERROR
+        assert span.attributes is not None
         assert span.attributes["error.type"] == "Unavailable"
         assert span.attributes["db.response.status_code"] == str(Unavailable.code)
 
@@ -141,7 +143,8 @@ async def test_calls_that_share_a_message_are_linked_to_the_first(program: Progr
         await asyncio.gather(client.get("untraced"), *map(work, "abc"))
     first, *others = sorted(program.spans(), key=lambda span: span.start_time or 0)
     assert heard == [str(Parent(*_ids(first)))] * 2, "one message to each of two replicas"
-    assert not first.links and [[link.context for link in span.links] for span in others] == [[first.context]] * 2
+    assert not first.links
+    assert [[link.context for link in span.links] for span in others] == [[first.context]] * 2
     assert len({span.parent.span_id for span in program.spans() if span.parent is not None}) == 3
 
 
@@ -155,7 +158,8 @@ async def test_renewals_of_a_lock_do_not_belong_to_the_call_that_took_it(program
         async with lock:
             await asyncio.sleep(0.6)
             lock.check()  # It was renewed.
-        assert taken and len(program.spans()) == taken
+        assert taken
+        assert len(program.spans()) == taken
 
 
 async def test_updates_that_share_a_task_belong_to_their_own_callers(program: Program) -> None:
@@ -198,7 +202,8 @@ async def test_no_key_reaches_a_collector(program: Program) -> None:
         with program.tracer.start_as_current_span("work"), pytest.raises(DHTError, match="secret"):
             await client.get("secret", timeout=0.3)
     (span,) = program.spans()
-    assert span.status.status_code is StatusCode.ERROR and "secret" not in span.to_json()
+    assert span.status.status_code is StatusCode.ERROR
+    assert "secret" not in span.to_json()
 
 
 @pytest.mark.real_time
@@ -231,7 +236,8 @@ def test_blocking_calls_use_the_fast_path_unless_traced(program: Program) -> Non
             taken = client._blocking._calls.number
             with program.tracer.start_as_current_span("work"):
                 client.get("k")
-            assert client._blocking._calls.number == taken and len(program.spans()) == 1
+            assert client._blocking._calls.number == taken
+            assert len(program.spans()) == 1
     finally:
         cluster.stop()
 
@@ -286,8 +292,10 @@ async def test_a_write_span_records_its_disk_wait(program: Program, tmp_path: Pa
     async with cluster, _traced(cluster, program) as (client, told):
         await client.put("k", b"v")
         await client.get("k")
-    (write,), (read,) = told["replica write"], told["replica read"]
-    assert 0 < write["sync_us"] <= write["took_us"] and read["sync_us"] == 0
+    (write,) = told["replica write"]
+    (read,) = told["replica read"]
+    assert 0 < write["sync_us"] <= write["took_us"]
+    assert read["sync_us"] == 0
 
 
 async def test_a_failed_node_span_records_the_error(program: Program) -> None:

@@ -152,10 +152,12 @@ async def test_other_operations_fail_over_after_a_short_delay() -> None:
 @pytest.mark.parametrize("late", ["the message", "its first round"])
 async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late: str) -> None:
     async with Cluster(3) as cluster:
-        client, other = await connected(cluster), await cluster.client(host="other")
+        client = await connected(cluster)
+        other = await cluster.client(host="other")
         key = "k"
         assert await client.incr(key) == 1
-        stopped, done = [late == "its first round"], asyncio.Event()
+        stopped = [late == "its first round"]
+        done = asyncio.Event()
         cluster.node(0).coordinator.proposer.chosen.forget(key.encode())  # type: ignore[union-attr]  # so that it prepares
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
@@ -180,7 +182,8 @@ async def test_node_that_resumes_late_does_not_repeat_what_another_executed(late
 
 async def test_node_that_resumes_late_does_not_execute_what_another_refused() -> None:
     async with Cluster(3) as cluster:
-        client, other = await connected(cluster), await cluster.client(host="other")
+        client = await connected(cluster)
+        other = await cluster.client(host="other")
         key = "k"
         await client.put(key, b"a", if_absent=True)
         done = asyncio.Event()
@@ -235,9 +238,11 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
 
         heard = cluster.rule(rule)
         second = await client.put(key, b"2", if_version=version)
-        assert len(tries) == 2 and tries[0] == "n0" != tries[1]
+        assert len(tries) == 2
+        assert tries[0] == "n0" != tries[1]
         entry = await client.get_entry(key)
-        assert entry is not None and (entry.value, entry.version) == (b"2", second)
+        assert entry is not None
+        assert (entry.value, entry.version) == (b"2", second)
         with pytest.raises(VersionConflict):
             await client.put(key, b"3", if_version=version)
         heard()
@@ -246,7 +251,8 @@ async def test_retry_finds_a_write_whose_reply_was_lost() -> None:
 async def test_retry_reports_an_outcome_that_it_cannot_determine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Lineage, "note", lambda *_: None)  # As after a restart.
     async with Cluster(3) as cluster:
-        client, other = await connected(cluster), await cluster.client(host="other")
+        client = await connected(cluster)
+        other = await cluster.client(host="other")
         key = "k"
         version = await client.put(key, b"1", if_absent=True)
 
@@ -367,13 +373,15 @@ async def test_a_burst_after_an_idle_time_stays_at_the_keys_coordinator() -> Non
         cluster.rule(lambda src, dst, message: tries.append(dst) if isinstance(message, Update) else None)
         counts = await asyncio.gather(*(client.incr("k") for _ in range(4 * HISTORY_OPS)))
         assert sorted(counts) == list(range(2, 4 * HISTORY_OPS + 2))
-        assert len(tries) > 1 and set(tries) == {"n0"}
+        assert len(tries) > 1
+        assert set(tries) == {"n0"}
 
 
 def test_clock_estimate_is_reset_when_the_node_process_changes() -> None:
     remote = Remote("n0", "h:7000")
     remote.set_clocks(1_000_000, 5, 10.0)
-    assert 1_000_000 < remote.boottime_us(11.0) < 2_000_000 and remote.hlc == 5
+    assert 1_000_000 < remote.boottime_us(11.0) < 2_000_000
+    assert remote.hlc == 5
     remote.set_clocks(0, 0, 12.0)  # Another process answers there, perhaps on another machine, and is not ready yet.
     assert remote.boottime_us(13.0) == remote.hlc == 0
 
@@ -392,15 +400,18 @@ async def test_chunk_reads_that_busy_nodes_refuse_are_retried_until_the_deadline
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=timeout)
         await client.put("k", value)
-        reader, began = await client.open_reader("k"), CLOCK.monotonic()
+        reader = await client.open_reader("k")
+        began = CLOCK.monotonic()
 
         def refuse(src: str, dst: str, message: Message) -> None:
             if isinstance(message, ReplicaReadReply | GetReply) and dst == "client" and CLOCK.monotonic() < began + 10:
-                message.records, message.error = [], Overloaded("busy").to_wire()
+                message.records = []
+                message.error = Overloaded("busy").to_wire()
 
         cluster.rule(refuse)
         if timeout > 10:
-            assert await reader.read(0, 10) == value[:10] and CLOCK.monotonic() - began >= 10
+            assert await reader.read(0, 10) == value[:10]
+            assert CLOCK.monotonic() - began >= 10
         else:
             with pytest.raises(Overloaded):
                 await reader.read(0, 10)

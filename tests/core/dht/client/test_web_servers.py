@@ -49,7 +49,8 @@ def serving(command: str, folder: Path):
             return response.status, response.read()
 
     with socket.create_server(("127.0.0.1", 0)) as listener, (folder / "log").open("wb") as log:
-        port, descriptor = listener.getsockname()[1], listener.fileno()
+        port = listener.getsockname()[1]
+        descriptor = listener.fileno()
         server = subprocess.Popen(
             [sys.executable, "-m", *command.format(descriptor).split()],
             cwd=folder,
@@ -77,7 +78,8 @@ def test_the_cache_the_rate_limiter_and_the_jobs_work(server: str, tmp_path: Pat
         with ThreadPoolExecutor(8) as pool:
             assert set(pool.map(ask, ["/"] * 16)) == {(200, b"welcome")}
             status, order = ask("/reports", b"sales")
-            assert status == 202 and client.queue("reports", codec=TEXT).work(str.upper, idle=0) == 1
+            assert status == 202
+            assert client.queue("reports", codec=TEXT).work(str.upper, idle=0) == 1
             assert json.loads(ask(f"/reports/{json.loads(order)['id']}")[1]) == {"state": "done", "report": "SALES"}
             assert ask("/reports/nonsense")[0] == ask(f"/reports/{'0' * 24}")[0] == 404
             client.delete("requests:127.0.0.1")

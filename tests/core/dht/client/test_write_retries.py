@@ -48,7 +48,8 @@ async def unanswered(
 @pytest.mark.parametrize("leaves", [True, False])
 async def test_leaving_node_still_reports_the_outcome_of_a_put(leaves: bool) -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(coordinated=True), await cluster.client(host="other")
+        client = await cluster.client(coordinated=True)
+        other = await cluster.client(host="other")
         call, remote, asked = await unanswered(
             cluster, client, lambda: asyncio.ensure_future(client.put("k", b"first", timeout=TIMEOUT_S))
         )
@@ -62,7 +63,8 @@ async def test_leaving_node_still_reports_the_outcome_of_a_put(leaves: bool) -> 
 
 async def test_leaving_node_still_reports_the_outcome_of_an_increment() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(coordinated=True), await cluster.client(host="other")
+        client = await cluster.client(coordinated=True)
+        other = await cluster.client(host="other")
         call, remote, _ = await unanswered(
             cluster, client, lambda: asyncio.ensure_future(client.incr("n", 1000, timeout=TIMEOUT_S))
         )
@@ -105,7 +107,8 @@ async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, m
     monkeypatch.setattr(Versions, "stamp", lambda *_: None)  # The coordinator assigns them, as an older node does.
     monkeypatch.setattr(Lineage, "note", lambda *_: None)
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(coordinated=True), await cluster.client(host="other")
+        client = await cluster.client(coordinated=True)
+        other = await cluster.client(host="other")
 
         def call() -> asyncio.Future[int]:
             if kind == "put":
@@ -115,7 +118,8 @@ async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, m
         pending, remote, _ = await unanswered(cluster, client, call)
         for _ in range(HISTORY_OPS + 1):
             await other.incr("k")
-        send, full = Remote.send, [True]
+        send = Remote.send
+        full = [True]
 
         def once_full(to: Remote, frame: bytes) -> None:
             if to is remote and full:
@@ -127,7 +131,8 @@ async def test_outcome_is_unknown_if_the_node_cannot_be_asked_again(kind: str, m
         cluster.network.cut(remote.links[0])
         with pytest.raises(OutcomeUnknown):
             await pending
-        assert not full and await other.incr("k", 0) == 1000 + HISTORY_OPS + 1
+        assert not full
+        assert await other.incr("k", 0) == 1000 + HISTORY_OPS + 1
 
 
 async def test_failed_retry_of_a_put_reports_an_unknown_outcome() -> None:

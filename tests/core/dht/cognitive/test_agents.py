@@ -18,7 +18,9 @@ async def test_a_state_is_replaced_only_at_its_version(client: DHTClient) -> Non
     assert await agents.get("a") is None
     first = await agents.put({"agent_id": "a", "data": {"step": 1, "plan": ["x", None]}, "metadata": {"k": "v"}})
     stored = await agents.get("a")
-    assert stored is not None and stored.version == first and stored.value.updated_ms > 0
+    assert stored is not None
+    assert stored.version == first
+    assert stored.value.updated_ms > 0
     assert as_dict(stored.value)["data"] == {"step": 1, "plan": ["x", None]}
     stored.value.data["step"] = 2
     second = await agents.put(stored.value, if_version=first)
@@ -27,7 +29,8 @@ async def test_a_state_is_replaced_only_at_its_version(client: DHTClient) -> Non
             await agents.put({"agent_id": "a"}, if_version=version)
         assert conflict.value.version == second
     assert await agents.put({"agent_id": "b"}, if_version=0)
-    assert await agents.delete("a") and not await agents.delete("a")
+    assert await agents.delete("a")
+    assert not await agents.delete("a")
 
 
 async def test_updates_lose_nothing(cluster: Cluster) -> None:
@@ -39,7 +42,8 @@ async def test_updates_lose_nothing(cluster: Cluster) -> None:
     await agents[0].put({"agent_id": "a", "data": {"n": 0}})
     await asyncio.gather(*(agents[i % 2].update("a", more) for i in range(20)))
     stored = await agents[0].get("a")
-    assert stored is not None and stored.value.data["n"] == 20
+    assert stored is not None
+    assert stored.value.data["n"] == 20
 
 
 async def test_reading_a_missing_field_does_not_create_it(client: DHTClient) -> None:
@@ -83,7 +87,8 @@ def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
         agents.put({"agent_id": f"{i:03}"})
     agents.update("007", lambda state: state.metadata.update({"seen": "yes"}))
     stored = agents.get("007")
-    assert stored is not None and stored.value.metadata["seen"] == "yes"
+    assert stored is not None
+    assert stored.value.metadata["seen"] == "yes"
     assert [state.agent_id for state in agents.iterate()] == [f"{i:03}" for i in range(250)]
     some = agents.iterate()
     assert next(some).agent_id == "000"
@@ -101,7 +106,8 @@ async def test_a_coroutine_function_cannot_change_a_state(client: DHTClient) -> 
 
 @pytest.mark.parametrize("kind", [AgentStates, Sessions])
 async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -> None:
-    service, data = kind(client), {"large": 1e20}
+    service = kind(client)
+    data = {"large": 1e20}
     await (service.create("a", data=data) if kind is Sessions else service.put({"agent_id": "a", "data": data}))
     before = await client.scan()
     for number in (float("nan"), float("inf")):
@@ -120,7 +126,8 @@ async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -
 
 
 async def test_update_stores_a_returned_record(client: DHTClient) -> None:
-    agents, sessions = AgentStates(client), Sessions(client)
+    agents = AgentStates(client)
+    sessions = Sessions(client)
     await agents.put({"agent_id": "a", "data": {"step": 1}}, ttl_seconds=600)
     await sessions.create("s", data={"step": 1})
 

@@ -43,14 +43,20 @@ async def held(client: DHTClient) -> list[tuple[str, bytes]]:
 async def test_turns_come_back_in_order(client: DHTClient) -> None:
     sessions = Sessions(client)
     made = await sessions.create("s", user_id="ada", data={"mood": "calm", "step": 3})
-    assert await sessions.get("s") == made and made.created_ms > 0
+    assert await sessions.get("s") == made
+    assert made.created_ms > 0
     assert await sessions.append("s", said(0, 2)) == 2
     assert await sessions.append("s", [Turn(speaker="agent", text="yes")]) == 3
     turns = await sessions.turns("s")
-    assert ids(turns)[:2] == ["t0", "t1"] and turns[2].text == "yes" and turns[2].turn_id and turns[2].at_ms > 0
-    assert await sessions.turns("s", 1) == turns[2:] and await sessions.turns("s", 50) == turns
+    assert ids(turns)[:2] == ["t0", "t1"]
+    assert turns[2].text == "yes"
+    assert turns[2].turn_id
+    assert turns[2].at_ms > 0
+    assert await sessions.turns("s", 1) == turns[2:]
+    assert await sessions.turns("s", 50) == turns
     found = await sessions.get("s")
-    assert found is not None and list(found.recent) == turns
+    assert found is not None
+    assert list(found.recent) == turns
     assert as_dict(found)["data"] == {"mood": "calm", "step": 3}
 
 
@@ -75,7 +81,8 @@ async def test_older_turns_spill_to_chunks(cluster: Cluster, client: DHTClient) 
     for i in range(0, 500, 5):
         assert await writers[i % 2].append("s", said(i, i + 5)) == i + 5
     head = await writers[0].get("s")
-    assert head is not None and head.turns == 500 == sum(head.parts) + len(head.recent)
+    assert head is not None
+    assert head.turns == 500 == sum(head.parts) + len(head.recent)
     assert module.NEWEST <= len(head.recent) < module.NEWEST + module.SPARE_TURNS
     for reader in (*writers, Sessions(client)):
         for limit in (1, 20, 130, 499, 500, 1000):
@@ -114,7 +121,8 @@ async def test_large_turns_keep_the_manifest_small(client: DHTClient) -> None:
     turns = await sessions.turns("s")
     assert sorted(ids(turns)) == sorted(f"{i}-{j}" for i in range(5) for j in range(20))
     head = await client.get("session:s")
-    assert head is not None and len(head) < 5_000_000
+    assert head is not None
+    assert len(head) < 5_000_000
 
 
 async def test_concurrent_writers_neither_lose_nor_duplicate_turns(cluster: Cluster) -> None:
@@ -138,7 +146,8 @@ async def test_concurrent_writers_neither_lose_nor_duplicate_turns(cluster: Clus
 async def test_an_append_of_unknown_outcome_is_retried(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
-    update, failures = client.update, [True, False]
+    update = client.update
+    failures = [True, False]
 
     async def shaky(*args: Any, **options: Any) -> bytes | None:
         if failures:
@@ -149,7 +158,8 @@ async def test_an_append_of_unknown_outcome_is_retried(client: DHTClient, monkey
 
     monkeypatch.setattr(client, "update", shaky)
     assert await sessions.append("s", said(0, 2)) == 2
-    assert not failures and ids(await sessions.turns("s")) == ["t0", "t1"]
+    assert not failures
+    assert ids(await sessions.turns("s")) == ["t0", "t1"]
 
 
 @pytest.mark.parametrize(
@@ -184,7 +194,10 @@ async def test_field_updates_run_concurrently_with_appends(client: DHTClient) ->
 
     await asyncio.gather(*(sessions.update("s", more) for _ in range(10)), sessions.append("s", said(0, 2)))
     session = await sessions.get("s")
-    assert session is not None and session.data["n"] == 10 and session.silenced and session.turns == 2
+    assert session is not None
+    assert session.data["n"] == 10
+    assert session.silenced
+    assert session.turns == 2
     for change in (
         lambda session: session.ClearField("recent"),
         lambda session: setattr(session, "turns", 7),
@@ -202,7 +215,8 @@ async def test_ending_a_session_deletes_all_its_turns(client: DHTClient) -> None
     for i in range(0, 300, 50):
         await sessions.append("s", said(i, i + 50))
     assert len(await held(client)) > 1
-    assert await sessions.end("s") and await held(client) == []
+    assert await sessions.end("s")
+    assert await held(client) == []
     assert not await sessions.end("s")
     await sessions.create("s")
     assert await sessions.append("s", said(0, 1)) == 1, "the new session knows nothing of the old one"
@@ -214,7 +228,8 @@ async def test_an_interrupted_end_leaves_no_turns(client: DHTClient, monkeypatch
     for i in range(0, 300, 50):
         await sessions.append("s", said(i, i + 50))
     monkeypatch.setattr(client, "delete_many", None)
-    assert await sessions.end("s") and await held(client) == []
+    assert await sessions.end("s")
+    assert await held(client) == []
 
 
 @pytest.mark.parametrize("limit", ["KEYS_MAX", "ATOMIC_END_RUNS"], ids=["long", "contended"])
@@ -241,7 +256,8 @@ async def test_the_first_append_of_a_process_reads_no_older_turns(
     for i in range(0, 600, 60):
         await sessions.append("s", said(i, i + 60))
     read: list[str] = []
-    get, get_many = client.get, client.get_many
+    get = client.get
+    get_many = client.get_many
 
     async def noted(key: str) -> bytes | None:
         read.append(key)
@@ -261,7 +277,8 @@ async def test_the_first_append_of_a_process_reads_no_older_turns(
     with pytest.raises(AlreadyExists):
         await fresh.append("s", [{"turn_id": "t71", "text": "something else"}])
     assert len(read) == 1, "the chunk with these turns"
-    assert await fresh.append("s", said(601, 602)) == 602 and len(read) == 1
+    assert await fresh.append("s", said(601, 602)) == 602
+    assert len(read) == 1
 
 
 @pytest.mark.parametrize("gone", ["ids", "all ids so far", "a piece"])
@@ -307,14 +324,16 @@ async def test_a_long_idle_process_deduplicates_the_newest_turns(
 ) -> None:
     monkeypatch.setattr(known_turns, "KNOWN_TURNS", 100)
     monkeypatch.setattr(module, "KNOWN_TURNS", 100)
-    away, other = Sessions(client), Sessions(client)
+    away = Sessions(client)
+    other = Sessions(client)
     await away.create("s")
     await away.append("s", said(0, 100))
     for i in range(100, 600, 50):
         await other.append("s", said(i, i + 50))
     for writer in (away, Sessions(client)):
         assert await writer.append("s", said(520, 530)) == 600
-        assert len(writer._older["s"]) <= 100 and writer._older["s"].end == 580
+        assert len(writer._older["s"]) <= 100
+        assert writer._older["s"].end == 580
 
 
 async def test_unreferenced_chunks_are_deleted_by_their_writer(cluster: Cluster, client: DHTClient) -> None:
@@ -341,7 +360,8 @@ async def test_a_suspended_writer_never_references_a_collected_chunk(
 ) -> None:
     sessions = Sessions(client)
     await sessions.create("s")
-    put_many, late = client.put_many, 0.0
+    put_many = client.put_many
+    late = 0.0
 
     async def slow(items: dict[str, bytes], **options: Any) -> dict[str, int]:
         nonlocal late
@@ -354,7 +374,9 @@ async def test_a_suspended_writer_never_references_a_collected_chunk(
         patched.setattr(client, "put_many", slow)
         await sessions.append("s", said(0, 70))
     head = await sessions.get("s")
-    assert head is not None and len(head.recent) == 70 and not head.parts
+    assert head is not None
+    assert len(head.recent) == 70
+    assert not head.parts
     await sessions.append("s", said(70, 71))
     assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(71)]
 
@@ -464,7 +486,8 @@ async def test_large_turns_are_not_rewritten_by_later_appends(client: DHTClient)
     await sessions.append("s", said(25, 26))
     assert len(await client.get("session:s") or b"") < 1000
     for session in (await sessions.get("s"), await sessions.update("s", lambda _: None)):
-        assert session is not None and ids(list(session.recent)) == [f"t{i}" for i in range(6, 26)]
+        assert session is not None
+        assert ids(list(session.recent)) == [f"t{i}" for i in range(6, 26)]
     assert ids(await sessions.turns("s")) == [f"t{i}" for i in range(26)]
     assert await Sessions(client).append("s", [{"turn_id": "t3", "text": "x" * 100_000}]) == 26
 
@@ -475,7 +498,8 @@ def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     assert sessions.append("s", said(0, 3)) == 3
     assert ids(sessions.turns("s", limit=2)) == ["t1", "t2"]
     session = sessions.update("s", lambda session: setattr(session, "silenced", True))
-    assert session.silenced and sessions.get("s") == session
+    assert session.silenced
+    assert sessions.get("s") == session
     with pytest.raises(NotFound):
         sessions.turns("other")
     assert sessions.end("s")

@@ -21,15 +21,18 @@ def keys(refs: list[MemoryRef]) -> list[str]:
 async def test_references_are_fetched_by_key(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     made = await memories.put({"memory_type": "episode", "key": "e:1", "uri": "s3://e/1", "tags": ["cup"]})
-    assert made.created_ms > 0 and await memories.get("episode", "e:1") == made
+    assert made.created_ms > 0
+    assert await memories.get("episode", "e:1") == made
     assert await memories.get_many("episode", ["e:1", "e:2"]) == {"e:1": made, "e:2": None}
-    assert await memories.get_many("episode", []) == {} and await memories.get("fact", "e:1") is None
+    assert await memories.get_many("episode", []) == {}
+    assert await memories.get("fact", "e:1") is None
 
 
 async def test_a_retried_delete_reports_that_the_reference_existed(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    memories, transact = MemoryIndex(client), client.transact
+    memories = MemoryIndex(client)
+    transact = client.transact
     await memories.put({"memory_type": "episode", "key": "e"})
 
     async def unheard(*args: Any, **more: Any) -> None:
@@ -38,7 +41,8 @@ async def test_a_retried_delete_reports_that_the_reference_existed(
         raise OutcomeUnknown("the answer was lost")
 
     monkeypatch.setattr(client, "transact", unheard)
-    assert await memories.delete("episode", "e") and not await memories.delete("episode", "e")
+    assert await memories.delete("episode", "e")
+    assert not await memories.delete("episode", "e")
 
 
 async def test_references_are_listed_newest_first(client: DHTClient) -> None:
@@ -82,8 +86,10 @@ async def test_references_with_equal_timestamps_are_paged_exactly_once(
         while found := await memories.newest("m", limit=7, after=found[-1], **filters):
             assert len(found) <= 7
             seen += found
-        assert sorted(set(keys(seen))) == there and keys(seen) == there
-        seen, before_ms = [], None
+        assert sorted(set(keys(seen))) == there
+        assert keys(seen) == there
+        seen = []
+        before_ms = None
         while found := await memories.newest("m", limit=7, before_ms=before_ms, **filters):
             seen += found
             before_ms = found[-1].created_ms
@@ -101,7 +107,8 @@ async def test_a_changed_reference_is_found_only_by_its_current_labels(client: D
     await client.put_many(stale)  # As if their writer had crashed halfway.
     assert await memories.newest("m", session_id="old") == []
     assert keys(await memories.newest("m")) == keys(await memories.newest("m", session_id="new")) == ["k"]
-    assert await memories.delete("m", "k") and not await memories.delete("m", "k")
+    assert await memories.delete("m", "k")
+    assert not await memories.delete("m", "k")
     assert await memories.newest("m") == []
 
 
@@ -122,12 +129,14 @@ async def test_references_are_found_by_vector_search(client: DHTClient) -> None:
     async def found(**given: Any) -> list[str]:
         return [ref.key for ref, _ in await memories.nearest("near", [1, 0], **given)]
 
-    assert await found(limit=3) == ["e:0", "e:1", "e:2"] and len(await found(limit=100)) == 20
+    assert await found(limit=3) == ["e:0", "e:1", "e:2"]
+    assert len(await found(limit=100)) == 20
     assert await found(tag="odd", session_id="s0") == ["e:3", "e:9", "e:15"]
     await memories.put({"memory_type": "near", "key": "e:0"}, vector=[0, 1])
     await memories.delete("near", "e:1")
     await memories.put({"memory_type": "near", "key": "e:2"})
-    assert await found(limit=2) == ["e:3", "e:4"] and (await found(limit=100))[-1] == "e:0"
+    assert await found(limit=2) == ["e:3", "e:4"]
+    assert (await found(limit=100))[-1] == "e:0"
     for vector in ([1, 2, 3], 3):
         with pytest.raises(InvalidRequest):
             await memories.nearest("near", vector)  # type: ignore[arg-type]
@@ -136,11 +145,13 @@ async def test_references_are_found_by_vector_search(client: DHTClient) -> None:
 async def test_dropping_a_types_collection_deletes_only_the_embeddings(client: DHTClient) -> None:
     memories = MemoryIndex(client)
     await memories.put({"memory_type": "t", "key": "plain"})
-    assert await memories.nearest("t", [1, 0, 0]) == [] and not await client.scan("vectors:mem-by:t:")
+    assert await memories.nearest("t", [1, 0, 0]) == []
+    assert not await client.scan("vectors:mem-by:t:")
     await memories.put({"memory_type": "t", "key": "old"}, vector=[1, 0])
     assert await client.drop_collection("mem-by:t:=:")
     new = await memories.put({"memory_type": "t", "key": "new"}, vector=[0, 1])
-    assert len(await memories.newest("t")) == 3 and await memories.nearest("t", [1, 0]) == [(new, 0)]
+    assert len(await memories.newest("t")) == 3
+    assert await memories.nearest("t", [1, 0]) == [(new, 0)]
 
 
 async def test_other_dimensions_do_not_hide_loaded_embeddings(client: DHTClient) -> None:
@@ -152,7 +163,8 @@ async def test_other_dimensions_do_not_hide_loaded_embeddings(client: DHTClient)
 
 
 async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> None:
-    memories, ref = MemoryIndex(client), {"memory_type": "unset", "key": "k"}
+    memories = MemoryIndex(client)
+    ref = {"memory_type": "unset", "key": "k"}
     for call in (
         memories.put(ref, vector=[float("nan"), 0, 1]),
         memories.put(ref, vector=[1, 0, 1], ttl_seconds=-1),
@@ -165,7 +177,8 @@ async def test_refused_calls_do_not_fix_the_dimensions(client: DHTClient) -> Non
     racing = [MemoryIndex(client).put(ref | {"key": str(dims)}, vector=[1] * dims) for dims in (1, 2)]
     results = await asyncio.gather(*racing, return_exceptions=True)
     (stored,) = [each for each in results if not isinstance(each, InvalidRequest)]
-    assert isinstance(stored, MemoryRef) and await memories.newest("unset") == [stored]
+    assert isinstance(stored, MemoryRef)
+    assert await memories.newest("unset") == [stored]
     assert [found for found, _ in await memories.nearest("unset", [1] * int(stored.key))] == [stored]
 
 
@@ -204,10 +217,12 @@ async def test_references_are_copied_and_deleted_with_their_index(client: DHTCli
         made = {"memory_type": "a:b", "key": f"e:{i}", "session_id": "s", "tags": ["%", "t" * 500], "success": True}
         await memories.put(made)
     copies = [whole async for whole in client.iterate_whole("mem:")]
-    assert [len(whole.parts) for whole in copies] == [5, 5, 5] and not any(whole.lacks for whole in copies)
+    assert [len(whole.parts) for whole in copies] == [5, 5, 5]
+    assert not any(whole.lacks for whole in copies)
     assert {ENTRIES.head(part.key) for part in copies[1].parts} == {copies[1].entry.key}
     assert ENTRIES.head("mem-by:mine") is None
-    assert await client.delete_prefix("mem:") == 3 and await client.scan() == []
+    assert await client.delete_prefix("mem:") == 3
+    assert await client.scan() == []
     for whole in copies:
         await client.put_many({entry.key: entry.value for entry in (*whole.parts, whole.entry)})
     assert sorted(keys(await memories.newest("a:b", tag="%"))) == ["e:0", "e:1", "e:2"]
@@ -227,4 +242,5 @@ async def test_a_reference_never_changes_without_its_index(cluster: Cluster) -> 
         made = [{"memory_type": "m", "key": "k", "created_ms": 5, "tags": [tag]} for tag in tags]
         await asyncio.gather(*map(memories.put, made))
         ref = await memories.get("m", "k")
-        assert ref is not None and keys(await memories.newest("m", tag=ref.tags[0])) == ["k"]
+        assert ref is not None
+        assert keys(await memories.newest("m", tag=ref.tags[0])) == ["k"]

@@ -83,7 +83,8 @@ def test_struct_data_round_trips() -> None:
     data = {"n": 3, "f": 0.5, "none": None, "yes": True, "list": [1, {"deep": "x"}, []], "dict": {}}
     state = Proto(AgentState).message({"agent_id": "a", "data": data})
     assert as_dict(state) == {"agent_id": "a", "data": data, "metadata": {}, "updated_ms": 0}
-    assert as_dict(AgentState())["data"] is None and as_dict(MemoryRef())["success"] is None
+    assert as_dict(AgentState())["data"] is None
+    assert as_dict(MemoryRef())["success"] is None
 
 
 def test_errors_name_the_field() -> None:

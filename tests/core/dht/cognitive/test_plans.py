@@ -56,13 +56,16 @@ async def claims(client: DHTClient) -> list[str]:
 async def test_a_plan_is_found_by_id_and_by_request(client: DHTClient) -> None:
     plans = PlanCache(client)
     plan = PlanGraph(plan_id="p1", goal_text="tidy up", steps=[PlanStep(step_id="a", params={"x": "1", "y": "2"})])
-    assert await plans.get("p1") is None and await plans.find("tidy") is None
+    assert await plans.get("p1") is None
+    assert await plans.find("tidy") is None
     assert await plans.put(plan, request={"task": "tidy", "room": 3}) == plan
     assert await plans.get("p1") == plan == await plans.find({"room": 3, "task": "tidy"})
     assert await plans.find({"task": "tidy"}) is None
     made = await plans.put({"goal_text": "wash up", "steps": [{"step_id": "b"}]})
-    assert made.plan_id and await plans.get(made.plan_id) == made
-    assert await plans.delete("p1") and not await plans.delete("p1")
+    assert made.plan_id
+    assert await plans.get(made.plan_id) == made
+    assert await plans.delete("p1")
+    assert not await plans.delete("p1")
     assert await plans.find({"room": 3, "task": "tidy"}) is None
 
 
@@ -84,23 +87,28 @@ async def test_plans_expire(cluster: Cluster, client: DHTClient) -> None:
     cluster.pass_time(90_000)
     assert await plans.find("r"), "storing it again has renewed it"
     cluster.pass_time(90_000)
-    assert await plans.find("r") is None and await plans.get("p1") is None
+    assert await plans.find("r") is None
+    assert await plans.get("p1") is None
 
 
 async def test_a_hundred_concurrent_callers_create_one_plan(cluster: Cluster) -> None:
     caches = [PlanCache(await cluster.client()) for _ in range(4)]
     make = Maker(seconds=40)
     found = await asyncio.gather(*(caches[i % 4].get_or_make("tidy up", make) for i in range(100)))
-    assert make.calls == 1 and {plan.goal_text for plan in found} == {"plan 1"}
+    assert make.calls == 1
+    assert {plan.goal_text for plan in found} == {"plan 1"}
     assert len({id(plan) for plan in found}) == 100, "each has a plan of its own"
-    assert (await caches[0].get_or_make("tidy up", make)).goal_text == "plan 1" and make.calls == 1
+    assert (await caches[0].get_or_make("tidy up", make)).goal_text == "plan 1"
+    assert make.calls == 1
     assert (await caches[0].get_or_make("wash up", make)).goal_text == "plan 2"
     assert await claims(caches[0]._client) == []
 
 
 async def test_waiters_in_one_process_share_the_error(cluster: Cluster) -> None:
-    here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
-    fails, works = Maker(ValueError("no model")), Maker()
+    here = PlanCache(await cluster.client())
+    there = PlanCache(await cluster.client())
+    fails = Maker(ValueError("no model"))
+    works = Maker()
     calls = [asyncio.ensure_future(here.get_or_make("r", fails)) for _ in range(10)]
     await asyncio.sleep(0.5)
     others = [asyncio.ensure_future(there.get_or_make("r", works)) for _ in range(10)]
@@ -111,17 +119,20 @@ async def test_waiters_in_one_process_share_the_error(cluster: Cluster) -> None:
 
 
 async def test_waiter_takes_over_from_a_cancelled_caller(client: DHTClient) -> None:
-    plans, make = PlanCache(client), Maker()
+    plans = PlanCache(client)
+    make = Maker()
     calls = [asyncio.ensure_future(plans.get_or_make("r", make)) for _ in range(5)]
     await asyncio.sleep(0.5)
     calls[0].cancel()
     found = await asyncio.gather(*calls, return_exceptions=True)
-    assert isinstance(found[0], asyncio.CancelledError) and make.calls == 2
+    assert isinstance(found[0], asyncio.CancelledError)
+    assert make.calls == 2
     assert {plan.goal_text for plan in found[1:]} == {"plan 2"}  # type: ignore[union-attr]
 
 
 async def test_another_process_takes_over_from_a_dead_one(cluster: Cluster) -> None:
-    dead, living = await cluster.client(), PlanCache(await cluster.client())
+    dead = await cluster.client()
+    living = PlanCache(await cluster.client())
     first = asyncio.ensure_future(PlanCache(dead).get_or_make("r", Maker(seconds=1000), lease=5))
     await asyncio.sleep(1)
     make = Maker()
@@ -129,13 +140,15 @@ async def test_another_process_takes_over_from_a_dead_one(cluster: Cluster) -> N
     await asyncio.sleep(20)
     assert not make.calls, "a claim is renewed while its maker works"
     await dead.close()
-    assert (await second).goal_text == "plan 1" and make.calls == 1
+    assert (await second).goal_text == "plan 1"
+    assert make.calls == 1
     first.cancel()
     await asyncio.gather(first, return_exceptions=True)
 
 
 async def test_waiters_are_notified_instead_of_polling(cluster: Cluster) -> None:
-    here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
+    here = PlanCache(await cluster.client())
+    there = PlanCache(await cluster.client())
     first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=11.3)))
     await asyncio.sleep(1)
     second = asyncio.ensure_future(there.get_or_make("r", Maker()))
@@ -152,7 +165,8 @@ async def test_waiters_are_notified_instead_of_polling(cluster: Cluster) -> None
 async def test_a_claim_outlives_failed_renewals(
     cluster: Cluster, client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    put, failures = client.put, [OutcomeUnknown("the link broke"), Unavailable("no quorum"), Unavailable("no quorum")]
+    put = client.put
+    failures = [OutcomeUnknown("the link broke"), Unavailable("no quorum"), Unavailable("no quorum")]
 
     async def shaky(key: str, value: bytes, **options: Any) -> int:
         if options.get("if_version") and failures:
@@ -163,15 +177,19 @@ async def test_a_claim_outlives_failed_renewals(
         return await put(key, value, **options)
 
     monkeypatch.setattr(client, "put", shaky)
-    make, other = Maker(seconds=30), Maker()
+    make = Maker(seconds=30)
+    other = Maker()
     first = asyncio.ensure_future(PlanCache(client).get_or_make("r", make, lease=9))
     await asyncio.sleep(25)
     assert (await PlanCache(await cluster.client()).get_or_make("r", other)).goal_text == "plan 1"
-    assert (await first).goal_text == "plan 1" and not failures and (make.calls, other.calls) == (1, 0)
+    assert (await first).goal_text == "plan 1"
+    assert not failures
+    assert (make.calls, other.calls) == (1, 0)
 
 
 async def test_a_waiting_caller_times_out(cluster: Cluster) -> None:
-    here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
+    here = PlanCache(await cluster.client())
+    there = PlanCache(await cluster.client())
     first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=30)))
     await asyncio.sleep(1)
     for plans in (here, there):
@@ -181,18 +199,21 @@ async def test_a_waiting_caller_times_out(cluster: Cluster) -> None:
 
 
 async def test_a_waiting_caller_outlasts_one_with_a_shorter_timeout(cluster: Cluster) -> None:
-    here, there = PlanCache(await cluster.client()), PlanCache(await cluster.client())
+    here = PlanCache(await cluster.client())
+    there = PlanCache(await cluster.client())
     first = asyncio.ensure_future(here.get_or_make("r", Maker(seconds=10)))
     await asyncio.sleep(1)
     calls = (there.get_or_make("r", Maker(), timeout=timeout) for timeout in (2, 600))
     hasty, patient = await asyncio.gather(*calls, return_exceptions=True)
-    assert isinstance(hasty, LockHeld) and patient == await first
+    assert isinstance(hasty, LockHeld)
+    assert patient == await first
 
 
 async def test_a_plan_that_cannot_be_stored_is_still_returned(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    plans, make = PlanCache(client), Maker()
+    plans = PlanCache(client)
+    make = Maker()
 
     async def down(*_: Any, **__: Any) -> bytes:
         raise Unavailable("no quorum")
@@ -200,7 +221,8 @@ async def test_a_plan_that_cannot_be_stored_is_still_returned(
     monkeypatch.setattr(client, "transact", down)
     with caplog.at_level(logging.WARNING, "agi.core.dht.cognitive"):
         found = await asyncio.gather(*(plans.get_or_make("r", make) for _ in range(3)))
-    assert make.calls == 1 and {plan.goal_text for plan in found} == {"plan 1"}
+    assert make.calls == 1
+    assert {plan.goal_text for plan in found} == {"plan 1"}
     assert "was made but not stored: no quorum" in caplog.text
 
 
@@ -209,7 +231,8 @@ async def test_generated_plan_may_not_reuse_an_existing_id(client: DHTClient) ->
     await plans.put({"plan_id": "p1", "goal_text": "old"})
     with pytest.raises(AlreadyExists):
         await plans.get_or_make("r", Maker(plan_id="p1"))
-    assert await plans.find("r") is None and await claims(client) == []
+    assert await plans.find("r") is None
+    assert await claims(client) == []
 
 
 async def test_plans_may_be_dicts(client: DHTClient) -> None:
@@ -231,7 +254,8 @@ async def test_plans_may_be_messages_of_another_package(client: DHTClient) -> No
     other = message_factory.GetMessageClass(pool.FindMessageTypeByName("agi.other.package.v1.PlanGraph"))
     theirs = PlanCache(client, codec=Proto(other))
     made = await theirs.put(other(plan_id="p1", goal_text="tidy up"), request="r")
-    assert type(made) is other and await theirs.find("r") == made
+    assert type(made) is other
+    assert await theirs.find("r") == made
     assert await PlanCache(client).get("p1") == PlanGraph(plan_id="p1", goal_text="tidy up")
     with pytest.raises(InvalidValue, match="expected a PlanGraph or a dict"):
         await theirs.put(PlanGraph(plan_id="p2"))
@@ -277,7 +301,9 @@ def test_threads_make_one_plan(sync_client: SyncDHTClient) -> None:
         with pytest.raises(KeyboardInterrupt):
             plans.get_or_make("r", interrupted)
         found = list(pool.map(lambda _: plans.get_or_make("r", make), range(20)))
-        assert len(calls) == 1 and calls[0].name != "dht-client" and {plan.goal_text for plan in found} == {"plan 1"}
+        assert len(calls) == 1
+        assert calls[0].name != "dht-client"
+        assert {plan.goal_text for plan in found} == {"plan 1"}
         assert plans.find("r") == found[0] == plans.get(found[0].plan_id)
         with pytest.raises(ZeroDivisionError):
             plans.get_or_make("other", lambda: PlanGraph(schema_version=1 // 0))
@@ -287,7 +313,8 @@ def test_threads_make_one_plan(sync_client: SyncDHTClient) -> None:
 async def test_a_plain_function_may_make_a_plan(client: DHTClient) -> None:
     plans = PlanCache(client)
     plan = await plans.get_or_make("plain", lambda: PlanGraph(goal_text="tidy up"))
-    assert await plans.find("plain") == plan and plan.goal_text == "tidy up"
+    assert await plans.find("plain") == plan
+    assert plan.goal_text == "tidy up"
 
 
 @pytest.mark.parametrize("end", ["deleted", "expired"])
@@ -300,20 +327,24 @@ async def test_a_reused_id_does_not_answer_the_old_request(cluster: Cluster, cli
         await PlanCache(client, ttl_seconds=1).put(tea)
         cluster.pass_time(2000)
     mop = await plans.put({"plan_id": "p1", "goal_text": "mop"}, request="mop")
-    assert await plans.find("tea") is None and await plans.find("mop") == mop
+    assert await plans.find("tea") is None
+    assert await plans.find("mop") == mop
     new = await plans.get_or_make("tea", lambda: PlanGraph(goal_text="tea"))
-    assert new.goal_text == "tea" and await plans.find("tea") == new
+    assert new.goal_text == "tea"
+    assert await plans.find("tea") == new
 
 
 async def test_requests_are_shared_with_earlier_versions(client: DHTClient) -> None:
     """They store only the plan's id for a request."""
-    plans, key = PlanCache(client, codec=Json()), f"plan-request:{fingerprint('tea')}"
+    plans = PlanCache(client, codec=Json())
+    key = f"plan-request:{fingerprint('tea')}"
     old = await plans.put({"plan_id": "old"})
     await client.put(key, b"old")
     assert await plans.find("tea") == old
     new = await plans.put({"plan_id": "new", "a": 1, "b": 2}, request="tea")
     await plans.put({"b": 2, "a": 1.0, "plan_id": "new"})
-    assert await client.get(key) == b"new" and await plans.find("tea") == new
+    assert await client.get(key) == b"new"
+    assert await plans.find("tea") == new
     await client.put(key, b"old")
     assert await plans.find("tea") == old
 

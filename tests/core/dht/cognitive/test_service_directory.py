@@ -20,7 +20,8 @@ async def test_service_is_listed_while_it_is_announced(client: DHTClient) -> Non
             assert len(await directory.lookup()) == 3
             await asyncio.sleep(60)
             assert len(await directory.lookup()) == 3, "entries are renewed"
-        assert await directory.lookup("planner") == [one] and one.metadata["model"] == "small"
+        assert await directory.lookup("planner") == [one]
+        assert one.metadata["model"] == "small"
     assert await directory.lookup() == []
 
 
@@ -42,7 +43,8 @@ async def test_follow_tracks_the_instances_of_a_service(cluster: Cluster, client
         entry = ServiceDirectory(dying, lease=10).announce("planner", "h", 1)
         info = await entry.__aenter__()
         await planners.changed(10)
-        assert list(planners) == [info] and info in planners
+        assert list(planners) == [info]
+        assert info in planners
         await dying.close()
         cluster.pass_time(11_000)
         await planners.changed(60)

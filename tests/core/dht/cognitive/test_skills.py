@@ -31,12 +31,16 @@ async def test_versions_keep_their_hash(client: DHTClient) -> None:
     assert await skills.versions("grasp") == [first, second]
     assert await skills.get(first) == GRASP
     current = await skills.current("grasp")
-    assert current is not None and current.name == "Grasp"
+    assert current is not None
+    assert current.name == "Grasp"
     assert await skills.register(GRASP, skill_hash=first) == first
     assert await skills.versions("grasp") == [second, first], "an old version is current again"
-    assert await skills.current("other") is None and await skills.get("other") is None
-    assert await skills.retire("grasp") and not await skills.retire("grasp")
-    assert await skills.current("grasp") is None and await skills.get(first) == GRASP
+    assert await skills.current("other") is None
+    assert await skills.get("other") is None
+    assert await skills.retire("grasp")
+    assert not await skills.retire("grasp")
+    assert await skills.current("grasp") is None
+    assert await skills.get(first) == GRASP
 
 
 async def test_statistics_do_not_touch_the_skill(client: DHTClient) -> None:
@@ -44,7 +48,8 @@ async def test_statistics_do_not_touch_the_skill(client: DHTClient) -> None:
     name = await skills.register(GRASP)
     await asyncio.gather(*(skills.record("grasp", success=i > 0, duration_ms=10) for i in range(5)))
     stats = await skills.stats("grasp")
-    assert (stats.executions, stats.successes, stats.total_duration_ms) == (5, 4, 50) and stats.last_used_ms > 0
+    assert (stats.executions, stats.successes, stats.total_duration_ms) == (5, 4, 50)
+    assert stats.last_used_ms > 0
     assert await skills.versions("grasp") == [name]
     with pytest.raises(NotFound, match="there is no skill 'grab'"):
         await skills.record("grab", success=True)
@@ -64,11 +69,13 @@ async def test_find_filters_and_ranks_skills(client: DHTClient) -> None:
 
     assert await found() == ["pour", "grasp", "talk"]
     assert await found(text="CUP") == ["grasp", "pour"], "words in the name count more"
-    assert await found(text="tea cup") == ["pour", "grasp"] and await found(text="coffee") == []
+    assert await found(text="tea cup") == ["pour", "grasp"]
+    assert await found(text="coffee") == []
     assert await found(category="speech") == ["talk"]
     assert await found(conditions=[]) == ["pour", "talk"]
     assert await found(conditions=["cup seen", "warm"]) == ["pour", "grasp", "talk"]
-    assert await found(min_success=0.5) == ["pour"] and await found(limit=1) == ["pour"]
+    assert await found(min_success=0.5) == ["pour"]
+    assert await found(limit=1) == ["pour"]
 
 
 async def _finds(skills: SkillRegistry, count: int) -> None:
@@ -81,7 +88,8 @@ async def _finds(skills: SkillRegistry, count: int) -> None:
 
 
 async def test_find_sees_new_skills_immediately(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    here, there = SkillRegistry(client, fresh_seconds=60), SkillRegistry(client)
+    here = SkillRegistry(client, fresh_seconds=60)
+    there = SkillRegistry(client)
     await here.register(GRASP)
     assert len(await here.find()) == 1
     found = await here.find()
@@ -91,7 +99,8 @@ async def test_find_sees_new_skills_immediately(client: DHTClient, monkeypatch: 
     get_many = client.get_many
 
     async def counted(keys: Any) -> Any:
-        asked.extend(keys := list(keys))
+        keys = list(keys)
+        asked.extend(keys)
         return await get_many(keys)
 
     monkeypatch.setattr(client, "get_many", counted)
@@ -104,7 +113,8 @@ async def test_find_sees_new_skills_immediately(client: DHTClient, monkeypatch: 
 
 
 async def test_zero_fresh_seconds_sees_all_writes_of_other_clients(client: DHTClient) -> None:
-    here, there = SkillRegistry(client, fresh_seconds=0), SkillRegistry(client)
+    here = SkillRegistry(client, fresh_seconds=0)
+    there = SkillRegistry(client)
     for number in range(5):
         await there.register({"skill_id": f"s{number}"})
         assert len(await here.find()) == number + 1
@@ -114,7 +124,8 @@ async def test_skills_are_scanned_if_watches_are_unavailable(monkeypatch: pytest
     monkeypatch.setattr("agi.core.dht.watch.feeds.FEEDS_MAX", 0)
     async with Cluster() as cluster:
         client = await cluster.client()
-        here, there = SkillRegistry(client, fresh_seconds=0.5), SkillRegistry(client)
+        here = SkillRegistry(client, fresh_seconds=0.5)
+        there = SkillRegistry(client)
         await there.register(GRASP)
         assert len(await here.find()) == 1
         await there.register({"skill_id": "pour"})
@@ -148,7 +159,8 @@ def test_sync_api_matches_the_async_api(sync_client: SyncDHTClient) -> None:
     name = skills.register(GRASP)
     assert skills.get(name) == skills.current("grasp") == GRASP == skills.find(text="cup")[0]
     assert skills.record("grasp", success=True).successes == skills.stats("grasp").successes == 1
-    assert skills.versions("grasp") == [name] and skills.retire("grasp")
+    assert skills.versions("grasp") == [name]
+    assert skills.retire("grasp")
 
 
 @pytest.mark.parametrize("error", [Unavailable, asyncio.CancelledError])

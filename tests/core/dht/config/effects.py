@@ -13,7 +13,9 @@ from agi.core.dht.protocol.wire.messages import Get, Message, Put, ReplicaReadRe
 from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.types import Consistency
 
-ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL
+ONE = Consistency.ONE
+QUORUM = Consistency.QUORUM
+ALL = Consistency.ALL
 KEYS = [f"k{i}" for i in range(200)]
 
 Test = TypeVar("Test", bound=Callable[..., Any])

@@ -57,7 +57,8 @@ async def test_the_level_decides_what_is_logged(tmp_path: Path) -> None:
             by_native, by_grpc = (line for line in told if line["what"] == "put")
             assert (by_native["who"], by_native["keys"], by_native["trace"]) == ("asker", ["native"], "asker:1")
             assert (by_grpc["who"], by_grpc["keys"]) == ("me", ["over gRPC"])
-            assert "127.0.0.1" in by_native["from"] and "127.0.0.1" in by_grpc["from"]
+            assert "127.0.0.1" in by_native["from"]
+            assert "127.0.0.1" in by_grpc["from"]
 
 
 @pytest.mark.real_time
@@ -77,8 +78,10 @@ async def test_the_log_is_stored_at_the_path(tmp_path: Path) -> None:
 
 def test_two_nodes_cannot_share_an_audit_path(tmp_path: Path) -> None:
     config = load_config(None, {}, {"dht.audit.level": "all", "dht.audit.path": str(tmp_path)})
-    first, second = _auditor(config, 7000), _auditor(config, 7001)
-    assert first is not None and second is not None
+    first = _auditor(config, 7000)
+    second = _auditor(config, 7001)
+    assert first is not None
+    assert second is not None
     first.start("a")
     with pytest.raises(FolderUnusable, match="another node is writing"):
         second.start("b")

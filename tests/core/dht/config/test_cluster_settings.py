@@ -64,7 +64,8 @@ async def test_peers_learn_the_advertised_address(tmp_path: Path) -> None:
 @pytest.mark.linux
 async def test_a_node_uses_the_memory_of_its_numa_domain(tmp_path: Path) -> None:
     nowhere = await refused(tmp_path, "--port", "0", "--set", "node.numa=999", *ANY_PORTS)
-    assert nowhere.code == ConfigError.exit_code and nowhere.error.startswith("dht.node.numa is 999, but this machine")
+    assert nowhere.code == ConfigError.exit_code
+    assert nowhere.error.startswith("dht.node.numa is 999, but this machine")
     if 0 not in own_domains():
         pytest.skip("this machine does not report its NUMA domains")
     async with node(tmp_path, "--set", "node.numa=0") as bound:
@@ -76,13 +77,15 @@ async def test_a_heavier_node_has_more_of_the_ring_and_of_the_keys() -> None:
     async with Cluster(3, factor=1, formed=False, per_node={0: {"dht.node.weight": 4}}) as cluster:
         await cluster.connected()
         ring = cluster.node(1).ring
-        assert ring is not None and ring.vnode_count == 8 * 4 + 8 + 8
+        assert ring is not None
+        assert ring.vnode_count == 8 * 4 + 8 + 8
         shares = ring.ownership()
         assert shares["n0"] > 0.5 > shares["n1"] + shares["n2"]
         client = await cluster.client()
         await client.put_many(dict.fromkeys(KEYS, b"v"))
         held = [sum(store.read([key.encode()])[0] is not None for key in KEYS) for store in cluster.stores]
-        assert held[0] > len(KEYS) / 2 and sum(held) == len(KEYS)
+        assert held[0] > len(KEYS) / 2
+        assert sum(held) == len(KEYS)
 
 
 async def _domains_of_holders(label: str) -> set[tuple[str, ...]]:
@@ -121,7 +124,8 @@ async def test_nodes_with_different_cluster_names_refuse_each_other() -> None:
     async with Cluster(2, formed=False, per_node={1: {"dht.cluster.name": "other"}}) as cluster:
         for living in cluster.living():  # Each node knows both names, whichever side refused.
             await until(lambda: "cluster is " in living.waiting_for)  # noqa: B023  # awaited here
-            assert "'dht' at n0" in living.waiting_for and "'other' at n1" in living.waiting_for
+            assert "'dht' at n0" in living.waiting_for
+            assert "'other' at n1" in living.waiting_for
         assert not any(living.formed.is_set() for living in cluster.living())
     async with Cluster(2, formed=False, settings={"dht.cluster.name": "other"}) as cluster:
         await cluster.connected()
@@ -224,7 +228,8 @@ async def test_the_first_start_does_not_wait_for_those_declared_dead() -> None:
     async def forms(cluster: Cluster) -> None:
         await until(lambda: all(cluster.node(i).formed.is_set() for i in range(2)))
         topology = cluster.node(0).topology
-        assert topology is not None and sorted(topology.by_id) == ["n0", "n1"]
+        assert topology is not None
+        assert sorted(topology.by_id) == ["n0", "n1"]
         assert not cluster.node(2).formed.is_set()
 
     await without_n2(waits)
@@ -293,10 +298,12 @@ async def test_virtual_nodes_sets_the_tokens_per_node() -> None:
         async with Cluster(3, factor=1, formed=False, settings=settings) as cluster:
             await cluster.connected()
             ring = cluster.node(0).ring
-            assert ring is not None and ring.vnode_count == 3 * points
+            assert ring is not None
+            assert ring.vnode_count == 3 * points
             client = await cluster.client()
             known = client._core.live().cluster.ring
-            assert known is not None and known.vnode_count == 3 * points  # Clients compute the same ring.
+            assert known is not None
+            assert known.vnode_count == 3 * points  # Clients compute the same ring.
             arcs.append([known.replicas(key.encode()) for key in KEYS])
     assert arcs[0] != arcs[1]
 

@@ -233,11 +233,14 @@ def test_the_sample_values_distinguish_the_sources(
 ) -> None:
     _, default, *given = row
     values = [value for _, value in given]
-    assert values[0] != default and values[1] != values[0] and values[2] != values[1]
+    assert values[0] != default
+    assert values[1] != values[0]
+    assert values[2] != values[1]
 
 
 def test_force_start_without_must_list_bootstrap_nodes(tmp_path: Path) -> None:
-    key, peers = "dht.cluster.force_start_without", "localhost:1,localhost:2,localhost:3"
+    key = "dht.cluster.force_start_without"
+    peers = "localhost:1,localhost:2,localhost:3"
     path = yaml_of(tmp_path, key, "['localhost:1']")
     environ = {"DHT_PEERS": peers}
     assert load_config(path, environ, {}).cluster.force_start_without == ("localhost:1",)
@@ -258,7 +261,8 @@ def test_replaces_is_read_from_every_source_and_requires_peers(tmp_path: Path) -
     assert load_config(path, environ, {key: "host:7000"}).cluster.replaces == "host:7000"
     for peers in ("", "127.0.0.1:7000"):  # There is no peer, or only this node itself.
         message = refused(path, {"DHT_PEERS": peers})
-        assert message.startswith(f"{key} ({path}:3) is 'n1', but no other member is named") and "--peers" in message
+        assert message.startswith(f"{key} ({path}:3) is 'n1', but no other member is named")
+        assert "--peers" in message
 
 
 def test_short_variable_names() -> None:
@@ -334,7 +338,8 @@ def test_empty_file_gives_the_defaults(tmp_path: Path, text: str) -> None:
 def test_errors_name_file_and_line_and_the_nearest_key(tmp_path: Path, text: str, message: str) -> None:
     path = write(tmp_path, text)
     found = refused(path)
-    assert found.startswith(f"{path}:") and message in found
+    assert found.startswith(f"{path}:")
+    assert message in found
 
 
 @pytest.mark.parametrize(
@@ -351,7 +356,8 @@ def test_a_misspelt_setting_is_compared_with_all(given: str, meant: str) -> None
 
 
 def test_settings_are_named_as_they_were_typed(tmp_path: Path) -> None:
-    options, key = {"dht.network.port": "--port"}, "dht.network.port"
+    options = {"dht.network.port": "--port"}
+    key = "dht.network.port"
     assert load_config(None, {}, {key: "7100"}, options).typed(key) == "--port"
     assert load_config(None, {}, {}, options).typed(key) == "--port"
     assert load_config(None, {"DHT_PORT": "7100"}, {}, options).typed(key) == "environment variable DHT_PORT"
@@ -447,7 +453,8 @@ def test_every_consistency_level_is_accepted_and_documented(key: str) -> None:
     message = refused(environ={variable_of(key): "TWO"})
     for level in Consistency:
         assert load_config(None, {}, {key: level.name}).value(key) is level
-        assert level.name in message and f"`{level.name}`" in KNOBS[key].kind.accepts
+        assert level.name in message
+        assert f"`{level.name}`" in KNOBS[key].kind.accepts
 
 
 def test_invalid_secret_is_not_shown() -> None:
@@ -542,7 +549,8 @@ def test_data_is_named_after_the_host_if_the_address_is_detected() -> None:
     for host in ("auto", "0.0.0.0", ""):
         overrides = {"cluster.bootstrap_nodes": "h:7000", "network.host": host, "network.port": 7100}
         config = load_config(None, {}, overrides)
-        assert config.finds_address and config.store_name() == f"{here}:7100"
+        assert config.finds_address
+        assert config.store_name() == f"{here}:7100"
         assert config.storage_path().name == f"{here}_7100"
         with pytest.raises(ConfigError, match="unknown until the node has looked up"):
             config.node_id()
@@ -551,7 +559,8 @@ def test_data_is_named_after_the_host_if_the_address_is_detected() -> None:
         assert rows["dht.node.id"] == ("", "default (stored in the data directory)")
         for said in ({"node.advertise": "a:1"}, {"network.host": "10.0.0.1"}, {"cluster.bootstrap_nodes": "[::1]:1"}):
             config = load_config(None, {}, {**overrides, **said})
-            assert not config.finds_address and config.store_name() == config.node_id()
+            assert not config.finds_address
+            assert config.store_name() == config.node_id()
 
 
 def test_container_with_a_generated_hostname_keeps_its_directory(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -599,7 +608,8 @@ def test_unix_socket_path(tmp_path: Path) -> None:
     assert load_config(None, {}, {"network.unix_socket": "/a.sock"}).unix_socket_path() == Path("/a.sock")
     long = {"storage.path": str(tmp_path / ("x" * 200))}
     path = load_config(None, {}, long).unix_socket_path()
-    assert path is not None and path.parent.name == f"agi-dht-{os.getuid()}"
+    assert path is not None
+    assert path.parent.name == f"agi-dht-{os.getuid()}"
     assert len(path.name) == len("0123456789abcdef.sock")
     assert load_config(None, {}, long).unix_socket_path() == path != Config().unix_socket_path()
 
@@ -653,7 +663,8 @@ def test_the_example_has_every_setting_with_its_default() -> None:
     assert config == Config()
     source = "".join(each.read_text("utf-8") for each in (REPOSITORY / "src").rglob("*.py"))
     scaled = set(re.findall(r'bytes_max\("(dht[\w.]+)"\)', source))
-    assert scaled and list(config.sources) == [name for name in KNOBS if name not in scaled]
+    assert scaled
+    assert list(config.sources) == [name for name in KNOBS if name not in scaled]
     assert all(f"# {name.rpartition('.')[2]}: " in path.read_text("utf-8") for name in scaled)
     lines = path.read_text(encoding="utf-8").splitlines()
     for key, source in config.sources.items():
@@ -686,7 +697,8 @@ def test_reference_explains_the_trade_off_of_every_numeric_setting() -> None:
         value = Config().value(key)
         is_amount = isinstance(value, int | float) and not isinstance(value, bool | Consistency)
         if is_amount and not key.endswith("port"):
-            assert row.more and row.less, f"{key}: say what raising and lowering it costs"
+            assert row.more, f"{key}: say what raising and lowering it costs"
+            assert row.less, f"{key}: say what raising and lowering it costs"
 
 
 @pytest.mark.real_time
@@ -699,4 +711,5 @@ def test_usage_of_the_generator() -> None:
 
 def test_doctest() -> None:
     result = doctest.testmod(config_module)
-    assert result.attempted > 0 and result.failed == 0
+    assert result.attempted > 0
+    assert result.failed == 0

@@ -18,4 +18,5 @@ def test_every_setting_has_a_test_of_its_effect() -> None:
     for test in TESTS.values():
         collected = vars(sys.modules[test.__module__])
         # No later test in the module overwrote it.
-        assert test.__name__.startswith("test_") and collected[test.__name__] is test
+        assert test.__name__.startswith("test_")
+        assert collected[test.__name__] is test

@@ -78,7 +78,8 @@ async def test_preset_fills_in_unset_settings() -> None:
             seen = Seen(cluster)
             await asyncio.sleep(1.5)  # several heartbeats of 0.2 s, but at most one of 2 s
             probes[preset] = len(seen.of(Probe))
-    assert probes["local"] > probes["wan"] and probes["wan"] <= 1
+    assert probes["local"] > probes["wan"]
+    assert probes["wan"] <= 1
     quick = {"dht.health.heartbeat_interval_ms": 40, "dht.health.probe_timeout_ms": 20}
     async with Cluster(2, settings={"dht.health.preset": "wan", **quick}) as cluster:
         seen = Seen(cluster)
@@ -103,7 +104,8 @@ async def test_indirect_probes_start_after_the_probe_timeout() -> None:
             asked = seen.of(IndirectProbe)[0]
             probed = next(at for at, _, to, probe in seen.of(Probe) if to == "n1" and probe.seq == asked[3].seq)  # type: ignore[attr-defined]
             waited_ms = (asked[0] - probed) * 1000
-            assert waited_ms >= timeout_ms / 2 and (timeout_ms > 20 or waited_ms < 140)
+            assert waited_ms >= timeout_ms / 2
+            assert timeout_ms > 20 or waited_ms < 140
 
 
 @effect_of("health.failure_threshold")

@@ -109,17 +109,21 @@ async def test_logs_are_machine_or_human_readable(tmp_path: Path) -> None:
 async def test_log_file_stays_within_its_size_limit(tmp_path: Path) -> None:
     earlier = b"{}\n" * 500_000
     for limit in (0, 1):
-        (log := tmp_path / f"observability.log_file_mb-{limit}.log").write_bytes(earlier)
+        log = tmp_path / f"observability.log_file_mb-{limit}.log"
+        log.write_bytes(earlier)
         await _log(tmp_path, f"observability.log_file_mb={limit}")
         kept = log.read_bytes()
-        assert b"topology_adopted" in kept and (len(kept) < 1 << 20 if limit else kept.startswith(earlier))
+        assert b"topology_adopted" in kept
+        assert len(kept) < 1 << 20 if limit else kept.startswith(earlier)
 
 
 @pytest.mark.real_time
 async def test_by_default_a_node_keeps_the_output_that_its_log_file_had(tmp_path: Path) -> None:
-    with (log := tmp_path / "n.log").open("wb") as file:
+    log = tmp_path / "n.log"
+    with log.open("wb") as file:
         file.write(b"the job has started\n")
-        file.truncate(size := 257 << 20)
+        size = 257 << 20
+        file.truncate(size)
     async with node(tmp_path):
         with log.open("rb") as file:
             assert file.readline() == b"the job has started\n"

@@ -121,11 +121,13 @@ async def test_one_command_runs_restarts_and_stops_the_nodes_of_a_host(tmp_path:
                 os.kill(pids[port + 1], signal.SIGKILL)
                 assert (await listening())[0] == port + 1
                 await client.wait_healthy(WAIT_S)
-                assert await client.get("k") == b"v" and (await client.topology())["epoch"] == 1
+                assert await client.get("k") == b"v"
+                assert (await client.topology())["epoch"] == 1
         finally:
             process.terminate()
             code = await asyncio.wait_for(process.wait(), WAIT_S)
-    assert code == 0 and (tmp_path / "n-1" / "CURRENT").exists()
+    assert code == 0
+    assert (tmp_path / "n-1" / "CURRENT").exists()
 
 
 @pytest.mark.real_time

@@ -31,7 +31,8 @@ async def test_redis_port_is_enabled_only_if_configured(tmp_path: Path) -> None:
         free.bind(("127.0.0.1", 0))
         wanted = free.getsockname()[1]
     async with node(tmp_path, "--set", f"redis.port={wanted}", name="with") as running:
-        assert running.announced["redis_port"] == wanted and _client(wanted).ping()
+        assert running.announced["redis_port"] == wanted
+        assert _client(wanted).ping()
 
 
 async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Path) -> None:
@@ -43,7 +44,8 @@ async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Pat
             port=running.announced["redis_port"], socket_timeout=20, ssl=True, ssl_certfile=identity,
             ssl_keyfile=identity, ssl_ca_certs=str(tmp_path / "certs/ca.crt"), ssl_check_hostname=False,
         )  # fmt: skip
-        assert client.set("k", "v") and client.get("k") == b"v"
+        assert client.set("k", "v")
+        assert client.get("k") == b"v"
 
 
 @pytest.fixture
@@ -56,9 +58,12 @@ def path() -> Iterator[Path]:
 @effect_of("redis.unix_socket")
 async def test_the_unix_socket_is_private_and_needs_no_port(tmp_path: Path, path: Path) -> None:
     async with node(tmp_path, "--redis-socket", path) as running:
-        assert running.announced["redis_port"] is None and stat.S_IMODE(path.stat().st_mode) == 0o600
+        assert running.announced["redis_port"] is None
+        assert stat.S_IMODE(path.stat().st_mode) == 0o600
         with redis.Redis.from_url(f"unix://{path}?db=1", socket_timeout=20) as client:
-            assert client.set("k", "v") and client.get("k") == b"v" and client.client_info()["addr"] == f"{path}:0"
+            assert client.set("k", "v")
+            assert client.get("k") == b"v"
+            assert client.client_info()["addr"] == f"{path}:0"
     assert not path.exists()
 
 
@@ -86,7 +91,8 @@ async def test_flush_is_refused_unless_enabled(tmp_path: Path) -> None:
             client = _client(running.announced["redis_port"])
             client.set("k", "v")
             if allowed:
-                assert client.flushdb() and client.get("k") is None
+                assert client.flushdb()
+                assert client.get("k") is None
                 continue
             with pytest.raises(redis.ResponseError, match=r"redis\.flush"):
                 client.flushdb()

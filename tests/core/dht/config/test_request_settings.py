@@ -60,7 +60,8 @@ async def test_all_ports_bind_to_the_configured_host(tmp_path: Path) -> None:
 async def test_grpc_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--set", "network.reuse_port=true", "--set", f"network.port={port}") as running:
-            assert running.announced["port"] == port and running.address == f"127.0.0.1:{port}"
+            assert running.announced["port"] == port
+            assert running.address == f"127.0.0.1:{port}"
             async with DHTClient() as client:
                 await client.connect([f"127.0.0.1:{port}"])
                 await client.put("k", b"v")
@@ -73,7 +74,8 @@ async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) ->
         arguments = ["--set", "network.reuse_port=true", "--set", f"network.data_port={port}"]
         async with node(tmp_path, *arguments) as running, asking(f"127.0.0.1:{port}") as asker:
             assert running.data_address == f"127.0.0.1:{port}"
-            assert asker.hello.data_address == running.data_address and asker.hello.address == running.address
+            assert asker.hello.data_address == running.data_address
+            assert asker.hello.address == running.address
 
 
 @pytest.mark.real_time
@@ -99,7 +101,8 @@ async def test_native_protocol_listens_on_the_configured_unix_socket(tmp_path: P
     async with node(tmp_path, "--set", f"network.unix_socket={path}") as running:
         assert running.announced["unix_socket"] == str(path)
         async with asking(f"unix:{path}") as asker:
-            assert asker.hello.address == running.address and asker.hello.unix_path == str(path)
+            assert asker.hello.address == running.address
+            assert asker.hello.unix_path == str(path)
     assert not path.exists()
     stored = "--storage", "rocksdb", "--path", tmp_path / "data"  # The socket in its directory is not announced.
     async with node(tmp_path, *stored) as running, asking(running.data_address) as asker:
@@ -154,7 +157,8 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
     if not isinstance(data, UcxTransport):
         pytest.skip("libucp.so.0 is not installed (make system-packages installs it)")
     async with node(folder, *settings) as running:
-        link, hello = await greet(data, running.data_address, Hello(PROTOCOL_VERSION, "client", "c"), asker := Asker())
+        asker = Asker()
+        link, hello = await greet(data, running.data_address, Hello(PROTOCOL_VERSION, "client", "c"), asker)
         asker.link = link
         for number, size in enumerate((10_000, 100_000, 300_000), 1):
             await asker.ask(Put(number, 1, 5000, [b"k"], [bytes(size)]))
@@ -186,11 +190,14 @@ async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path:
         arguments = ["--port", port, "--storage", "memory", "--set", f"network.data_port={data_port}"]
         arguments += ["--set", "network.http_port=0", "--set", "network.unix_socket="]
         refusal = await refused(tmp_path, *arguments)
-        assert refusal.code == ConnectFailed.exit_code and f"127.0.0.1:{port} for the node" in refusal.error
+        assert refusal.code == ConnectFailed.exit_code
+        assert f"127.0.0.1:{port} for the node" in refusal.error
         refusal = await refused(tmp_path, *arguments, "--port", 0)
-        assert refusal.code == ConnectFailed.exit_code and f"127.0.0.1:{data_port}" in refusal.error
+        assert refusal.code == ConnectFailed.exit_code
+        assert f"127.0.0.1:{data_port}" in refusal.error
         async with node(tmp_path, *arguments, "--set", "network.reuse_port=true") as running:
-            assert answers("127.0.0.1", port) and running.data_address == f"127.0.0.1:{data_port}"
+            assert answers("127.0.0.1", port)
+            assert running.data_address == f"127.0.0.1:{data_port}"
 
 
 @asynccontextmanager
@@ -199,7 +206,8 @@ async def stopping_node(folder: Path, drain_timeout_ms: int) -> AsyncIterator[tu
     frozen node, is in flight."""
     settings = {"network.drain_timeout_ms": str(drain_timeout_ms)}
     async with LocalCluster(3, folder, storage="memory", settings=settings) as cluster:
-        stopping, frozen = cluster.node(0), cluster.node(2)
+        stopping = cluster.node(0)
+        frozen = cluster.node(2)
         async with asking(stopping.announced["data_address"]) as asker:
             await asker.until_status(is_whole)
             frozen.process.send_signal(signal.SIGSTOP)
@@ -230,7 +238,8 @@ async def test_shutdown_drains_in_flight_requests(tmp_path: Path) -> None:
         number = 3
         while failure(reply := await asker.ask(put(number, "late", level=ONE))) is None:
             number += 1  # The signal has not arrived yet.
-        assert isinstance(failure(reply), NotReady) and "stopping" in str(failure(reply))
+        assert isinstance(failure(reply), NotReady)
+        assert "stopping" in str(failure(reply))
         assert not asker.replies(1)
         frozen.send_signal(signal.SIGCONT)
         assert failure(await asker.reply(1)) is None
@@ -266,7 +275,8 @@ async def test_hedge_percentile_sets_the_hedging_delay() -> None:
             for number in range(1001, 1021):
                 await wire.ask(get(number))
             hedges[percentile] = cluster.node(0).metrics.hedges - before
-    assert hedges[0.5] >= 12 and hedges[0.999] <= hedges[0.5] / 2, hedges
+    assert hedges[0.5] >= 12, hedges
+    assert hedges[0.999] <= hedges[0.5] / 2, hedges
 
 
 @effect_of("requests.hedge_budget")

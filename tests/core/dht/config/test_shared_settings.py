@@ -26,18 +26,21 @@ async def _table(folder: Path, monkeypatch: pytest.MonkeyPatch, **settings: obje
 async def test_prefixes_enable_the_shared_memory_table(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await _table(tmp_path, monkeypatch) is None
     made = await _table(tmp_path, monkeypatch, prefixes="plan:")
-    assert made is not None and b"plan:" in made.read_bytes()[:4096]
+    assert made is not None
+    assert b"plan:" in made.read_bytes()[:4096]
 
 
 @effect_of("shared.size_mb")
 async def test_size_mb_sets_the_table_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for size_mb in (1, 3):
         made = await _table(tmp_path, monkeypatch, prefixes="plan:", size_mb=size_mb)
-        assert made is not None and size_mb << 20 < made.stat().st_size < (size_mb << 20) * 1.1
+        assert made is not None
+        assert size_mb << 20 < made.stat().st_size < (size_mb << 20) * 1.1
 
 
 @effect_of("shared.readers")
 async def test_readers_sets_the_file_permissions(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for readers, mode in (("owner", 0o600), ("group", 0o640), ("all", 0o644)):
         made = await _table(tmp_path, monkeypatch, prefixes="plan:", readers=readers)
-        assert made is not None and made.stat().st_mode & 0o777 == mode
+        assert made is not None
+        assert made.stat().st_mode & 0o777 == mode

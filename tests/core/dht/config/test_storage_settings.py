@@ -50,7 +50,8 @@ async def test_the_data_is_stored_at_the_path(tmp_path: Path) -> None:
     async with node(tmp_path, *arguments, storage="rocksdb") as running, asking(running.data_address) as asker:
         await asker.until_status(lambda status: status["ready"])
         assert (tmp_path / "deep" / "a_b" / "data" / "CURRENT").is_file()
-        assert not (tmp_path / "n").exists() and not (tmp_path / "dht-data").exists()
+        assert not (tmp_path / "n").exists()
+        assert not (tmp_path / "dht-data").exists()
 
 
 def store_with(folder: Path, **settings: object) -> RocksStore:
@@ -222,7 +223,8 @@ async def test_node_waits_for_its_data_directory_to_be_unlocked(tmp_path: Path) 
     async with AsyncExitStack() as before:
         running = await before.enter_async_context(node(tmp_path, *arguments, storage="rocksdb"))
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *arguments)
-        assert ended.code == FolderUnusable.exit_code and str(tmp_path / "data") in ended.error
+        assert ended.code == FolderUnusable.exit_code
+        assert str(tmp_path / "data") in ended.error
         assert "another process on this or another host has this directory open; give each node its own" in ended.error
         waits = ["--set", "storage.lock_wait_ms=60000"]
         after = asyncio.create_task(_served(tmp_path, *arguments, *waits))

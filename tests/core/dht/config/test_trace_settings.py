@@ -48,7 +48,8 @@ class Collector:
 
 @pytest.fixture
 async def collector(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Collector]:
-    collector, server = Collector(), aio.server()
+    collector = Collector()
+    server = aio.server()
     method = unary_unary_rpc_method_handler(
         collector.export,
         request_deserializer=ExportTraceServiceRequest.FromString,
@@ -77,7 +78,8 @@ async def test_node_exports_its_spans_of_traced_requests(
     async with asyncio.timeout(HANG_S):
         await collector.came.wait()
     ((about, span),) = collector.spans
-    assert about["service.name"] == "agi-dht" and about["service.instance.id"] == "n0"
+    assert about["service.name"] == "agi-dht"
+    assert about["service.instance.id"] == "n0"
     assert (about["deployment.environment"], about["service.namespace"]) == ("lab", "physics")
     assert span.name == "replica write"
     assert (span.trace_id.hex(), span.parent_span_id.hex()) == (parent.trace_id, parent.span_id)
@@ -95,7 +97,8 @@ async def test_opentelemetry_can_be_switched_off_for_all_programs(
     await server.start()
     try:
         node = server._stop_requests.node
-        assert node is not None and (node.spans.export is not None) is sends
+        assert node is not None
+        assert (node.spans.export is not None) is sends
     finally:
         await server.stop()
 

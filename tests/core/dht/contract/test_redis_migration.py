@@ -37,7 +37,9 @@ async def contents(store: RedisBackend) -> dict[str, bytes]:
 @pytest.mark.parametrize("writers", [0, 3])
 async def test_no_entry_is_missed_while_others_write(stores: list[RedisBackend], joins: bool, writers: int) -> None:
     source, application, target = stores
-    ring, versions, written = HashRing([A, B]), itertools.count(1), dict[str, bytes]()
+    ring = HashRing([A, B])
+    versions = itertools.count(1)
+    written = dict[str, bytes]()
     migrator = DataMigrator(ring, source, 7, stores={"a": source, "b": target})
 
     async def migrate() -> int:
@@ -61,7 +63,8 @@ async def test_no_entry_is_missed_while_others_write(stores: list[RedisBackend],
         await put(key)
     migration = asyncio.create_task(migrate())
     await asyncio.gather(migration, *map(write, range(writers)))
-    left, arrived = await contents(source), await contents(target)
+    left = await contents(source)
+    arrived = await contents(target)
     assert [key for key in filter(moves, untouched) if key in left or key not in arrived] == []
     assert arrived | left == written
 

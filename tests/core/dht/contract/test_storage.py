@@ -151,7 +151,8 @@ async def test_scan_bounds_limit_and_bytes(store: RecordStore) -> None:
         return [key for key, _ in page.items], page.complete
 
     assert await store.list_keys(b"b", b"d", 10) == [b"b", b"ba", b"c"]
-    assert await store.list_keys(b"", b"d", 3) == [b"a", b"b", b"ba"] and await store.list_keys(b"e", b"f", 3) == []
+    assert await store.list_keys(b"", b"d", 3) == [b"a", b"b", b"ba"]
+    assert await store.list_keys(b"e", b"f", 3) == []
     assert await keys(b"b", b"c") == ([b"b", b"ba"], True)
     assert await keys(b"b", b"b") == ([], True)
     assert await keys(b"bb", None) == ([b"c", b"d"], True)
@@ -176,7 +177,8 @@ async def test_reverse_scans_begin_with_the_last_key(store: RecordStore) -> None
     assert await keys(b"", None) == ([b"\xff", b"c", b"ba", b"b", b"a"], True)
     assert await keys(b"b", b"c") == ([b"ba", b"b"], True)
     assert await keys(b"b", b"b\0") == ([b"b"], True)
-    assert await keys(b"b", b"b") == ([], True) and await keys(b"c", b"b") == ([], True)
+    assert await keys(b"b", b"b") == ([], True)
+    assert await keys(b"c", b"b") == ([], True)
     assert await keys(b"", b"a") == ([], True)
     assert await keys(b"b", b"d", limit=3) == ([b"c", b"ba", b"b"], True)
     assert await keys(b"b", b"d", limit=2) == ([b"c", b"ba"], False)
@@ -187,13 +189,16 @@ async def test_long_reverse_scans_resume_where_they_stopped(store: RecordStore) 
     content = {b"%05d" % at: rec(b"%05d" % at, b"x" * (MIB // 4 if at % 900 == 0 else 10)) for at in range(3000)}
     await store.apply(inserts(content))
     page = await store.scan(b"", None, 5000, 1 << 30, reverse=True)
-    assert page.complete and page.items == sorted(content.items(), reverse=True)
+    assert page.complete
+    assert page.items == sorted(content.items(), reverse=True)
     found: list[tuple[bytes, bytes]] = []
-    end, complete = None, False
+    end = None
+    complete = False
     while not complete:
         page = await store.scan(b"00100", end, 700, MIB, reverse=True)
         found += page.items
-        end, complete = page.items[-1][0], page.complete
+        end = page.items[-1][0]
+        complete = page.complete
     assert found == [item for item in sorted(content.items(), reverse=True) if item[0] >= b"00100"]
 
 
@@ -210,7 +215,8 @@ async def test_token_ranges(store: RecordStore) -> None:
     content = many(500)
     await store.apply(inserts(content))
     tokens = sorted(token(key) for key in content)
-    low, high = tokens[100], tokens[400]
+    low = tokens[100]
+    high = tokens[400]
 
     def expected(first: int, last: int) -> list[tuple[bytes, bytes]]:
         return by_token({key: record for key, record in content.items() if first <= token(key) <= last})
@@ -237,8 +243,10 @@ async def test_bulk_reads_are_scans_with_a_size_limit(store: RecordStore, values
         complete = False
         while not complete:
             page = await store.read_tokens(first, last, limit, found[-1][0] if found else None, 5000, values=values)
-            assert len(page.items) <= limit and sum(len(record) for _, record in page.items[:-1]) < 5000
-            found, complete = found + page.items, page.complete
+            assert len(page.items) <= limit
+            assert sum(len(record) for _, record in page.items[:-1]) < 5000
+            found = found + page.items
+            complete = page.complete
         expected = by_token({key: record for key, record in content.items() if first <= token(key) <= last})
         cut = None if values else 40
         assert [(key, record[:cut]) for key, record in found] == [(key, record[:cut]) for key, record in expected]
@@ -356,7 +364,8 @@ async def test_store_scans_and_counts_a_hundred_thousand_keys(store: RecordStore
         await store.apply(inserts(dict(items[at : at + 5000])))
     assert await store.count() == Count(100_000, True)
     assert await all_by_key(store, 5000) == items
-    first, last = 1 << 62, 1 << 63
+    first = 1 << 62
+    last = 1 << 63
     expected = by_token(content, [key for key in content if first <= token(key) <= last])
     assert await all_by_token(store, first, last, 5000) == expected
     assert await store.get_many([b"key:000000", b"key:099999"]) == [items[0][1], items[-1][1]]
@@ -395,7 +404,8 @@ async def test_pages_of_large_records_may_end_early_but_none_is_missing(store: R
             assert len(page.items) <= 2
         found += [key for key, _ in page.items]
         page = await store.scan_tokens(0, TOKEN_MAX, 64, found[-1])
-    assert sorted(found) == sorted(content) and page.complete
+    assert sorted(found) == sorted(content)
+    assert page.complete
 
 
 async def test_write_between_pages_neither_hides_nor_duplicates_keys(store: RecordStore) -> None:
@@ -437,7 +447,8 @@ async def test_hints_are_stored_intact_and_separately_from_records(store: Record
 
 
 async def test_a_hint_is_replaced_by_name_and_removed_by_name(store: RecordStore) -> None:
-    old, other = hint(1), hint(1, "n2")
+    old = hint(1)
+    other = hint(1, "n2")
     await store.save_hints([old, other], [])
     newer = hint(1, value=b"newer")
     newer.number = 9
@@ -624,8 +635,10 @@ async def test_retired_data_is_invisible_to_the_next_node(site: Site) -> None:
     for turn in range(3):
         store = site.make()
         await store.open()
-        assert await store.count() == Count(0, True) and await store.get_meta("identity") is None
-        assert await all_promises(store) == {} and await all_hints(store) == ([], [])
+        assert await store.count() == Count(0, True)
+        assert await store.get_meta("identity") is None
+        assert await all_promises(store) == {}
+        assert await all_hints(store) == ([], [])
         assert bool(await store.aside()) == (site.keeps and turn > 0)
         await store.apply(RecordBatch({b"a": rec(b"a")}, [b"a"], promises={b"b": promise(1)} if turn else {}))
         await store.put_meta("identity", b"me")

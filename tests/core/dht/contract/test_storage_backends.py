@@ -61,8 +61,10 @@ async def test_an_entry_survives_a_round_trip(store) -> None:
     assert (found.value, found.version, found.ttl_seconds) == (b"older", 3, 0)
     assert found.created_at == found.updated_at > 1.7e9
     assert await store.count() == 1
-    assert await store.delete("a:1") is True and await store.delete("a:1") is False
-    assert await store.count() == 0 and await store.get("a:1") is None
+    assert await store.delete("a:1") is True
+    assert await store.delete("a:1") is False
+    assert await store.count() == 0
+    assert await store.get("a:1") is None
 
 
 async def test_scans_are_in_order_and_take_prefixes_literally(store) -> None:
@@ -71,7 +73,8 @@ async def test_scans_are_in_order_and_take_prefixes_literally(store) -> None:
     assert [entry.key for entry in await store.scan("", 100)] == sorted(keys)
     assert [entry.key for entry in await store.scan("a*", 100)] == ["a*b", "a*c"]
     assert [entry.key for entry in await store.scan("a", 3)] == sorted(keys)[:3]
-    assert await store.scan("x", 5) == [] and await store.count() == len(keys)
+    assert await store.scan("x", 5) == []
+    assert await store.count() == len(keys)
 
 
 async def test_expired_entries_are_gone(made) -> None:
@@ -83,7 +86,8 @@ async def test_expired_entries_are_gone(made) -> None:
     assert await store.get("old") is None
     if clock is not None:  # Redis has a clock of its own.
         clock.ms += 10_000
-        assert await store.get("short") is None and await store.scan("", 9) == []
+        assert await store.get("short") is None
+        assert await store.scan("", 9) == []
         assert await store.delete("short") is False
         assert await store.count() == before == 0
     await store.close()
@@ -123,8 +127,10 @@ async def test_a_migration_deletes_only_what_it_copied(store) -> None:
     old = await store.get("k")
     new = dataclasses.replace(old, value=b"new")
     await asyncio.gather(store._delete_unchanged(old), store.put(new))
-    assert not await store._delete_unchanged(old) and await store.get("k") == new
-    assert await store._delete_unchanged(new) and not await store._delete_unchanged(new)
+    assert not await store._delete_unchanged(old)
+    assert await store.get("k") == new
+    assert await store._delete_unchanged(new)
+    assert not await store._delete_unchanged(new)
 
 
 def test_subclasses_may_take_their_own_arguments() -> None:
@@ -139,7 +145,8 @@ def test_subclasses_may_take_their_own_arguments() -> None:
 
     assert Named("a").name == "a"
     entry = dataclasses.replace(Tagged("k", b"v", tag="t"), value=b"w")
-    assert (*entry, entry.tag, entry.version) == ("k", b"w", "t", 1) and entry.created_at > 0
+    assert (*entry, entry.tag, entry.version) == ("k", b"w", "t", 1)
+    assert entry.created_at > 0
     with pytest.raises(TypeError, match="got also"):
         DHTEntry("k", b"v", tag="t")
 
@@ -148,9 +155,12 @@ def test_entry_has_a_creation_timestamp() -> None:
     """An application's own store adds the TTL to that timestamp."""
     before = time.time()
     entry = DHTEntry(key="a", value=b"1", ttl_seconds=60)
-    assert before - 0.001 <= entry.created_at == entry.updated_at <= time.time() and entry.version == 1
+    assert before - 0.001 <= entry.created_at == entry.updated_at <= time.time()
+    assert entry.version == 1
     again = pickle.loads(pickle.dumps(entry))
-    assert again == entry == copy.copy(entry) and again == ("a", b"1") and again.ttl_seconds == 60
+    assert again == entry == copy.copy(entry)
+    assert again == ("a", b"1")
+    assert again.ttl_seconds == 60
 
 
 async def test_entries_outlive_the_process(tmp_path) -> None:
@@ -160,7 +170,8 @@ async def test_entries_outlive_the_process(tmp_path) -> None:
         await store.put(DHTEntry("k", b"v" * 20_000, 5))
         await store.close()
     await store.open()
-    assert (await store.get("k")).value == b"v" * 20_000 and await store.count() == 1
+    assert (await store.get("k")).value == b"v" * 20_000
+    assert await store.count() == 1
     await store.close()
 
 
@@ -192,7 +203,9 @@ async def test_unreachable_redis_server_is_named_in_the_error(unused_tcp_port) -
 
 def test_backend_names_still_construct_node_stores() -> None:
     store = MemoryBackend(lambda key: key, max_mb=1)
-    assert type(store) is MemoryStore and isinstance(store, StorageBackend) and isinstance(store, base.RecordStore)
+    assert type(store) is MemoryStore
+    assert isinstance(store, StorageBackend)
+    assert isinstance(store, base.RecordStore)
     assert not hasattr(storage, "NoBackend")
 
 

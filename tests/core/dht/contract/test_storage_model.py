@@ -79,7 +79,8 @@ class Model(RuleBasedStateMachine):
 
     @rule(low=SMALL_KEYS, high=SMALL_KEYS, limit=st.integers(1, 4), after=st.none() | SMALL_KEYS)
     def scan_tokens(self, low: bytes, high: bytes, limit: int, after: bytes | None) -> None:
-        first, last = token(low), token(high)
+        first = token(low)
+        last = token(high)
         expected = [
             (key, record)
             for key, record in by_token(self.content)

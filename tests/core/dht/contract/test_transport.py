@@ -154,7 +154,8 @@ async def test_a_peer_that_does_not_read_overloads_its_link_until_it_has_caught_
 
 
 async def test_silent_peer_is_detected_within_the_idle_timeout(wire: Wire, monkeypatch: pytest.MonkeyPatch) -> None:
-    judge, paces = keepalive.Keepalive.judge, set()
+    judge = keepalive.Keepalive.judge
+    paces = set()
 
     def watched(self: keepalive.Keepalive, *times: float, unanswered: bool) -> keepalive.KeepaliveAction:
         paces.add((self._ping_interval_s, self._idle_timeout_s))
@@ -196,7 +197,8 @@ async def test_a_pending_request_detects_an_unresponsive_peer_sooner(wire: Wire)
 @pytest.mark.usefixtures("no_idle_pings")
 async def test_partial_message_keeps_the_short_idle_timeout(wire: Wire) -> None:
     pace = {"ping_interval_s": 0.3, "idle_timeout_s": 0.6}
-    listener = await wire.listen(server := Recorder(), wire.transport("server", **pace))
+    server = Recorder()
+    listener = await wire.listen(server, wire.transport("server", **pace))
     await wire.throw(listener.address, encode(question(1)) + encode(question(2))[:-1])
     assert "silent" in str((await until(lambda: server.closed))[0][1])
 
@@ -207,7 +209,8 @@ async def test_link_without_pending_requests_pings_less_often(wire: Wire) -> Non
     pair.link.send(question(1))
     await pair.client.until(lambda: pair.client.heard)
     traffic = pair.link.owner.traffic
-    before, pings = traffic.frames_sent, 10
+    before = traffic.frames_sent
+    pings = 10
     await asyncio.sleep(pings * HASTY["ping_interval_s"])  # The wait itself is the test.
     assert traffic.frames_sent - before < pings / 2
 
@@ -378,7 +381,8 @@ async def test_messages_queued_before_close_are_delivered_while_the_peer_is_send
 async def test_final_messages_reach_a_peer_that_writes_before_it_reads(wire: Wire) -> None:
     recorder = Recorder()
     listener = await wire.listen(recorder, wire.transport("server", **PATIENT))
-    closed, never = threading.Event(), threading.Event()
+    closed = threading.Event()
+    never = threading.Event()
 
     def speak_and_read() -> bytes:
         with wire.speaker(listener.address) as speaker:  # type: ignore[attr-defined]
@@ -554,7 +558,8 @@ async def test_a_link_closed_while_throttled_delivers_nothing_more(wire: Wire) -
     heard = pair.server.ids()
     await pair.client.until(lambda: pair.client.closed)
     await pair.server.until(lambda: pair.server.closed)
-    assert pair.server.ids() == heard and len(heard) < 300
+    assert pair.server.ids() == heard
+    assert len(heard) < 300
 
 
 @pytest.mark.parametrize("wire", ["native-unix"], indirect=True)
@@ -600,7 +605,8 @@ async def test_a_link_that_never_says_hello_is_closed(wire: Wire, said: bytes, m
             await asyncio.sleep(0.01)
     assert [type(error) for _, error in pair.server.closed] == [LinkClosed]
     assert "did not complete the handshake" in str(pair.server.closed[0][1])
-    assert not pair.link.closed and not pair.far.closed, "one link has sent its Hello, and the other needs none"
+    assert not pair.link.closed, "one link has sent its Hello, and the other needs none"
+    assert not pair.far.closed, "one link has sent its Hello, and the other needs none"
 
 
 @pytest.mark.parametrize("wire", ["native-tcp", "native-unix"], indirect=True)
@@ -645,4 +651,5 @@ def test_a_cancelled_connect_leaves_no_link(tmp_path: Path) -> None:
         return left
 
     left = uvloop.run(give_up())
-    assert len(left) >= 2 and not any(left)
+    assert len(left) >= 2
+    assert not any(left)

@@ -146,7 +146,8 @@ async def test_client_of_another_protocol_gets_a_helpful_error(wire: Wire, sent:
     if protocol == "TLS":
         assert answer == b"\x15\x03\x01\x00\x02\x02\x78"  # an alert
     else:
-        assert answer.startswith(b"HTTP/1.1 421 ") and answer.endswith(b"\r\n\r\n" + str(error).encode() + b"\n")
+        assert answer.startswith(b"HTTP/1.1 421 ")
+        assert answer.endswith(b"\r\n\r\n" + str(error).encode() + b"\n")
 
 
 @on_sockets

@@ -22,7 +22,8 @@ class Two:
     def __init__(self, **timeouts: float) -> None:
         self.network = MemoryNetwork()
         self.timeouts = timeouts or PATIENT
-        self.server, self.client = Recorder(), Recorder()
+        self.server = Recorder()
+        self.client = Recorder()
 
     async def start(self) -> Two:
         self.listener = await MemoryTransport(self.network, "b", **self.timeouts).listen("b:7000", self.server)

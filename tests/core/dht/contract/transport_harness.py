@@ -242,7 +242,8 @@ class _SocketWire(Wire):
         return sock
 
     async def throw(self, address: str, data: bytes, pause_s: float = 0.0) -> int:
-        loop, size = asyncio.get_running_loop(), 0
+        loop = asyncio.get_running_loop()
+        size = 0
         with await self.raw_link(address) as sock:
             await loop.sock_sendall(sock, data)
             async with asyncio.timeout(DEADLINE_S):
@@ -299,8 +300,10 @@ class Ucx(NativeTcp):
 
     async def another(self, pair: Pair) -> Pair:
         linked = await super().another(pair)
-        link, far = linked.link, linked.far
-        assert isinstance(link, UcxLink) and isinstance(far, UcxLink)
+        link = linked.link
+        far = linked.far
+        assert isinstance(link, UcxLink)
+        assert isinstance(far, UcxLink)
         link.agree(far.owner.offer(far))
         far.agree(link.owner.offer(link))
         return linked
@@ -312,7 +315,8 @@ class NativeTls(NativeTcp):
     def __init__(self, tmp_path: Path, stack: contextlib.AsyncExitStack) -> None:
         super().__init__(tmp_path, stack)
         certificates = Certificates(tmp_path / "certs")
-        self.node, self.user = certificates.node("server"), certificates.user("client")
+        self.node = certificates.node("server")
+        self.user = certificates.user("client")
 
     def transport(self, host: str, **timeouts: float) -> Transport:
         return NativeTransport(identity=self.node if host == "server" else self.user, **timeouts)
@@ -345,7 +349,8 @@ class NativeTls(NativeTcp):
             yield secured
 
     async def throw(self, address: str, data: bytes, pause_s: float = 0.0) -> int:
-        sock, size = await self.raw_link(address), 0
+        sock = await self.raw_link(address)
+        size = 0
         reader, writer = await asyncio.open_connection(
             sock=sock, ssl=self.user.client, server_hostname=self.user.server_name
         )

@@ -70,7 +70,8 @@ async def test_version_conflict() -> None:
             await client.put("k", b"3", if_version=first)
         assert moved.value.version == second
         entry = await client.get_entry("k")
-        assert entry is not None and (entry.value, entry.version) == (b"2", second)
+        assert entry is not None
+        assert (entry.value, entry.version) == (b"2", second)
         with pytest.raises(VersionConflict):
             await client.delete("k", if_version=first)
         assert await client.delete("k", if_version=second)
@@ -114,7 +115,8 @@ async def test_update_applies_every_change_once() -> None:
 
         await asyncio.gather(*(add(clients[i % 3], i) for i in range(24)))
         found = await clients[0].get("set")
-        assert found is not None and sorted(found) == list(range(24))
+        assert found is not None
+        assert sorted(found) == list(range(24))
         assert await clients[0].update("set", lambda value: None) is None
         assert await clients[0].get("set") is None
 
@@ -153,7 +155,8 @@ async def test_no_client_starves_on_a_contended_key() -> None:
 
         await asyncio.gather(*map(work, range(len(clients))))
         assert await clients[0].get("n") == b"%d" % sum(made)
-        assert max(made) < 6 * min(made) and max(made[:-1]) < 2 * min(made[:-1])
+        assert max(made) < 6 * min(made)
+        assert max(made[:-1]) < 2 * min(made[:-1])
 
 
 async def test_updates_queued_behind_the_same_client_respect_their_timeout() -> None:
@@ -180,7 +183,8 @@ async def test_updates_queued_behind_the_same_client_respect_their_timeout() -> 
 
 async def test_update_that_keeps_losing_times_out_with_the_conflicting_version() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client(host="other")
+        client = await cluster.client()
+        other = await cluster.client(host="other")
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
             slow = isinstance(message, Update) and src == "client" and message.ops[0].kind == PUT
@@ -206,7 +210,9 @@ async def test_update_that_keeps_losing_times_out_with_the_conflicting_version()
         with pytest.raises(VersionConflict) as caught:
             await client.update("k", change, timeout=0.8)
         assert CLOCK.monotonic() - began < 0.85
-        assert caught.value.version in written and len(seen) > 2 and set(seen) == {b"theirs"}
+        assert caught.value.version in written
+        assert len(seen) > 2
+        assert set(seen) == {b"theirs"}
         writer.cancel()
 
 
@@ -252,12 +258,14 @@ async def test_plain_calls_on_a_register_go_through_consensus() -> None:
         client = await cluster.client()
         version = await client.put("k", b"1", if_absent=True)
         after = await client.put("k", b"2")
-        assert after > version and await client.get("k") == b"2"
+        assert after > version
+        assert await client.get("k") == b"2"
         with pytest.raises(VersionConflict):
             await client.put("k", b"3", if_version=version)
         assert len(await client.put_many({"k": b"4", "other": b"o"})) == 2
         assert await client.get_many(["k", "other"]) == {"k": b"4", "other": b"o"}
-        assert await client.delete("k") and not await client.delete("k")
+        assert await client.delete("k")
+        assert not await client.delete("k")
         assert await client.get("k") is None
         assert [key async for key in client.iterate_keys()] == ["other"]
         await client.put("k", b"5")
@@ -268,7 +276,8 @@ async def test_plain_calls_on_a_register_go_through_consensus() -> None:
 
 async def test_a_plain_put_through_a_clock_far_ahead_does_not_beat_consensus() -> None:
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
-        ahead, other = await cluster.client(0), await cluster.client(1)
+        ahead = await cluster.client(0)
+        other = await cluster.client(1)
         cluster.clocks[0].ahead_ms = 300_000
         await ahead.put("k", b"far ahead")
         entry = await other.get_entry("k")
@@ -332,7 +341,8 @@ async def test_the_same_operation_through_two_coordinators_takes_effect_once() -
         async def add(wire: Wire, name: int, *, retry: bool = False) -> int:
             op = Op(name.to_bytes(16, "big"), b"n", ADD, delta=1, retry=retry)
             reply = await wire.ask(Update(0, 2000, [op]))
-            assert reply.error is None and reply.results[0].error is None, reply
+            assert reply.error is None, reply
+            assert reply.results[0].error is None, reply
             return int(reply.results[0].number)
 
         assert await add(wires[0], 1) == 1
@@ -349,7 +359,8 @@ async def test_the_same_operation_through_two_coordinators_takes_effect_once() -
 
 async def test_duplicate_message_does_not_make_a_failed_operation_succeed_later() -> None:
     async with Cluster(3) as cluster:
-        client, wire = await cluster.client(), await cluster.wire(0)
+        client = await cluster.client()
+        wire = await cluster.wire(0)
         await client.put("k", b"1", if_absent=True)
         update = Update(7, 2000, [Op(bytes(16), b"k", PUT, IF_ABSENT, b"2")])
         first = await wire.ask(update)
@@ -394,7 +405,8 @@ async def test_ttl_expiry_is_permanent() -> None:
         client = await cluster.client()
         await client.put("k", b"1", if_absent=True, ttl_seconds=100)
         entry = await client.get_entry("k")
-        assert entry is not None and entry.expires_at is not None
+        assert entry is not None
+        assert entry.expires_at is not None
         cluster.pass_time(101_000)
         assert await client.get("k") is None
         cluster.pass_time(-101_000)
@@ -423,11 +435,14 @@ async def test_a_counter_keeps_its_ttl_until_it_gets_another() -> None:
         first = await client.get_entry("n")
         await client.incr("n")
         second = await client.get_entry("n")
-        assert first is not None and second is not None and first.expires_at == second.expires_at is not None
+        assert first is not None
+        assert second is not None
+        assert first.expires_at == second.expires_at is not None
         await client.incr("n", ttl_seconds=0)
         cluster.pass_time(101_000)
         last = await client.get_entry("n")
-        assert last is not None and (last.value, last.expires_at) == (b"3", None)
+        assert last is not None
+        assert (last.value, last.expires_at) == (b"3", None)
         assert await client.compare_and_set("n", b"3", None, ttl_seconds=0)
 
 
@@ -459,9 +474,12 @@ async def test_plain_put_redirected_to_consensus_is_unavailable_only_if_no_repli
         end()
         shown = (await wire.ask(Get(0, Consistency.QUORUM, 3000, [b"k"]))).records[0]
         if len(promised) == 3:
-            assert kind is Unavailable and shown is None
+            assert kind is Unavailable
+            assert shown is None
         else:
-            assert kind is OutcomeUnknown and shown is not None and shown[HEADER:] == b"1"
+            assert kind is OutcomeUnknown
+            assert shown is not None
+            assert shown[HEADER:] == b"1"
 
 
 @pytest.mark.parametrize("how", ["read", "scan"])
@@ -492,7 +510,8 @@ async def test_value_migrated_below_a_promise_is_not_a_vote(how: str) -> None:
     then copies v1 to n1. Two of three replicas now have v1, but another value may still be chosen, so v1 must be chosen
     before it is returned (R2, R9)."""
     async with Cluster(3) as cluster:
-        wire, client = await cluster.wire(0), await cluster.client()
+        wire = await cluster.wire(0)
+        client = await cluster.client()
         found: list[list[bytes | None]] = []
         for i in (1, 2):
             cluster.node(i).acceptor.prepare([b"k"], [ballot(5, 7)], lambda held, *_: found.append(held))
@@ -566,7 +585,8 @@ def test_unstored_promise_is_not_granted_to_a_duplicate_prepare() -> None:
 
     async def main(sim: Simulation) -> None:
         disk = SimDisk("n1", sim.stream("disk"), sim.trace)
-        store, clock = disk.store(), sim.host("n1").clock
+        store = disk.store()
+        clock = sim.host("n1").clock
         await store.open()
         acceptor = KeyAcceptor(Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000), clock)
         told: list[tuple[object, object, bytes]] = []
@@ -577,7 +597,8 @@ def test_unstored_promise_is_not_granted_to_a_duplicate_prepare() -> None:
         disk.faults.full_chance = 1.0
         acceptor.prepare([b"k"], [wanted], done)
         await asyncio.sleep(1)
-        assert len(told) == 1 and told[0][1] is not None
+        assert len(told) == 1
+        assert told[0][1] is not None
         disk.faults.full_chance = 0.0
         acceptor.prepare([b"k"], [wanted], done)  # The network delivers the message twice.
         await asyncio.sleep(1)
@@ -629,6 +650,8 @@ async def test_bad_input_changes_nothing() -> None:
         with pytest.raises(InvalidRequest, match="function"):
             await client.update("k", None)  # type: ignore[arg-type]  # that is the test
         entry = await client.get_entry("k")
-        assert entry is not None and entry.version == version and await client.get("k2") is None
+        assert entry is not None
+        assert entry.version == version
+        assert await client.get("k2") is None
         await client.put("k", b"word", fence=Fence("l", 6))  # No fence was used before.
         assert await client.get("k") == b"word"

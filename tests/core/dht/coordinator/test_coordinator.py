@@ -42,7 +42,9 @@ from agi.core.dht.protocol.wire.messages import (
 )
 from agi.core.dht.types import KEY_BYTES_MAX, Consistency
 
-ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL
+ONE = Consistency.ONE
+QUORUM = Consistency.QUORUM
+ALL = Consistency.ALL
 
 
 def get(key: str = "k", level: int = QUORUM, timeout_ms: int = 2000) -> Get:
@@ -61,7 +63,8 @@ def error_of(reply: GetReply | PutReply) -> DHTError:
 
 
 def value_of(reply: GetReply) -> bytes | None:
-    assert reply.error is None and reply.errors is None, reply
+    assert reply.error is None, reply
+    assert reply.errors is None, reply
     record = reply.records[0]
     return None if record is None else record[HEADER:]
 
@@ -107,7 +110,9 @@ async def test_a_read_whose_repair_fails_returns_neither_value() -> None:
         wire = await cluster.wire(0)
         started = CLOCK.monotonic()
         error = error_of(await wire.ask(get(timeout_ms=300)))
-        assert type(error) is Unavailable and error.needed == 2 and "newest value could not be stored" in str(error)
+        assert type(error) is Unavailable
+        assert error.needed == 2
+        assert "newest value could not be stored" in str(error)
         assert CLOCK.monotonic() - started < 0.5
 
 
@@ -131,7 +136,8 @@ async def test_a_repair_moves_on_when_the_stale_replica_is_lost() -> None:
         await until(lambda: repaired)
         await cluster.down(int(repaired[0][1]))
         assert value_of(await call) == b"new"
-        assert len(set(repaired)) == 2 and cluster.held("k").count(new) == 2
+        assert len(set(repaired)) == 2
+        assert cluster.held("k").count(new) == 2
 
 
 async def test_duplicate_replies_are_harmless() -> None:
@@ -153,8 +159,10 @@ async def test_duplicate_replies_are_harmless() -> None:
             assert value_of(await wire.ask(get(timeout_ms=1000))) == b"new%d" % round_
             assert cluster.held("k").count(new) >= 2
             reply = await wire.ask(put(b"%d" % round_, "other"))
-            assert reply.error is None and reply.errors is None
-        assert cluster.network.duplicated > 20 and not wire.closed
+            assert reply.error is None
+            assert reply.errors is None
+        assert cluster.network.duplicated > 20
+        assert not wire.closed
         assert all(len(node.peers.connected) == 2 for node in cluster.living())
 
 
@@ -178,7 +186,8 @@ async def test_late_replies_are_harmless() -> None:
         delay()
         for i in range(50):
             reply = await wire.ask(put(b"%d" % i))
-            assert reply.errors is None and value_of(await wire.ask(get())) == b"%d" % i
+            assert reply.errors is None
+            assert value_of(await wire.ask(get())) == b"%d" % i
             await asyncio.sleep(0.01)
         assert not wire.closed
 
@@ -208,7 +217,8 @@ async def test_batch_bumps_version_only_for_keys_with_a_future_timestamp() -> No
             ahead = cluster.plant(i, "b", b"of a clock ahead", at_ms=now + 3000, writer=7)
         wire = await cluster.wire(0)
         batch = await wire.ask(Put(0, QUORUM, 2000, [b"a", b"b", b"c"], [b"1", b"2", b"3"]))
-        assert batch.errors is None and cluster.node(0).metrics.restamps == 0
+        assert batch.errors is None
+        assert cluster.node(0).metrics.restamps == 0
         assert batch.versions[1] > hlc_of(ahead) > max(batch.versions[0], batch.versions[2])
         got = await wire.ask(Get(0, ALL, 2000, [b"a", b"b", b"c"]))
         assert [record[HEADER:] for record in got.records] == [b"1", b"2", b"3"]
@@ -223,17 +233,20 @@ async def test_coordinator_that_missed_a_newer_write_retries_with_a_higher_versi
         cut = cluster.rule(lambda src, dst, m: LOST if dst == "n0" and isinstance(m, ReplicaWrite) else None)
         wires = [await cluster.wire(i) for i in range(3)]
         first = await wires[1].ask(put(b"first"))
-        assert first.errors is None and cluster.held("k")[0] is None
+        assert first.errors is None
+        assert cluster.held("k")[0] is None
         cut()
         second = await wires[0].ask(put(b"second"))
-        assert second.errors is None and second.versions[0] > first.versions[0]
+        assert second.errors is None
+        assert second.versions[0] > first.versions[0]
         assert cluster.node(0).metrics.restamps == 1
         assert value_of(await wires[1].ask(get(level=ALL))) == b"second"
         # Only the keys with a newer version are written again.
         cluster.rule(lambda src, dst, m: LOST if dst == "n0" and isinstance(m, ReplicaWrite) else None)
         await wires[1].ask(put(b"first", "b"))
         batch = await wires[0].ask(Put(0, QUORUM, 2000, [b"a", b"b", b"c"], [b"1", b"2", b"3"]))
-        assert batch.errors is None and batch.versions[1] > max(batch.versions[0], batch.versions[2])
+        assert batch.errors is None
+        assert batch.versions[1] > max(batch.versions[0], batch.versions[2])
         got = await wires[2].ask(Get(0, QUORUM, 2000, [b"a", b"b", b"c"]))
         assert [record[HEADER:] for record in got.records] == [b"1", b"2", b"3"]
         assert [hlc_of(record) for record in got.records] == batch.versions
@@ -246,8 +259,10 @@ async def test_concurrent_writes_never_share_a_version() -> None:
         wires = [await cluster.wire(i) for i in range(2)]
         for turn in range(30):  # Nearly each pair gets its versions in one millisecond.
             replies = await asyncio.gather(*(wire.ask(put(b"%d" % i, f"k{turn}")) for i, wire in enumerate(wires)))
-            (first,), (second,) = replies[0].versions, replies[1].versions
-            assert replies[0].errors is replies[1].errors is None and first != second
+            (first,) = replies[0].versions
+            (second,) = replies[1].versions
+            assert replies[0].errors is replies[1].errors is None
+            assert first != second
             assert value_of(await wires[0].ask(get(f"k{turn}"))) == (b"0" if first > second else b"1")
 
 
@@ -256,10 +271,12 @@ async def test_a_coordinator_that_is_too_far_ahead_is_refused_by_the_replicas() 
         cluster.see_ahead(0, 300_000)
         wire = await cluster.wire(0)
         error = error_of(await wire.ask(put(b"skewed")))
-        assert isinstance(error, ClockSkew) and "ahead of this replica's clock" in str(error)
+        assert isinstance(error, ClockSkew)
+        assert "ahead of this replica's clock" in str(error)
         assert cluster.held("k") == [None, None, None]
         other = await (await cluster.wire(1)).ask(put(b"fine", "other"))
-        assert other.errors is None and other.versions[0] >> 16 <= cluster.clocks[1].wall_ms()
+        assert other.errors is None
+        assert other.versions[0] >> 16 <= cluster.clocks[1].wall_ms()
 
 
 async def test_a_coordinator_that_holds_no_copy_writes_nothing_when_its_version_is_refused() -> None:
@@ -267,7 +284,8 @@ async def test_a_coordinator_that_holds_no_copy_writes_nothing_when_its_version_
         key = next(key for key in map(str, range(100)) if 0 not in cluster.holders(key))
         cluster.see_ahead(0, 300_000)
         error = error_of(await (await cluster.wire(0)).ask(put(b"skewed", key)))
-        assert isinstance(error, ClockSkew) and "ahead of this replica's clock" in str(error)
+        assert isinstance(error, ClockSkew)
+        assert "ahead of this replica's clock" in str(error)
         assert cluster.held(key) == [None] * 4
         client = await cluster.client()
         await client.put(key, b"1")
@@ -291,13 +309,16 @@ async def test_a_fresh_write_ahead_of_a_replica_is_refused_but_a_repair_is_not()
         wire = await cluster.wire(0, hello=node.hello())
         ahead = pack(b"k", b"v", cluster.clocks[0].wall_ms() + 300_000 << 16, 1)
         reply = await wire.ask(ReplicaWrite(0, 1, "t", FRESH, [b"k"], [ahead]))
-        assert from_wire(*reply.error).__class__ is ClockSkew and cluster.held("k") == [None]
+        assert from_wire(*reply.error).__class__ is ClockSkew
+        assert cluster.held("k") == [None]
         reply = await wire.ask(ReplicaWrite(0, 1, "t", REPAIR, [b"k"], [ahead]))
-        assert reply.error is None and cluster.held("k") == [ahead]
+        assert reply.error is None
+        assert cluster.held("k") == [ahead]
         later = pack(b"k", b"w", (cluster.clocks[0].wall_ms() + 300_001 << 16), 1)
         # This is close enough to the versions that it has seen.
         reply = await wire.ask(ReplicaWrite(0, 1, "t", FRESH, [b"k"], [later]))
-        assert reply.error is None and cluster.held("k") == [later]
+        assert reply.error is None
+        assert cluster.held("k") == [later]
 
 
 # --- hedging
@@ -390,14 +411,17 @@ async def test_retry_with_the_same_id_is_not_a_second_write(kind: type[Put] | ty
         for link in (wire, other_link):
             assert await link.ask(request(True)) == first
             assert await link.ask(request(False)) == first
-        assert cluster.held("k") == held and again.versions == [hlc_of(held[0] or b"")]
+        assert cluster.held("k") == held
+        assert again.versions == [hlc_of(held[0] or b"")]
         assert cluster.node(0).metrics.retries_deduplicated == 4
         stranger = await cluster.wire(0, "stranger")
         written = await stranger.ask(request(True))  # Its first attempt was lost with its link.
-        assert written.error is None and not written.errors
+        assert written.error is None
+        assert not written.errors
         assert cluster.held("k") != held  # The client's name counts too, not only the number.
         held = cluster.held("k")
-        assert await stranger.ask(request(True)) == written and cluster.held("k") == held
+        assert await stranger.ask(request(True)) == written
+        assert cluster.held("k") == held
 
 
 async def test_retry_during_the_first_attempt_gets_its_reply() -> None:
@@ -410,7 +434,9 @@ async def test_retry_during_the_first_attempt_gets_its_reply() -> None:
         first.link.close()
         second = await cluster.wire(0, "writer")
         reply = await second.ask(Put(7, QUORUM, 2000, [b"k"], [b"once"], 0, True))
-        assert reply.errors is None and reply.versions == [hlc_of(held[0] or b"")] and cluster.held("k") == held
+        assert reply.errors is None
+        assert reply.versions == [hlc_of(held[0] or b"")]
+        assert cluster.held("k") == held
         hold()
 
 
@@ -429,7 +455,8 @@ async def test_duplicate_frame_is_refused_after_the_original_was_refused(kind: t
         assert type(error_of(first)) is Unavailable  # Nothing was written, so the client may use another node.
         await cluster.up(1)
         await cluster.up(2)
-        assert await wire.ask(request()) == first and cluster.held("k") == held
+        assert await wire.ask(request()) == first
+        assert cluster.held("k") == held
         assert (await wire.ask(put(b"after"))).errors is None
 
 
@@ -461,7 +488,8 @@ async def test_retry_evicted_from_the_dedup_table_is_refused_not_reexecuted() ->
             await wire.ask(put(b"x", f"other{i}", number=100 + i))
         held = cluster.held("k")
         reply = await wire.ask(Put(1, QUORUM, 2000, [b"k"], [b"once"], 0, True))
-        assert type(error_of(reply)) is OutcomeUnknown and cluster.held("k") == held
+        assert type(error_of(reply)) is OutcomeUnknown
+        assert cluster.held("k") == held
 
 
 # --- limits and refusals
@@ -475,14 +503,16 @@ async def test_requests_over_the_pending_bytes_limit_are_refused_until_others_fi
         running = [asyncio.create_task(wire.ask(put(big, f"k{i}", timeout_ms=1500))) for i in range(2)]
         await until(lambda: None not in cluster.held("k1"))
         refused = await wire.ask(put(big, "k2"))
-        assert type(error_of(refused)) is Overloaded and cluster.held("k2") == [None] * 3
+        assert type(error_of(refused)) is Overloaded
+        assert cluster.held("k2") == [None] * 3
         assert (await wire.ask(get("k2"))).error is None  # Small requests still fit.
         for reply in await asyncio.gather(*running):
             assert type(error_of(reply)) is OutcomeUnknown
         cut()
         for _ in range(4):  # The whole budget is free again.
             reply = await wire.ask(put(big, "k2"))
-            assert reply.errors is None and reply.error is None
+            assert reply.errors is None
+            assert reply.error is None
 
 
 async def test_a_batch_too_large_for_a_frame_between_nodes_is_answered_with_an_error() -> None:
@@ -525,7 +555,8 @@ async def test_malformed_requests_are_refused_and_the_link_stays_open() -> None:
         for message, kind in cases:
             reply = await wire.ask(message)
             assert isinstance(error_of(reply), kind), message
-        assert not wire.closed and cluster.held("k") == [None] * 3
+        assert not wire.closed
+        assert cluster.held("k") == [None] * 3
         for timeout_ms in (0, -5):  # A passed deadline must not make a call hang.
             reply = await wire.ask(Get(0, QUORUM, timeout_ms, [b"k"]))
             assert isinstance(reply, GetReply)
@@ -541,7 +572,8 @@ async def test_a_message_of_another_epoch_is_refused_and_changes_nothing() -> No
         # A node buffers a member's messages of a newer epoch until it has adopted that epoch.
         for wire, epoch in ((reader, 2), (reader, 0), (peer, 0)):
             reply = await wire.ask(ReplicaRead(0, epoch, "t", [b"k"]))
-            assert from_wire(*reply.error).__class__ is StaleEpoch and reply.records == []
+            assert from_wire(*reply.error).__class__ is StaleEpoch
+            assert reply.records == []
         reply = await peer.ask(ReplicaWrite(0, 0, "t", REPAIR, [b"k"], [newer]))
         assert from_wire(*reply.error).__class__ is StaleEpoch
         assert cluster.held("k")[0] == held
@@ -556,7 +588,9 @@ async def test_only_members_write_to_replicas() -> None:
         client.link.send(ReplicaWrite(1, 1, "t", REPAIR, [b"k"], [record]))
         await until(lambda: client.closed)
         stranger_hello = cluster.node(1).hello()
-        stranger_hello.name, stranger_hello.disk_id, stranger_hello.topology = "n9", "d9", b""
+        stranger_hello.name = "n9"
+        stranger_hello.disk_id = "d9"
+        stranger_hello.topology = b""
         stranger = await cluster.wire(0, hello=stranger_hello)
         reply = await stranger.ask(ReplicaWrite(0, 1, "t", REPAIR, [b"k"], [record]))
         assert "not a member" in str(from_wire(*reply.error))
@@ -588,7 +622,8 @@ async def test_a_replica_that_fails_is_replaced_in_a_read_and_counted_in_a_write
         for call in calls:
             assert value_of(await call) in (b"1", b"2")
         error = error_of(await write)
-        assert type(error) is OutcomeUnknown and (error.needed, error.answered) == (3, 2)
+        assert type(error) is OutcomeUnknown
+        assert (error.needed, error.answered) == (3, 2)
         silent()
 
 
@@ -611,4 +646,5 @@ async def test_a_replica_that_answers_with_half_a_header_is_replaced_in_a_read(
             else:
                 assert type(error_of(reply)) is Unavailable
         coordinator = cluster.node(0).coordinator
-        assert coordinator is not None and coordinator._requests._load.bytes == 0
+        assert coordinator is not None
+        assert coordinator._requests._load.bytes == 0

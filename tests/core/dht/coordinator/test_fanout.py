@@ -29,7 +29,8 @@ from agi.core.dht.protocol.wire.messages import (
 from agi.core.dht.transport import codec, sessions
 from agi.core.dht.types import BULK_VALUE_BYTES, Consistency
 
-QUORUM, ALL = Consistency.QUORUM, Consistency.ALL
+QUORUM = Consistency.QUORUM
+ALL = Consistency.ALL
 UNHEDGED = {"dht.requests.hedge_budget": 0.0}
 """Disables hedged reads."""
 NAMES = [f"k{i}" for i in range(60)]
@@ -59,10 +60,12 @@ def values_of(records: Sequence[bytes | None]) -> list[bytes | None]:
 
 async def test_each_peer_gets_one_message_with_the_keys_that_it_holds() -> None:
     async with Cluster(5, settings=UNHEDGED) as cluster:
-        writes, reads = spy(cluster, ReplicaWrite), spy(cluster, ReplicaRead)
+        writes = spy(cluster, ReplicaWrite)
+        reads = spy(cluster, ReplicaRead)
         wire = await cluster.wire(0)
         reply = await wire.ask(put([b"%d" % i for i in range(60)], timeout_ms=60_000))
-        assert reply.errors is None and len(set(reply.versions)) == 60
+        assert reply.errors is None
+        assert len(set(reply.versions)) == 60
         assert Counter(dst for dst, _ in writes) == dict.fromkeys(["n1", "n2", "n3", "n4"], 1)
         for dst, message in writes:
             assert set(message.keys) == {key for key in KEYS if int(dst[1]) in cluster.holders(key.decode())}
@@ -72,7 +75,8 @@ async def test_each_peer_gets_one_message_with_the_keys_that_it_holds() -> None:
             assert [i for i, record in enumerate(held) if record is not None] == sorted(cluster.holders(name))
             assert {hlc_of(record) for record in held if record is not None} == {version}
         got = await wire.ask(Get(0, QUORUM, 2000, KEYS))
-        assert values_of(got.records) == [b"%d" % i for i in range(60)] and got.errors is None
+        assert values_of(got.records) == [b"%d" % i for i in range(60)]
+        assert got.errors is None
         assert max(Counter(dst for dst, _ in reads).values()) == 1
         assert cluster.node(0).coordinator.pending == 0  # type: ignore[union-attr]
 
@@ -96,7 +100,8 @@ async def test_a_link_that_breaks_leaves_nothing_behind() -> None:
         wire = await cluster.wire(0)
         cluster.rule(lambda src, dst, m: LOST if src == "n1" and isinstance(m, ReplicaWriteReply) else None)
         reply = await wire.ask(put([b"1"] * 60, timeout_ms=60_000))
-        assert reply.errors is None and cluster.node(0).coordinator.pending  # type: ignore[union-attr]
+        assert reply.errors is None
+        assert cluster.node(0).coordinator.pending  # type: ignore[union-attr]
         await cluster.down(1)
         await until(lambda: cluster.node(0).coordinator.pending == 0)  # type: ignore[union-attr]
 
@@ -145,7 +150,8 @@ async def test_delete_reports_for_each_key_whether_it_existed() -> None:
         assert (await wire.ask(put([b"v"] * len(there), there))).errors is None
         await until(lambda: all(cluster.held(k.decode()).count(None) == 2 for k in there))
         reply = await wire.ask(Delete(0, QUORUM, 2000, KEYS))
-        assert reply.errors is None and reply.existed == [key in there for key in KEYS]
+        assert reply.errors is None
+        assert reply.existed == [key in there for key in KEYS]
 
 
 async def test_replica_that_missed_a_batch_gets_hints_only_for_its_keys() -> None:
@@ -161,7 +167,8 @@ async def test_replica_that_missed_a_batch_gets_hints_only_for_its_keys() -> Non
 
         cluster.rule(rule)
         reply = await wire.ask(put([b"1"] * 60, timeout_ms=300))
-        assert reply.errors is None and missed
+        assert reply.errors is None
+        assert missed
         theirs = [name for name in NAMES if 2 in cluster.holders(name)]
         await until(lambda: all(cluster.held(name)[2] is not None for name in theirs))
         assert all(cluster.held(name)[2] is None for name in NAMES if name not in theirs)
@@ -184,12 +191,14 @@ async def test_lost_peer_fails_only_the_groups_that_used_it() -> None:
         assert not call.done()
         await cluster.down(1)
         got = await call
-        assert got.errors is None and values_of(got.records) == [b"1"] * 60
+        assert got.errors is None
+        assert values_of(got.records) == [b"1"] * 60
         # Only the keys of both lost replicas fail.
         await cluster.down(2)
         short = {name for name in NAMES if {1, 2} <= set(cluster.holders(name))}
         reply = await wire.ask(put([b"2"] * 60, timeout_ms=500))
-        assert short and {NAMES[place] for place, _ in reply.errors} == short
+        assert short
+        assert {NAMES[place] for place, _ in reply.errors} == short
         assert {wire[0] for _, wire in reply.errors} == {Unavailable.code}
 
 
@@ -203,7 +212,8 @@ async def test_duplicate_and_late_replies_are_harmless() -> None:
             assert (await wire.ask(put([b"%d" % round_] * 60))).errors is None
             got = await wire.ask(Get(0, QUORUM, 2000, KEYS))
             assert values_of(got.records) == [b"%d" % round_] * 60
-        assert cluster.network.duplicated > 20 and not wire.closed
+        assert cluster.network.duplicated > 20
+        assert not wire.closed
         assert all(len(node.peers.connected) == 4 for node in cluster.living())
 
 
@@ -220,7 +230,8 @@ async def test_a_read_repairs_the_keys_that_differ_at_the_replicas_that_are_behi
         for name, record in newest.items():
             assert [held for held in cluster.held(name) if held is not None] == [record] * 3
         for _, message in repairs:
-            assert message.mode == REPAIR and {key.decode() for key in message.keys} <= newest.keys()
+            assert message.mode == REPAIR
+            assert {key.decode() for key in message.keys} <= newest.keys()
 
 
 async def test_large_records_of_one_key_keep_a_message_of_their_own() -> None:
@@ -231,7 +242,8 @@ async def test_large_records_of_one_key_keep_a_message_of_their_own() -> None:
         values = [b"v" * BULK_VALUE_BYTES if i == 7 else b"small" for i in range(60)]
         assert (await wire.ask(put(values))).errors is None
         large = [message for _, message in writes if KEYS[7] in message.keys]
-        assert len(large) >= 2 and len({tuple(message.keys) for message in large}) == 1
+        assert len(large) >= 2
+        assert len({tuple(message.keys) for message in large}) == 1
         assert Counter(dst for dst, m in writes if KEYS[7] not in m.keys).most_common(1)[0][1] == 1
         got = await wire.ask(Get(0, QUORUM, 2000, KEYS))
         assert values_of(got.records) == values

@@ -38,7 +38,8 @@ from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Op, RegisterAccepted, Update
 
 NOW_MS = 1_700_000_000_000
-LOCK, OTHER = b"lock:l", b"lock:m"
+LOCK = b"lock:l"
+OTHER = b"lock:m"
 _VERSIONS = itertools.count(1000)
 
 
@@ -57,23 +58,29 @@ def op(kind: int, token: int = 0, lock: bytes = LOCK, **fields: int) -> Op:
 @pytest.mark.parametrize("kind", [PUT, REMOVE, READ_VALUE])
 def test_stored_token_never_decreases(kind: int) -> None:
     state, error = step(State(), op(kind, 5))
-    assert error is None and state.fence == (LOCK, 5)
+    assert error is None
+    assert state.fence == (LOCK, 5)
     state, error = step(state, op(kind, 5))
-    assert error is None and state.fence == (LOCK, 5)
+    assert error is None
+    assert state.fence == (LOCK, 5)
     state, error = step(state, op(kind, 9))
-    assert error is None and state.fence == (LOCK, 9)
+    assert error is None
+    assert state.fence == (LOCK, 9)
     for late in (PUT, REMOVE, READ_VALUE, ADD):
         after, error = step(state, op(late, 8))
-        assert type(error) is FenceRejected and after == state
+        assert type(error) is FenceRejected
+        assert after == state
         after, error = step(state, op(late, 10, OTHER))
-        assert type(error) is WrongFence and after == state
+        assert type(error) is WrongFence
+        assert after == state
 
 
 def test_unfenced_write_passes_and_keeps_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
     for kind in (PUT, READ_VALUE, REMOVE):
         state, error = step(state, op(kind))
-        assert error is None and state.fence == (LOCK, 5)
+        assert error is None
+        assert state.fence == (LOCK, 5)
 
 
 def test_fenced_read_does_not_change_the_version() -> None:
@@ -81,21 +88,27 @@ def test_fenced_read_does_not_change_the_version() -> None:
     seen, _ = step(state, op(READ_VALUE, 6))
     assert seen == replace(state, fence=(LOCK, 6))
     after, error = step(seen, op(PUT, 6, condition=IF_VERSION, version=state.version))
-    assert error is None and after.version > state.version
+    assert error is None
+    assert after.version > state.version
 
 
 def test_failed_condition_raises_only_the_stored_token() -> None:
     state, _ = step(State(), op(PUT, 5))
     after, error = step(state, op(PUT, 6, condition=IF_VERSION, version=1))
-    assert type(error) is VersionConflict and after == replace(state, fence=(b"lock:l", 6))
+    assert type(error) is VersionConflict
+    assert after == replace(state, fence=(b"lock:l", 6))
 
 
 def test_stored_token_outlives_expiry_and_deletion() -> None:
     state, _ = step(State(), op(PUT, 5, ttl_ms=1000))
     seen, error = step(state, op(READ_VALUE), NOW_MS + 2000)
-    assert error is None and seen.value is None and seen.fence == (LOCK, 5)
+    assert error is None
+    assert seen.value is None
+    assert seen.fence == (LOCK, 5)
     after, error = step(state, op(PUT, 4), NOW_MS + 2000)
-    assert type(error) is FenceRejected and after.value is None and after.fence == (LOCK, 5)
+    assert type(error) is FenceRejected
+    assert after.value is None
+    assert after.fence == (LOCK, 5)
     state, _ = step(seen, op(REMOVE), NOW_MS + 3000)
     assert type(step(state, op(PUT, 4))[1]) is FenceRejected
 
@@ -111,7 +124,8 @@ def test_token_is_stored_in_the_record_and_older_records_have_none() -> None:
 
 async def test_replicas_refuse_a_former_holder() -> None:
     async with Cluster(3) as cluster:
-        old, new = await cluster.client(0), await cluster.client(1)
+        old = await cluster.client(0)
+        new = await cluster.client(1)
         await old.put("k", b"1", fence=Fence("l", 5))
         await new.put("k", b"2", fence=Fence("l", 9))
         with pytest.raises(FenceRejected):
@@ -191,9 +205,11 @@ async def test_bad_fences_change_nothing() -> None:
                 await client.get("k", fence=fence)  # type: ignore[arg-type]  # that is the test
 
     async with Cluster(3) as cluster:
-        client, wire = await cluster.client(), await cluster.wire(0)
+        client = await cluster.client()
+        wire = await cluster.wire(0)
         await refused(client)
         for number, fence in enumerate([(b"", 1), (b"l", 0), (b"l", 1 << 63), (b"x" * 2000, 1)]):
             reply = await wire.ask(Update(0, 1000, [Op(number.to_bytes(16, "big"), b"k", PUT, fence=fence)]))
             assert type(from_wire(*reply.error)) is InvalidRequest
-        assert await client.get("k") is None and cluster.held("k") == [None] * 3
+        assert await client.get("k") is None
+        assert cluster.held("k") == [None] * 3

@@ -27,7 +27,8 @@ async def test_concurrent_linearizable_reads_of_large_values_all_succeed() -> No
 
 async def test_reply_to_linearizable_reads_is_bounded_and_not_cached() -> None:
     async with Cluster(1) as cluster:
-        client, wire = await cluster.client(), await cluster.wire(0)
+        client = await cluster.client()
+        wire = await cluster.wire(0)
         await client.put_many({f"k{n}": bytes(MIB) for n in range(8)})
         looks = [Op(bytes([n]) * 16, b"k%d" % n, READ_VALUE) for n in range(8)]
         replies: list[UpdateReply] = [await wire.ask(Update(7, 5000, looks)) for _ in range(2)]
@@ -61,9 +62,11 @@ async def test_expected_values_count_towards_in_flight_bytes() -> None:
 
 async def test_promises_with_large_values_are_split_into_replies_that_fit() -> None:
     async with Cluster(3) as cluster:
-        client, wire = await cluster.client(timeout=WAIT_S), await cluster.wire(0)
+        client = await cluster.client(timeout=WAIT_S)
+        wire = await cluster.wire(0)
         versions = await client.put_many({f"k{n}": bytes(2 * MIB) for n in range(10)}, consistency="ALL")
-        asked, answered = set[tuple[str, str, int]](), set[tuple[str, str, int]]()
+        asked = set[tuple[str, str, int]]()
+        answered = set[tuple[str, str, int]]()
 
         def look(src: str, dst: str, message: Message) -> None:
             if isinstance(message, RegisterPrepare):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 from cluster import Cluster
+from coordinator.locks_support import NodeClock, age, aging, die
 from msgspec.structs import replace
-from test_locks import NodeClock, age, aging, die
 
 from agi.core.dht.coordinator import chosen_cache
 from agi.core.dht.coordinator.lock_ages import OBSERVATIONS_MAX, LockAges
@@ -73,21 +73,26 @@ async def test_other_locks_do_not_displace_a_locks_age(monkeypatch: pytest.Monke
 
 async def test_only_the_current_version_has_an_age() -> None:
     async with aging(1) as cluster:
-        version, wire = await crashed_holder(cluster), await cluster.wire(0)
+        version = await crashed_holder(cluster)
+        wire = await cluster.wire(0)
         age(cluster, 100)
         ages = [(await wire.ask(LockWait(0, 0, b"lock:l", version + step, "w"))).known_ms for step in (-1, 1, 0)]
-        assert ages[:2] == [0, 0] and 99_900 < ages[2] < 101_000
+        assert ages[:2] == [0, 0]
+        assert 99_900 < ages[2] < 101_000
         assert cluster.node(0).ready_coordinator().proposer.lock_queues.places == 0  # A query does not join the queue.
-        assert (await wire.ask(LockWait(0, 0, b"k", 7, "w"))).known_ms == 0 and cluster.held("k") == [None]
+        assert (await wire.ask(LockWait(0, 0, b"k", 7, "w"))).known_ms == 0
+        assert cluster.held("k") == [None]
 
 
 async def test_register_keeps_a_bounded_number_of_age_observations_per_version() -> None:
     clock = NodeClock()
-    nodes, state = [LockAges(clock, name) for name in range(OBSERVATIONS_MAX + 1)], HELD
+    nodes = [LockAges(clock, name) for name in range(OBSERVATIONS_MAX + 1)]
+    state = HELD
     for node in nodes:
         state = state_of(register_of(b"lock:l", ballot(1, 1), node.with_observation(node.with_observation(state))))
         clock.slept_s += 10
     ages = [node.age_ms(state) for node in nodes]
-    assert ages[0] is None and [round(each / 1000) for each in ages[1:]] == [40, 30, 20, 10]
+    assert ages[0] is None
+    assert [round(each / 1000) for each in ages[1:]] == [40, 30, 20, 10]
     assert nodes[1].age_ms(replace(state, version=8)) is None
     assert not nodes[1].with_observation(State(8, pack_lock(LockRecord("", 0, 7)))).lock_observations

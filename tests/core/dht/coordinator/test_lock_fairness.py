@@ -7,7 +7,7 @@ import contextlib
 
 import pytest
 from cluster import CLOCK, Cluster
-from test_locks import die
+from coordinator.locks_support import die
 from waiting import until
 
 from agi.core.dht import ClientClosed, DHTClient, LockHeld, OutcomeUnknown
@@ -27,7 +27,8 @@ async def queue_up(cluster: Cluster, order: list[int], count: int) -> list[async
         async with client.lock("l", ttl=30):
             order.append(number)
 
-    tasks, before = [], waiters(cluster)
+    tasks = []
+    before = waiters(cluster)
     for number in range(count):
         tasks.append(asyncio.create_task(wait(await cluster.client(), number)))
         await until(lambda number=number: waiters(cluster) == before + number + 1)
@@ -52,13 +53,16 @@ async def test_clients_that_lock_in_a_loop_alternate(work_s: float) -> None:
 
 async def test_waiter_keeps_its_place_between_requests_and_a_silent_one_is_skipped() -> None:
     async with Cluster(1) as cluster:
-        client, wire, order = await cluster.client(), await cluster.wire(0), []
+        client = await cluster.client()
+        wire = await cluster.wire(0)
+        order = []
         lock = await client.try_lock("l", ttl=30)
         await wire.ask(LockWait(0, 10, b"lock:l", lock.token, "first"))
         tasks = await queue_up(cluster, order, 1)
         await lock.release()
         released = CLOCK.monotonic()
-        assert await client.try_lock("l") is None and not order
+        assert await client.try_lock("l") is None
+        assert not order
         await asyncio.gather(*tasks)
         assert WAKE_S - 0.1 < CLOCK.monotonic() - released < WAKE_S + 0.2
         await asyncio.sleep(WAKE_S + 0.1)
@@ -71,12 +75,14 @@ async def test_waiters_replace_a_dead_holder_in_order() -> None:
         die(await (await cluster.client()).try_lock("l", ttl=3))
         died = CLOCK.monotonic()
         await asyncio.gather(*await queue_up(cluster, order, 6))
-        assert order == [*range(6)] and 2.9 < CLOCK.monotonic() - died < 3.3
+        assert order == [*range(6)]
+        assert 2.9 < CLOCK.monotonic() - died < 3.3
 
 
 async def test_new_clients_learn_the_age_of_a_dead_holder_from_the_coordinator() -> None:
     async with Cluster(8) as cluster:
-        holder, names = await cluster.client(), [f"job{number}" for number in range(6)]
+        holder = await cluster.client()
+        names = [f"job{number}" for number in range(6)]
         for name in names:
             die(await holder.try_lock(name, ttl=2))
         await asyncio.sleep(3)
@@ -88,7 +94,8 @@ async def test_new_clients_learn_the_age_of_a_dead_holder_from_the_coordinator()
 @pytest.mark.parametrize("timeout", [None, 3])
 async def test_an_acquisition_whose_grants_are_all_late_ends_and_frees_the_lock(timeout: float | None) -> None:
     async with Cluster(1) as cluster:
-        client, other = await cluster.client(host="far"), await cluster.client()
+        client = await cluster.client(host="far")
+        other = await cluster.client()
         cluster.rule(lambda src, dst, message: [0.9] if dst == "far" else None)
         with pytest.raises(OutcomeUnknown, match="must be granted within"):
             async with asyncio.timeout(20):
@@ -102,7 +109,9 @@ async def test_an_acquisition_whose_grants_are_all_late_ends_and_frees_the_lock(
 @pytest.mark.parametrize("how", ["times out", "is cancelled", "closes its client"])
 async def test_waiters_that_gave_up_delay_no_one(how: str) -> None:
     async with Cluster(3) as cluster:
-        client, impatient, order = await cluster.client(), await cluster.client(), []
+        client = await cluster.client()
+        impatient = await cluster.client()
+        order = []
         lock = await client.try_lock("l", ttl=30)
         timeout = 0.5 if how == "times out" else None
         quitters = [asyncio.create_task(impatient.lock("l", timeout=timeout).__aenter__()) for _ in range(4)]
@@ -118,7 +127,8 @@ async def test_waiters_that_gave_up_delay_no_one(how: str) -> None:
         released = CLOCK.monotonic()
         await lock.release()
         await asyncio.gather(*tasks)
-        assert CLOCK.monotonic() - released < 0.1 and await client.try_lock("l") is not None
+        assert CLOCK.monotonic() - released < 0.1
+        assert await client.try_lock("l") is not None
 
 
 @pytest.mark.parametrize(("ttl", "within_s"), [(60, 5), (2, 2)])

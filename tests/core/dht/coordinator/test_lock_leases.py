@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from cluster import CLOCK, LOST, Cluster
-from test_locks import Clock, age, aging, decides, die, record
+from coordinator.locks_support import Clock, age, aging, decides, die, record
 from waiting import until
 
 from agi.core.dht import Lock, LockHeld, LockLost
@@ -19,25 +19,31 @@ from agi.core.dht.runtime.clock import SystemClock
 
 async def test_renewals_keep_the_token_and_the_lock_beyond_its_lease() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         async with client.lock("l", ttl=1.5) as lock:
-            token, version = lock.token, lock._version
-            assert token == version and (await record(client, "l")).token == 0
+            token = lock.token
+            version = lock._version
+            assert token == version
+            assert (await record(client, "l")).token == 0
             ended = CLOCK.monotonic() + 2.5
             while CLOCK.monotonic() < ended:
                 assert await other.try_lock("l", ttl=1) is None
                 lock.check()
                 await asyncio.sleep(0.1)
-            assert lock.token == token and lock._version > version
+            assert lock.token == token
+            assert lock._version > version
             assert (await record(client, "l")).token == token
             status = await other.lock_status("l")
-            assert status is not None and status.token == token
+            assert status is not None
+            assert status.token == token
 
 
 @pytest.mark.parametrize("cut", ["replies", "link"])
 async def test_holder_that_cannot_renew_loses_the_lock_before_another_can_take_it(cut: str) -> None:
     async with Cluster(3) as cluster:
-        holder, waiter = await cluster.client(host="holder"), await cluster.client()
+        holder = await cluster.client(host="holder")
+        waiter = await cluster.client()
         events: list[str] = []
 
         async def hold() -> None:
@@ -118,13 +124,16 @@ async def test_lock_lost_replaces_only_the_cancellation_that_it_caused() -> None
 @pytest.mark.parametrize("hours", [-1, 1])
 async def test_dead_holder_is_replaced_one_lease_after_it_is_seen_regardless_of_wall_clock(hours: int) -> None:
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 3_600_000}) as cluster:
-        clock, later = Clock(hours * 3_600_000), Clock(-hours * 3_600_000)
+        clock = Clock(hours * 3_600_000)
+        later = Clock(-hours * 3_600_000)
         holder = await cluster.client()
-        waiter, third = await cluster.client(clock=clock), await cluster.client(clock=later)
+        waiter = await cluster.client(clock=clock)
+        third = await cluster.client(clock=later)
         dead = await holder.try_lock("l", ttl=60)
         assert dead is not None
         die(dead)
-        cluster.clocks[0].ahead_ms, cluster.clocks[1].ahead_ms = hours * 3_500_000, -hours * 3_500_000
+        cluster.clocks[0].ahead_ms = hours * 3_500_000
+        cluster.clocks[1].ahead_ms = -hours * 3_500_000
         clock.slept_s = 1000.0  # Time before the client has seen the lock does not count.
         assert await waiter.try_lock("l") is None
         clock.slept_s += 59.0
@@ -132,12 +141,14 @@ async def test_dead_holder_is_replaced_one_lease_after_it_is_seen_regardless_of_
         assert await third.try_lock("l") is None
         clock.slept_s += 1.5
         lock = await waiter.try_lock("l")
-        assert lock is not None and lock.token > dead.token
+        assert lock is not None
+        assert lock.token > dead.token
         later.slept_s += 61.0
         assert await third.try_lock("l") is None  # This client has seen another holder.
         with pytest.raises(LockLost):
             await dead.release()
-        assert lock.held and (await record(waiter, "l")).holder == lock._holder
+        assert lock.held
+        assert (await record(waiter, "l")).holder == lock._holder
 
 
 async def test_clients_that_try_only_once_take_over_from_a_dead_holder() -> None:
@@ -152,7 +163,8 @@ async def test_clients_that_try_only_once_take_over_from_a_dead_holder() -> None
             await (await cluster.client()).lock("l", timeout=0).__aenter__()
         age(cluster, 21.0)
         lock = await (await cluster.client()).try_lock("l", ttl=600)
-        assert lock is not None and lock.token > dead.token
+        assert lock is not None
+        assert lock.token > dead.token
         die(lock)
         age(cluster, 601.0)
         async with (await cluster.client()).lock("l", timeout=0) as third:
@@ -207,7 +219,8 @@ async def test_lock_can_be_taken_when_no_node_reports_its_age(answer: str) -> No
             return LOST if answer == "none" else None
 
         cluster.rule(rule)
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         dead = await client.try_lock("l", ttl=1.0)
         assert dead is not None
         die(dead)
@@ -219,9 +232,11 @@ async def test_lock_can_be_taken_when_no_node_reports_its_age(answer: str) -> No
 async def test_renewal_restarts_the_waiters_countdown() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
-        holder, waiter = await cluster.client(), await cluster.client(clock=clock)
+        holder = await cluster.client()
+        waiter = await cluster.client(clock=clock)
         lock = await holder.try_lock("l", ttl=1.5)
-        assert lock is not None and await waiter.try_lock("l") is None
+        assert lock is not None
+        assert await waiter.try_lock("l") is None
         seen = lock._version
         await until(lambda: lock._version > seen)
         clock.slept_s += 60.0
@@ -258,7 +273,8 @@ async def test_holders_lease_starts_before_its_request_is_sent() -> None:
 
         cluster.rule(slow)
         lock = await client.try_lock("l", ttl=2.4)
-        assert lock is not None and len(sent) == 1
+        assert lock is not None
+        assert len(sent) == 1
         for renewals in (1, 2):
             assert sent[-1] - 0.1 < lock._deadline - holder_s(2400) <= sent[-1]
             before = lock._deadline
@@ -269,7 +285,8 @@ async def test_holders_lease_starts_before_its_request_is_sent() -> None:
 
 async def test_the_holder_renews_after_a_third_of_the_lease() -> None:
     async with Cluster(1) as cluster:
-        client, sent = await cluster.client(), list[float]()
+        client = await cluster.client()
+        sent = list[float]()
         cluster.rule(lambda src, dst, m: sent.append(CLOCK.monotonic()) if isinstance(m, Update) else None)
         async with client.lock("l", ttl=3):
             await asyncio.sleep(3.5)

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 from cluster import ThreadedCluster
-from test_locks import Clock
+from coordinator.locks_support import Clock
 from waiting import HANG_S, NEVER_S
 
 from agi.core.dht import Fence, FenceRejected, InvalidRequest, InvalidTTL, LockHeld, LockLost
@@ -24,16 +24,19 @@ def nodes() -> Iterator[ThreadedCluster]:
 def test_blocking_lock_excludes_other_clients_and_provides_a_fence(nodes: ThreadedCluster) -> None:
     with nodes.client() as client, nodes.client() as other:
         with client.lock("s", ttl=10) as lock:
-            assert lock.held and lock.fence == Fence("s", lock.token)
+            assert lock.held
+            assert lock.fence == Fence("s", lock.token)
             lock.check()
             client.put("k", b"1", fence=lock)
             assert other.try_lock("s") is None
             with pytest.raises(LockHeld), other.lock("s", timeout=0.2):
                 raise AssertionError("it is held")
             status = other.lock_status("s")
-            assert status is not None and status.token == lock.token
+            assert status is not None
+            assert status.token == lock.token
         second = other.try_lock("s")
-        assert second is not None and second.token > lock.token
+        assert second is not None
+        assert second.token > lock.token
         other.put("k", b"2", fence=second)
         with pytest.raises(FenceRejected):
             client.put("k", b"late", fence=lock)

@@ -10,11 +10,11 @@ from typing import Any
 
 import msgspec
 import pytest
-from cluster import CLOCK, LOST, WAIT_S, Cluster, HostClock
+from cluster import CLOCK, LOST, WAIT_S, Cluster
+from coordinator.locks_support import Clock, record
 from waiting import until
 
 from agi.core.dht import (
-    DHTClient,
     Fence,
     FenceRejected,
     InvalidKey,
@@ -32,55 +32,6 @@ from agi.core.dht.locks import acquisition
 from agi.core.dht.protocol.registers.consensus import state_of
 from agi.core.dht.protocol.registers.locks import LockRecord, pack_lock, unpack_lock
 from agi.core.dht.protocol.wire.messages import LockWait, Message, Update, UpdateReply
-from agi.core.dht.runtime.clock import SystemClock
-
-
-class Clock(SystemClock):
-    """A client's clock. Its wall time is wrong, and the test can make its boot time jump."""
-
-    def __init__(self, wall_ahead_ms: int = 0) -> None:
-        self.wall_ahead_ms = wall_ahead_ms
-        self.slept_s = 0.0
-
-    def wall_ms(self) -> int:
-        return super().wall_ms() + self.wall_ahead_ms
-
-    def boottime(self) -> float:
-        return super().boottime() + self.slept_s
-
-
-class NodeClock(HostClock):
-    """A node's clock. The test can make its boot time jump."""
-
-    slept_s = 0.0
-
-    def boottime(self) -> float:
-        return super().boottime() + self.slept_s
-
-
-def aging(count: int = 3) -> Cluster:
-    """Returns a cluster whose nodes have such clocks."""
-    cluster = Cluster(count)
-    cluster.clocks[:] = [NodeClock() for _ in range(count)]
-    return cluster
-
-
-def age(cluster: Cluster, seconds: float) -> None:
-    for clock in cluster.clocks:
-        assert isinstance(clock, NodeClock)
-        clock.slept_s += seconds
-
-
-def decides(cluster: Cluster) -> int:
-    """Returns the node that coordinates the lock "l"."""
-    (node,) = [n for n in cluster.living() if n.coordinator and n.coordinator.proposer.chosen.get(b"lock:l")]
-    return cluster.names.index(node.node_id)
-
-
-def die(lock: Lock) -> None:
-    """Stops the holder's renewals, as if it had died."""
-    assert lock._renewals is not None
-    lock._renewals.cancel()
 
 
 def _holder(record: bytes | None) -> str:
@@ -89,17 +40,12 @@ def _holder(record: bytes | None) -> str:
     return unpack_lock(value).holder if value is not None else ""
 
 
-async def record(client: DHTClient, name: str) -> LockRecord:
-    value = await client.get(f"lock:{name}")
-    assert value is not None
-    return unpack_lock(value)
-
-
 # --- exclusion and order
 
 
 async def test_locks_are_exclusive_with_increasing_tokens_and_no_starvation() -> None:
-    contenders, rounds = 16, 6
+    contenders = 16
+    rounds = 6
     async with Cluster(3) as cluster:
         clients = [await cluster.client() for _ in range(4)]
         order: list[int] = []
@@ -115,25 +61,29 @@ async def test_locks_are_exclusive_with_increasing_tokens_and_no_starvation() ->
                     order.append(me)
                     tokens.append(lock.token)
                     await asyncio.sleep(0.001)
-                    assert inside == 1 and lock.held
+                    assert inside == 1
+                    assert lock.held
                     inside -= 1
 
         async with asyncio.timeout(60), asyncio.TaskGroup() as group:
             for me in range(contenders):
                 group.create_task(contend(me))
-        assert tokens == sorted(set(tokens)) and len(tokens) == contenders * rounds
+        assert tokens == sorted(set(tokens))
+        assert len(tokens) == contenders * rounds
         # Counts the acquisitions by other clients between two of the same client. No client waits much longer than one
         # full round.
         turns = [[i for i, who in enumerate(order) if who == me] for me in range(contenders)]
         waits = [b - a for places in turns for a, b in itertools.pairwise(places)]
         assert max(waits) <= 2 * contenders, waits
         counts = collections.Counter(order[: contenders * rounds // 2])
-        assert set(counts) == set(range(contenders)) and max(counts.values()) - min(counts.values()) <= 2, counts
+        assert set(counts) == set(range(contenders)), counts
+        assert max(counts.values()) - min(counts.values()) <= 2, counts
 
 
 async def test_waiting_costs_no_polling() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         asked: list[object] = []
         async with client.lock("l", ttl=30):
             waiting = asyncio.create_task(other.try_lock("other"))
@@ -147,42 +97,54 @@ async def test_waiting_costs_no_polling() -> None:
             assert not any(isinstance(m, Update) for m in asked)
             released = CLOCK.monotonic()
         await task
-        assert CLOCK.monotonic() - released < 2.0 and waiter.held
+        assert CLOCK.monotonic() - released < 2.0
+        assert waiter.held
         await waiter.release()
 
 
 async def test_try_lock_never_waits() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         lock = await client.try_lock("l", ttl=10)
-        assert lock is not None and lock.held
-        assert await other.try_lock("l") is None and await client.try_lock("l") is None
+        assert lock is not None
+        assert lock.held
+        assert await other.try_lock("l") is None
+        assert await client.try_lock("l") is None
         async with lock:
             assert await other.try_lock("l") is None
         assert not lock.held
         again = await other.try_lock("l")
-        assert again is not None and again.token > lock.token
+        assert again is not None
+        assert again.token > lock.token
         assert await client.lock_status("other") is None
         status = await client.lock_status("l")
-        assert status is not None and status.holder == again._holder and status.token == again.token
+        assert status is not None
+        assert status.holder == again._holder
+        assert status.token == again.token
         assert status.lease_seconds == 10
         await again.release()
         status = await client.lock_status("l")
-        assert status is not None and status.holder == "" and status.token == again.token
+        assert status is not None
+        assert status.holder == ""
+        assert status.token == again.token
 
 
 async def test_reacquiring_needs_no_read_unless_another_client_held_the_lock() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         async with client.lock("l") as first:
             pass
         asked: list[str] = []
         cluster.rule(lambda src, dst, m: asked.append(type(m).__name__) if src.startswith("client") else None)
         async with client.lock("l") as second:
-            assert asked == ["Update"] and second.token > first.token
+            assert asked == ["Update"]
+            assert second.token > first.token
             assert await client.try_lock("l") is None
         taken = await other.try_lock("l")
-        assert taken is not None and taken.token > second.token
+        assert taken is not None
+        assert taken.token > second.token
         assert await client.try_lock("l") is None
         await taken.release()
         async with client.lock("l") as third:
@@ -202,7 +164,8 @@ async def test_a_lock_that_was_made_before_a_fork_is_held_by_one_process() -> No
 
 async def test_a_timeout_ends_the_wait_with_nothing_changed() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         async with client.lock("l", ttl=30) as lock:
             before = await client.get_entry("lock:l")
             for timeout in (0, 0.3):
@@ -211,7 +174,8 @@ async def test_a_timeout_ends_the_wait_with_nothing_changed() -> None:
                     async with other.lock("l", timeout=timeout):
                         raise AssertionError("it is held")
                 assert timeout <= CLOCK.monotonic() - started < timeout + 2.0
-            assert await client.get_entry("lock:l") == before and lock.held
+            assert await client.get_entry("lock:l") == before
+            assert lock.held
 
 
 # --- failures
@@ -237,17 +201,21 @@ async def test_unknown_outcome_of_an_acquire_is_resolved(late: bool, monkeypatch
 
         cluster.rule(rule)
         lock = await client.try_lock("l", ttl=20)
-        assert lost and lock is not None and lock.held
+        assert lost
+        assert lock is not None
+        assert lock.held
         # If the first reply is too late, the client acquires the lock again, from itself.
         assert len(asked) == (2 if late else 1)
         entry = await client.get_entry("lock:l")
-        assert entry is not None and entry.version == lock.token
+        assert entry is not None
+        assert entry.version == lock.token
         await lock.release()
 
 
 async def test_cancelled_acquire_with_unknown_outcome_leaves_no_lock_behind() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(host="holder"), await cluster.client()
+        client = await cluster.client(host="holder")
+        other = await cluster.client()
         end = cluster.rule(lambda src, dst, m: LOST if dst == "holder" and isinstance(m, UpdateReply) else None)
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.3), client.lock("l", ttl=20):
@@ -265,7 +233,8 @@ async def test_client_closed_during_an_acquire_leaves_no_lock_behind(
     closed."""
     monkeypatch.setattr(locks, "CLOSE_WAIT_S", WAIT_S)
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(host="holder"), await cluster.client()
+        client = await cluster.client(host="holder")
+        other = await cluster.client()
         async with other.lock("l"):
             pass
         attempts: list[Update] = []
@@ -295,7 +264,8 @@ async def test_client_closed_during_an_acquire_leaves_no_lock_behind(
 async def test_release_with_unknown_outcome_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "step_s_max", lambda _: 0.4)
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(host="holder", retry_count=0, timeout=1.0), await cluster.client()
+        client = await cluster.client(host="holder", retry_count=0, timeout=1.0)
+        other = await cluster.client()
         lock = await client.try_lock("l", ttl=30)
         assert lock is not None
         lost: list[object] = []
@@ -308,7 +278,8 @@ async def test_release_with_unknown_outcome_is_retried(monkeypatch: pytest.Monke
 
         cluster.rule(rule)
         await lock.release()
-        assert lost and (await record(other, "l")).holder == ""
+        assert lost
+        assert (await record(other, "l")).holder == ""
 
 
 async def test_without_a_quorum_there_is_no_lock_and_a_held_one_is_lost() -> None:
@@ -328,7 +299,8 @@ async def test_without_a_quorum_there_is_no_lock_and_a_held_one_is_lost() -> Non
 
 async def test_lock_outlives_its_coordinator() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         async with client.lock("l", ttl=6) as lock:
             waiter = asyncio.create_task(other.lock("l", ttl=6).__aenter__())
             for i in range(3):
@@ -347,7 +319,8 @@ async def test_lock_outlives_its_coordinator() -> None:
 
 async def test_only_the_holder_can_release_and_only_once() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         lock = await client.try_lock("l")
         assert lock is not None
         never = other.lock("l")
@@ -396,7 +369,8 @@ async def test_lock_object_is_not_reentrant() -> None:
         for lock in (client.lock("l"), held):
             ended = await asyncio.gather(*(work(lock, n) for n in range(3)), return_exceptions=True)
             assert sorted(type(end).__name__ for end in ended) == ["InvalidRequest", "InvalidRequest", "NoneType"]
-            assert peak == 1 and not lock.held
+            assert peak == 1
+            assert not lock.held
             with pytest.raises(InvalidRequest, match="already entered"):
                 await work(lock, 9)
         async with client.lock("nested") as lock:
@@ -426,9 +400,11 @@ async def test_lost_lock_cannot_be_used_as_a_fence_even_without_a_successor() ->
 async def test_former_holder_does_not_release_its_successors_lock() -> None:
     async with Cluster(3) as cluster:
         clock = Clock()
-        holder, waiter = await cluster.client(), await cluster.client(clock=clock)
+        holder = await cluster.client()
+        waiter = await cluster.client(clock=clock)
         lock = await holder.try_lock("l", ttl=60)
-        assert lock is not None and await waiter.try_lock("l") is None
+        assert lock is not None
+        assert await waiter.try_lock("l") is None
         clock.slept_s += 61.0  # Only the waiter's clock jumps, a fault that leases cannot tolerate.
         taken = await waiter.try_lock("l", ttl=60)
         assert taken is not None

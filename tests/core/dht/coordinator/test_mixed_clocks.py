@@ -46,7 +46,8 @@ class Worker:
             await asyncio.sleep(self._rng.uniform(0, 0.02))
 
     async def _put(self) -> None:
-        key, value = self._key(), self._value()
+        key = self._key()
+        value = self._value()
         await self._write({key: value}, lambda level: self.client.put(key, value, consistency=level, timeout=TIMEOUT_S))
 
     async def _put_many(self) -> None:
@@ -83,7 +84,8 @@ class Worker:
 
     async def _swap(self) -> None:
         key = self._key()
-        expected, value = self._seen.get(key), self._rng.choice((self._value(), self._value(), None))
+        expected = self._seen.get(key)
+        value = self._rng.choice((self._value(), self._value(), None))
         handle = self._invoke(Function.CAS, key, [expected and expected.decode(), value and value.decode()])
         try:
             await self.client.compare_and_set(key, expected, value, timeout=TIMEOUT_S)
@@ -106,7 +108,8 @@ class Worker:
         except DHTError as error:
             record_failure(read, error)
             return
-        before, value = None if entry is None else entry.value.decode(), self._value()
+        before = None if entry is None else entry.value.decode()
+        value = self._value()
         read.ok(before)
         bound: dict[str, Any] = {"if_absent": True} if entry is None else {"if_version": entry.version}
         swap = self._invoke(Function.CAS, key, [before, value.decode()])
@@ -202,7 +205,9 @@ def keys_by_first_holder(cluster: Cluster) -> list[str]:
 
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_mixed_calls_on_registers_are_linearizable_regardless_of_clocks(seed: int) -> None:
-    rng, history, repairs = random.Random(seed), OperationHistory(time.monotonic_ns), list[dict[str, Any]]()
+    rng = random.Random(seed)
+    history = OperationHistory(time.monotonic_ns)
+    repairs = list[dict[str, Any]]()
     async with Cluster(3, hasty=True, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         cluster.clocks[0].ahead_ms = AHEAD_MS
         keys = keys_by_first_holder(cluster)
@@ -238,7 +243,8 @@ async def test_mixed_calls_on_registers_are_linearizable_regardless_of_clocks(se
 async def test_key_becoming_a_register_during_plain_puts_loses_no_acknowledged_write(seed: int) -> None:
     """A conditional call creates each key, while other clients run plain puts and deletes through nodes with any
     clock."""
-    rng, history = random.Random(seed), OperationHistory(time.monotonic_ns)
+    rng = random.Random(seed)
+    history = OperationHistory(time.monotonic_ns)
     async with Cluster(3, settings={"dht.versions.max_clock_skew_ms": 600_000}) as cluster:
         clients = [await cluster.client(i) for i in range(3)]
         jitter(cluster, rng)

@@ -37,7 +37,9 @@ from agi.core.dht.replica.acceptor import ABANDONED_S
 
 @pytest.mark.parametrize("heartbeats", [False, True])
 async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats):
-    now, beat, resolved_at = 0.0, 5, []
+    now = 0.0
+    beat = 5
+    resolved_at = []
 
     def run(op, deadline, answer):
         if op.kind == RESOLVE:
@@ -49,17 +51,22 @@ async def test_a_lock_is_removed_only_once_its_transaction_is_silent(heartbeats)
     lock = Intent(name=b"name", anchor=b"anchor", version=1, since=1, value=None, expires_ms=0, lock_only=True, beat=0)
     while now < 20 and not resolved_at:
         resolver._drop_if_orphaned(b"key", lock)
-        now, beat = now + ABANDONED_S, beat + heartbeats
+        now = now + ABANDONED_S
+        beat = beat + heartbeats
     if heartbeats:
         assert not resolved_at
     else:
-        assert resolved_at and BULK_HEARTBEAT_TIMEOUT_S <= resolved_at[0] <= BULK_HEARTBEAT_TIMEOUT_S + ABANDONED_S
+        assert resolved_at
+        assert BULK_HEARTBEAT_TIMEOUT_S <= resolved_at[0] <= BULK_HEARTBEAT_TIMEOUT_S + ABANDONED_S
 
 
 @pytest.mark.parametrize("failures", [RESOLVE_ATTEMPTS - 1, RESOLVE_ATTEMPTS])
 async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failures):
-    keys, tries, in_flight = [b"%d" % number for number in range(1000)], Counter(), asyncio.Queue(RESOLVE_AT_ONCE)
-    clock, commit = SimpleNamespace(monotonic=lambda: 0.0), CommitRecord(b"name", keys)
+    keys = [b"%d" % number for number in range(1000)]
+    tries = Counter()
+    in_flight = asyncio.Queue(RESOLVE_AT_ONCE)
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    commit = CommitRecord(b"name", keys)
     resolver = IntentResolver(
         clock, random.Random(1), lambda op, _, answer: in_flight.put_nowait((op, answer)), None, None
     )
@@ -78,7 +85,8 @@ async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failure
 
 async def test_the_cleanup_leaves_a_bulk_transaction_to_its_client():
     """Otherwise every replica would check thousands of keys every few seconds, and starve the heartbeats."""
-    now, ops = 0.0, []
+    now = 0.0
+    ops = []
     clock = SimpleNamespace(monotonic=lambda: now)
     resolver = IntentResolver(clock, random.Random(1), lambda op, _, answer: ops.append((op, answer)), None, None)
     intent = Intent(

@@ -43,7 +43,8 @@ def name(number: int) -> bytes:
 
 
 FULL = State(115, b"1", done=tuple(Done(name(number), number, 0) for number in range(100, 100 + HISTORY_OPS)))
-NEWEST, FORGOTTEN = FULL.done[-1], Done(name(99), 99, 0)
+NEWEST = FULL.done[-1]
+FORGOTTEN = Done(name(99), 99, 0)
 REPEATED = replace(NEWEST, version=114)
 """The same operation in a state that was never chosen."""
 
@@ -111,7 +112,8 @@ def test_operation_is_refused_if_its_register_may_have_been_reclaimed(
 def test_refusals_are_logged_and_evicted_like_successes() -> None:
     refused = replace(FULL, done=(*FULL.done[1:], Done(OURS, -116, VersionConflict.code)))
     result = outcome(op(), refused, refused, None, 0, 0, late=False)
-    assert result is not None and result.error is not None
+    assert result is not None
+    assert result.error is not None
     assert (result.error[0], result.version) == (VersionConflict.code, 115)
     oldest = replace(FULL, done=(Done(name(100), -100, VersionConflict.code), *FULL.done[1:]))
     assert outcome(op(since=99, retry=True), oldest, oldest, None, 0, 0, late=True) is not None
@@ -126,14 +128,16 @@ def test_earlier_operations_in_the_same_round_displace_nothing() -> None:
     assert outcome(op(), replace(FULL, done=later), FULL, NEWEST, 0, 0, late=True) is None
     shifted = replace(FULL, done=(Done(OURS, 100, 7), *FULL.done[1:]))
     found = outcome(op(), replace(shifted, done=later), shifted, NEWEST, 0, 0, late=True)
-    assert found is not None and found.number == 7
+    assert found is not None
+    assert found.number == 7
 
 
 def test_logged_operation_is_found_by_its_id() -> None:
     state = replace(FULL, done=(*FULL.done[:-1], Done(OURS, 115, 7)))
     for late in (False, True):
         result = outcome(op(retry=True), state, state, None, 0, 0, late=late)
-        assert result is not None and (result.version, result.number, result.error) == (115, 7, None)
+        assert result is not None
+        assert (result.version, result.number, result.error) == (115, 7, None)
 
 
 @dataclass
@@ -242,7 +246,8 @@ def test_operation_takes_effect_once_with_any_two_coordinators_and_clocks(
             return Op(OURS, b"k", PUT, IF_EQUALS, b"x", expected=b"1", retry=retry, since=since)
         return Op(OURS, b"k", PUT, value=b"x", retry=retry, since=since)
 
-    one, two = Coordinator(ours(False), first), Coordinator(ours(True), second)
+    one = Coordinator(ours(False), first)
+    two = Coordinator(ours(True), second)
     refused = False
     for at, (what, count, stale) in enumerate(steps):
         moved = at >= moves_at

@@ -13,7 +13,7 @@ import msgspec
 import numpy as np
 import pytest
 from cluster import LOST, Cluster
-from membership.test_changes import HASTY
+from membership.changes_support import HASTY
 from waiting import until
 
 from agi.core.dht import DHTClient
@@ -56,19 +56,24 @@ async def test_finds_the_nearest_items(nodes: int) -> None:
         assert len(await notes.search(VECTORS[0], 1000)) == 300
         hit = (await notes.search(VECTORS[9], 1))[0]
         assert (hit.key, hit.value, hit.fields, round(hit.score, 4)) == ("2:9", b"9", {"n": 9}, 1)
-        assert np.array_equal(np.asarray(hit.vectors[0]), VECTORS[9]) and hit.entry.version > 0
+        assert np.array_equal(np.asarray(hit.vectors[0]), VECTORS[9])
+        assert hit.entry.version > 0
         item = await notes.get("2:9")
-        assert item is not None and (item.value, item.fields) == (b"9", {"n": 9}) and await notes.get("no") is None
+        assert item is not None
+        assert (item.value, item.fields) == (b"9", {"n": 9})
+        assert await notes.get("no") is None
 
 
 async def test_each_write_is_searchable_immediately() -> None:
     """Each step is followed by a search at another node."""
     async with Cluster(3) as cluster:
-        client, rng = await cluster.client(), random.Random(3)
+        client = await cluster.client()
+        rng = random.Random(3)
         notes = await client.collection("notes:", dims=8)
         held: dict[str, int] = {}
         for step in range(150):
-            key, number = f"k{rng.randrange(25)}", rng.randrange(300)
+            key = f"k{rng.randrange(25)}"
+            number = rng.randrange(300)
             kind = rng.choice(("put", "put", "delete", "if_absent", "transact"))
             packed = notes.packed(VECTORS[number], b"%d" % number)
             if kind == "put":
@@ -191,7 +196,8 @@ async def test_results_stay_complete_during_a_membership_change(change: str) -> 
             await client.set_weight("n3", 2.0)
         await until(lambda: not cluster.node(0).known_topology.in_transition)
         over = True
-        assert await task > 1 and await notes.count() == 300
+        assert await task > 1
+        assert await notes.count() == 300
 
 
 async def test_cluster_with_broken_indexes_keeps_serving(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -206,7 +212,8 @@ async def test_cluster_with_broken_indexes_keeps_serving(monkeypatch: pytest.Mon
             broken.setattr(Index, "compare", lambda *_: 1 / 0)
             with pytest.raises(Unavailable):
                 await notes.search(VECTORS[3], 1, timeout=0.2)
-        assert await found(notes, 60, 1) == [60] and cluster.fatal == []
+        assert await found(notes, 60, 1) == [60]
+        assert cluster.fatal == []
 
 
 async def test_write_refused_by_every_store_is_removed_from_the_index() -> None:
@@ -233,7 +240,8 @@ async def test_unresponsive_node_does_not_delay_searches() -> None:
 
 async def test_all_clients_must_match_the_collection_definition() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         with pytest.raises(NotFound):
             await client.collection("notes:")
         await asyncio.gather(*(each.collection("notes:", dims=8, model="m1") for each in (client, other)))
@@ -283,7 +291,8 @@ async def test_bad_input_is_refused_before_anything_is_written() -> None:
             await notes.search(VECTORS[0], 4)
         assert len((await notes.search(VECTORS[0], 1))[0].value) in (1, 6_000_000)
         plain = await notes.get("plain")
-        assert plain is not None and (plain.value, plain.vectors) == (b"no item", ())
+        assert plain is not None
+        assert (plain.value, plain.vectors) == (b"no item", ())
 
 
 def _late(propose: Any, times: float) -> Any:
@@ -313,13 +322,15 @@ async def test_nodes_that_cannot_search_are_skipped(monkeypatch: pytest.MonkeyPa
         def make_older(name: str) -> None:
             client._core.live().cluster.nodes[name].searches = False
             for node in cluster.living():
-                if (peer := node.peers.all.get(name)) is not None and peer.hello is not None:
+                peer = node.peers.all.get(name)
+                if peer is not None and peer.hello is not None:
                     peer.hello = msgspec.structs.replace(peer.hello, searches=False)
 
         make_older("n2")
         for query in range(6):
             assert await found(notes, query, 1) == [query]
-        assert asked and "n2" not in asked
+        assert asked
+        assert "n2" not in asked
         n1 = cluster.node(1).indexes
         propose = n1.propose
         with monkeypatch.context() as late:  # It is still indexing, which is no reason to blame n2.

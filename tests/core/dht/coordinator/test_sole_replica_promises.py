@@ -61,7 +61,8 @@ async def test_a_sole_replica_stores_no_promise_but_refuses_plain_writes() -> No
         assert await node.replica.merge(FRESH, [b"k"], [pack(b"k", b"7", node.replica.hlc(), 1, 1)]), "superseded"
         node.acceptor.accept(*request)
         assert (await result).number == 1
-        assert stored_promises(cluster) == [set()] and not node.replica.promises
+        assert stored_promises(cluster) == [set()]
+        assert not node.replica.promises
 
 
 async def test_a_restart_between_the_phases_leaves_a_plain_key() -> None:
@@ -112,4 +113,5 @@ async def test_a_full_sole_replica_reports_that_nothing_was_written() -> None:
         (store,) = cluster.stores
         with mock.patch.multiple(store, is_full=True, shortage=StorageFull("no space")):
             error = (await increment(cluster, 0)).error
-        assert error is not None and error[0] == StorageFull.code
+        assert error is not None
+        assert error[0] == StorageFull.code

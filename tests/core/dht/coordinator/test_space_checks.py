@@ -83,11 +83,13 @@ async def test_a_full_store_still_takes_locks_and_updates(nodes: int) -> None:
 @pytest.mark.parametrize("full", [0, 1])
 async def test_a_full_replica_fails_no_hedged_read(full: int, delay_s: float) -> None:
     async with Cluster(3) as cluster:
-        client, wire = await cluster.client(), await cluster.wire(0)
+        client = await cluster.client()
+        wire = await cluster.wire(0)
         await client.put("filler", bytes(100_000), consistency="all")
         fill(cluster, full, with_reserve=True)
         await client.put_many(dict.fromkeys(KEYS, bytes(100)))
         cluster.rule(lambda src, dst, message: (delay_s,) if isinstance(message, ReplicaReadReply) else None)
         for key in KEYS:
             reply = await wire.ask(Get(0, Consistency.QUORUM, 2000, [key.encode()]))
-            assert reply.errors is None and reply.records[0]
+            assert reply.errors is None
+            assert reply.records[0]

@@ -57,7 +57,8 @@ async def test_each_release_wakes_one_waiter_in_order(monkeypatch: pytest.Monkey
         assert (await wire.ask(LockWait(30, 1, b"k", 1, "w"))).error[0] == 32
         line._waiter_count -= WAITERS_MAX
         await until(lambda: line.places == 0)
-        assert not line._queues and _LockWaiter().reply is None
+        assert not line._queues
+        assert _LockWaiter().reply is None
 
 
 async def test_overtaken_waiter_keeps_its_position() -> None:
@@ -92,7 +93,8 @@ async def test_overtaken_waiter_keeps_its_position() -> None:
 
 async def test_stopping_node_releases_its_waiters() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         lock = await client.try_lock("l", ttl=30)
         assert lock is not None
         waiter = asyncio.create_task(other.lock("l", ttl=30).__aenter__())
@@ -106,7 +108,8 @@ async def test_stopping_node_releases_its_waiters() -> None:
 
         await until(waited_for)
         (at,) = waited_for()
-        node, started = cluster.node(at), CLOCK.monotonic()
+        node = cluster.node(at)
+        started = CLOCK.monotonic()
         cluster.nodes[at] = None
         await node.stop(5.0)
         cluster._doors[at].node = None

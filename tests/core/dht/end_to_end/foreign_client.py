@@ -34,7 +34,9 @@ def single_keys(stub: DHTStub, other: DHTStub) -> None:
     assert not stub.Get(pb.GetRequest(key="absent"), timeout=WAIT_S).found
     put = stub.Put(pb.PutRequest(key="ключ", value=b"\x00\xff", ttl_ms=3_600_000), timeout=WAIT_S)
     got = other.Get(pb.GetRequest(key="ключ"), timeout=WAIT_S)
-    assert got.found and got.record.value == b"\x00\xff" and got.record.version == put.version
+    assert got.found
+    assert got.record.value == b"\x00\xff"
+    assert got.record.version == put.version
     assert abs(got.record.updated_at_ms - time.time() * 1000) < 60_000
     assert got.record.expires_at_ms - got.record.updated_at_ms in range(3_599_000, 3_601_000)
     assert other.Delete(pb.DeleteRequest(key="ключ", consistency=pb.CONSISTENCY_ALL), timeout=WAIT_S).existed
@@ -50,7 +52,8 @@ def single_keys(stub: DHTStub, other: DHTStub) -> None:
     newer = stub.Put(pb.PutRequest(key="once", value=b"2"), timeout=WAIT_S)
     assert stub.Put(named, timeout=WAIT_S) == first
     got = other.Get(pb.GetRequest(key="once"), timeout=WAIT_S)
-    assert got.record.version == newer.version and got.record.value == b"2"
+    assert got.record.version == newer.version
+    assert got.record.value == b"2"
     stub.Delete(pb.DeleteRequest(key="once"), timeout=WAIT_S)
 
 
@@ -75,20 +78,27 @@ def batches_and_scans(stub: DHTStub, other: DHTStub) -> None:
     keys = [f"scan:{i:03}" for i in range(250)]
     entries = [pb.BatchPutRequest.Entry(key=key, value=key.encode()) for key in [*keys, ""]]
     put = stub.BatchPut(pb.BatchPutRequest(entries=entries), timeout=WAIT_S)
-    assert len(put.results) == 251 and all(result.version for result in put.results[:-1])
-    assert put.results[-1].error.code == 11 and not put.results[0].HasField("error")
+    assert len(put.results) == 251
+    assert all(result.version for result in put.results[:-1])
+    assert put.results[-1].error.code == 11
+    assert not put.results[0].HasField("error")
     got = other.BatchGet(pb.BatchGetRequest(keys=[*keys, "absent"]), timeout=WAIT_S)
     assert [result.record.value for result in got.results[:-1]] == [key.encode() for key in keys]
-    assert not got.results[-1].found and not got.results[-1].HasField("error")
+    assert not got.results[-1].found
+    assert not got.results[-1].HasField("error")
 
-    found, cursor, pages = [], b"", 0
+    found = []
+    cursor = b""
+    pages = 0
     while cursor or not pages:
         node = (stub, other)[pages % 2]  # Any node accepts a cursor.
         page = node.Scan(pb.ScanRequest(prefix="scan:", limit=60, cursor=cursor), timeout=WAIT_S)
         found += [(entry.key, entry.record.value) for entry in page.entries]
-        cursor, pages = page.next_cursor, pages + 1
+        cursor = page.next_cursor
+        pages = pages + 1
         assert pages < 50
-    assert found == [(key, key.encode()) for key in keys] and pages >= 5
+    assert found == [(key, key.encode()) for key in keys]
+    assert pages >= 5
     bare = stub.Scan(pb.ScanRequest(start="scan:010", end="scan:012", keys_only=True), timeout=WAIT_S)
     assert [(entry.key, entry.record.value) for entry in bare.entries] == [("scan:010", b""), ("scan:011", b"")]
     gone = stub.BatchDelete(pb.BatchDeleteRequest(keys=[*keys, "absent"]), timeout=WAIT_S)
@@ -99,11 +109,16 @@ def batches_and_scans(stub: DHTStub, other: DHTStub) -> None:
 def cluster(stub: DHTStub, addresses: list[str]) -> None:
     topology = stub.GetTopology(pb.GetTopologyRequest(), timeout=WAIT_S)
     assert sorted(node.address for node in topology.nodes) == sorted(addresses)
-    assert topology.epoch == 1 and topology.replication_factor == 3 and topology.cluster
+    assert topology.epoch == 1
+    assert topology.replication_factor == 3
+    assert topology.cluster
     assert all(node.data_address for node in topology.nodes)
     status = stub.Status(pb.StatusRequest(), timeout=WAIT_S)
-    assert status.ready and status.failures_tolerated == 1 and status.node_id in {n.node_id for n in topology.nodes}
-    assert len(status.peers) == 2 and all(peer.connected for peer in status.peers)
+    assert status.ready
+    assert status.failures_tolerated == 1
+    assert status.node_id in {n.node_id for n in topology.nodes}
+    assert len(status.peers) == 2
+    assert all(peer.connected for peer in status.peers)
     located = stub.Locate(pb.LocateRequest(key="k"), timeout=WAIT_S)
     assert set(located.node_ids) == {node.node_id for node in topology.nodes}
 
@@ -161,7 +176,8 @@ def main(what: str, addresses: list[str]) -> None:
                 grpc.StatusCode.UNAVAILABLE, 30, 2, 1, True,
             )  # fmt: skip
         status = stubs[0].Status(pb.StatusRequest(), timeout=WAIT_S)
-        assert not status.ready and status.reason
+        assert not status.ready
+        assert status.reason
     for channel in channels:
         channel.close()
     assert not [name for name in sys.modules if name == "agi" or name.startswith("agi.")]

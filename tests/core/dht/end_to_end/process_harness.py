@@ -154,7 +154,8 @@ class Refusal:
     def error(self) -> str:
         """The one human-readable error line. The log may contain more lines, including some from gRPC."""
         lines = [line for line in self.said.splitlines() if not re.match(r"\{|E[0-9]{4} [0-9:.]+ ", line)]
-        assert len(lines) == 1 and lines[0].startswith("error: "), self.said
+        assert len(lines) == 1, self.said
+        assert lines[0].startswith("error: "), self.said
         return lines[0].removeprefix("error: ")
 
 

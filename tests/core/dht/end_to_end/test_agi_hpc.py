@@ -68,7 +68,8 @@ def test_the_package_replaces_the_simulation(tree: Path) -> None:
 
     page = (ROOT / "docs/agi-hpc.md").read_text("utf-8")
     install, *replace = re.findall(r"^ {4}(\S.*)$", page.partition("## API differences")[0], re.M)
-    assert install == 'pip install "$DHT[dht]"' and len(replace) == 2
+    assert install == 'pip install "$DHT[dht]"'
+    assert len(replace) == 2
     done = run(tree, "sh", "-ec", "\n".join(replace))
     assert done.returncode == 0, done.stderr
 

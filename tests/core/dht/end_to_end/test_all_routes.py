@@ -26,8 +26,13 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 
-SEED, STEPS, RACES = 1, 150, 40
-KIB, MIB, SLACK_MS, KEEP = 1 << 10, 1 << 20, 3000, "keep"
+SEED = 1
+STEPS = 150
+RACES = 40
+KIB = 1 << 10
+MIB = 1 << 20
+SLACK_MS = 3000
+KEEP = "keep"
 PLAIN = ["put"] * 6 + ["put_many", "delete", "delete_many", "lapse"]
 DECIDED = ["touch", "incr", "update", "if", "keep_ttl", "fence", "compare_and_set", "transact"]
 
@@ -56,7 +61,8 @@ class Awaited:
     """An asyncio client behind the blocking client's methods. Its event loop is blocked between calls."""
 
     def __init__(self, place, runner):
-        self._client, self._run = DHTClient(timeout=HANG_S), runner.run
+        self._client = DHTClient(timeout=HANG_S)
+        self._run = runner.run
         self.connect(place, timeout=HANG_S)
 
     def transact(self, change):
@@ -135,18 +141,18 @@ def expect(what, got, wanted):
 
 def write(rng, kind, name, route, keys, model, lock, levels):
     """Makes one call. Returns the value, TTL and version (if reported) of each key that it should have changed."""
-    key, old = keys[0], model.get(keys[0])
+    key = keys[0]
+    old = model.get(keys[0])
     size = rng.choice(
         [1] * 90 + [4 * KIB - 40, 8 * KIB, 16 * KIB] * 10 + [128 * KIB, 256 * KIB] * 3 + [MIB, 4 * MIB, 8 * MIB]
     ) + rng.randint(-1, 1)
     size = min(size, 8 * MIB if name == "gRPC" else size, 256 * KIB if kind in ("transact", "lapse") else size)
     value = (b"v" + rng.randbytes(15)).ljust(size, b".") if size > 2 else b"%d" % rng.randrange(10**9) if size else b""
-    ttl, level = rng.choice([None, 600, 6000]), rng.choice([None] * 12 + levels)
-    wrong, keeps, items = (
-        rng.random() < 0.25,
-        rng.random() < 0.3 and (name, kind) != ("gRPC", "transact"),
-        {key: value, keys[1]: b"7"},
-    )
+    ttl = rng.choice([None, 600, 6000])
+    level = rng.choice([None] * 12 + levels)
+    wrong = rng.random() < 0.25
+    keeps = rng.random() < 0.3 and (name, kind) != ("gRPC", "transact")
+    items = {key: value, keys[1]: b"7"}
     life, kept = ({"keep_ttl": True}, KEEP) if keeps else ({"ttl_seconds": ttl}, ttl)
     match kind:
         case "put" | "put_many" if name == "mapping":
@@ -172,10 +178,12 @@ def write(rng, kind, name, route, keys, model, lock, levels):
             expect("result", route.touch(key, ttl), bool(old))
             return {key: (old.value, ttl, None)} if old else {}
         case "incr" if not old or old.value.isdigit():
-            expect("result", route.incr(key, ttl_seconds=ttl), number := int(old.value if old else 0) + 1)
+            number = int(old.value if old else 0) + 1
+            expect("result", route.incr(key, ttl_seconds=ttl), number)
             return {key: (b"%d" % number, ttl or KEEP, None)}
         case "update":
-            given, value = [], None if wrong else value
+            given = []
+            value = None if wrong else value
             expect("result", route.update(key, lambda current: given.append(current) or value, **life), value)
             expect("argument", given[-1], old and old.value)
             return {key: (value, kept, None)}
@@ -239,7 +247,8 @@ def warmed(stack, place):
 
 def open_routes(stack, place):
     warm = warmed(stack, place)
-    view, runner = warm.map(""), stack.enter_context(asyncio.Runner())
+    view = warm.map("")
+    runner = stack.enter_context(asyncio.Runner())
     mapping = SimpleNamespace(
         put=view.__setitem__,
         put_many=view.update,
@@ -259,11 +268,11 @@ def choose(rng, routes, entries, method):
 
 def sequence(stage, place, addresses=(), *, knows_creation=True, kill=None):
     with contextlib.ExitStack() as stack:
-        routes, judge, model = open_routes(stack, place), warmed(stack, place), {}
-        cache, levels = (
-            stack.enter_context(routes["cached"].cache(stage, max_stale=60)),
-            ["QUORUM", "LINEARIZABLE", "ALL"],
-        )
+        routes = open_routes(stack, place)
+        judge = warmed(stack, place)
+        model = {}
+        cache = stack.enter_context(routes["cached"].cache(stage, max_stale=60))
+        levels = ["QUORUM", "LINEARIZABLE", "ALL"]
         settings = [("grpc.max_receive_message_length", -1), ("grpc.enable_http_proxy", 0)]
         gateways = [over_grpc(stack.enter_context(grpc.insecure_channel(each, settings))) for each in addresses]
         with judge.lock(stage, ttl=120) as held:
@@ -284,14 +293,13 @@ def sequence(stage, place, addresses=(), *, knows_creation=True, kill=None):
             ):
                 cache.get_many(keys if name == "cached" else [])
                 began = time.time() * 1000
-                changes, ended = write(rng, kind, name, route, keys, model, lock, levels), time.time() * 1000
+                changes = write(rng, kind, name, route, keys, model, lock, levels)
+                ended = time.time() * 1000
                 for key in changes if name == "cached" and kind != "update" else ():  # An update may write nothing.
                     expect("the writer's cache", cache.get(key), changes[key][0])
                 for key in keys:
-                    old, model[key] = (
-                        model.get(key),
-                        judge.get_entry(key, consistency="ALL" if "ALL" in levels else None),
-                    )
+                    old = model.get(key)
+                    model[key] = judge.get_entry(key, consistency="ALL" if "ALL" in levels else None)
                     if key in changes:
                         compare(model[key], old, *changes[key], began, ended, knows_creation)
                     else:
@@ -306,9 +314,11 @@ def sequence(stage, place, addresses=(), *, knows_creation=True, kill=None):
 def race(place):
     """Blocking clients write one key at once. It must then have the value and TTL of the highest version."""
     with contextlib.ExitStack() as stack, ThreadPoolExecutor(4) as pool:
-        clients, rng = [warmed(stack, place) for _ in range(4)], random.Random(SEED)
+        clients = [warmed(stack, place) for _ in range(4)]
+        rng = random.Random(SEED)
         for step in range(RACES):
-            key, began = f"race:{step // 3}", time.time() * 1000
+            key = f"race:{step // 3}"
+            began = time.time() * 1000
             puts = [
                 (b"%d %a" % (step, ttl), ttl, rng.choice([None] * 19 + ["LINEARIZABLE"]))
                 for ttl in rng.sample([None, 600, 1200, 1800], 4)

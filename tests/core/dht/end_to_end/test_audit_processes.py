@@ -43,7 +43,8 @@ async def test_every_acknowledged_write_is_in_the_audit_log_after_a_kill(tmp_pat
     [log] = check(files)
     assert log.problems == []
     told = {key for path in files for line in path.read_text().splitlines() for key in json.loads(line).get("keys", ())}
-    assert len(acknowledged) > 400 and acknowledged <= told
+    assert len(acknowledged) > 400
+    assert acknowledged <= told
 
 
 @pytest.fixture
@@ -74,13 +75,15 @@ async def test_a_full_disk_refuses_what_would_be_logged(small_disk: Path, tmp_pa
             if reply.error is not None:
                 refused.append(number)
                 assert reply.error[0] == StorageFull.code
-        assert refused and refused == list(range(refused[0], 200))
+        assert refused
+        assert refused == list(range(refused[0], 200))
         for number, there in ((refused[0] - 1, True), (refused[0], False)):
             reply = await asker.ask(Get(1000 + number, Consistency.QUORUM, 5000, [b"%d" % number]))
             assert (reply.records[0] is not None) == there, "it was not stored, and reads still work"
         assert len(running.events("not_audited")) == 1, "one log line reports all of them"
         full = await asker.until_status(lambda status: status["audit_trouble"])
-        assert "No space left" in full["audit_trouble"] and str(disk) in full["audit_trouble"]
+        assert "No space left" in full["audit_trouble"]
+        assert str(disk) in full["audit_trouble"]
         (disk / "ballast").unlink()
         await asker.until_status(lambda status: not status["audit_trouble"])
         assert (await asker.ask(Put(2000, Consistency.QUORUM, 5000, [b"later"], [b"v"]))).error is None

@@ -44,7 +44,8 @@ async def serves(running: NodeProcess, keys: int = 0) -> None:
     async with asking(running.data_address) as asker:
         await asker.until_status(lambda status: status["ready"])
         written = await asker.ask(Put(1, Consistency.QUORUM, 5000, [b"probe"], [b"1"]))
-        assert written.error is None and written.errors is None
+        assert written.error is None
+        assert written.errors is None
         read = await asker.ask(Get(2, Consistency.QUORUM, 5000, [b"probe"]))
         assert read.records[0].endswith(b"1")
         assert (await asker.query("status"))["keys"] == keys + 1
@@ -88,7 +89,9 @@ async def test_start_fails_if_the_data_directory_cannot_be_created(tmp_path: Pat
     file.write_bytes(b"not a folder")
     path = {"under a file": file / "data", "a file": file, "nowhere": Path("/proc/no/such/folder")}[where]
     ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, "--path", path)
-    assert ended.code == FolderUnusable.exit_code and str(path) in ended.error and "set dht.storage.path" in ended.error
+    assert ended.code == FolderUnusable.exit_code
+    assert str(path) in ended.error
+    assert "set dht.storage.path" in ended.error
     assert file.read_bytes() == b"not a folder"
 
 
@@ -98,7 +101,8 @@ async def test_a_unix_socket_that_cannot_be_made(tmp_path: Path) -> None:
     for path in (file, file / "a.sock", tmp_path):
         arguments = ["--port", 0, "--storage", "memory", *ANY_PORTS, "--set", f"network.unix_socket={path}"]
         ended = await refused(tmp_path, *arguments)
-        assert ended.code == ConnectFailed.exit_code and f"unix:{path}" in ended.error
+        assert ended.code == ConnectFailed.exit_code
+        assert f"unix:{path}" in ended.error
     assert file.read_bytes() == b"not a socket"
 
 
@@ -116,7 +120,8 @@ async def test_directory_of_another_node_or_cluster_is_refused(tmp_path: Path) -
         (["--peers", "127.0.0.1:1"], "formed by other peers: it does not know 127.0.0.1:1"),
     ):
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, *mine, *difference)
-        assert ended.code == FolderMismatch.exit_code and message in ended.error
+        assert ended.code == FolderMismatch.exit_code
+        assert message in ended.error
     known = f"{running.address},127.0.0.1:1"  # The list also has an absent node, as before a join or after a leave.
     async with node(tmp_path, *mine, "--peers", known, storage="rocksdb") as running:
         await serves(running)
@@ -172,16 +177,20 @@ async def test_invalid_configuration_file_error_gives_the_line(tmp_path: Path) -
 )
 async def test_invalid_settings_are_refused(tmp_path: Path, arguments: list[str], message: str) -> None:
     ended = await refused(tmp_path, "--port", "0", *arguments)
-    assert ended.code == ConfigError.exit_code and message in ended.error
+    assert ended.code == ConfigError.exit_code
+    assert message in ended.error
     assert list(tmp_path.iterdir()) == []  # No other program runs here.
 
 
 async def test_port_0_with_peers_waits_for_them_under_its_real_address(tmp_path: Path) -> None:
     """A launcher may start nodes like this. If the peers do not list the node, it says why it waits."""
     async with node(tmp_path, "--peers", "127.0.0.1:1,127.0.0.1:2") as lone, asking(lone.data_address) as asker:
-        assert lone.announced["port"] > 0 and lone.announced["node_id"] == f"127.0.0.1:{lone.announced['port']}"
+        assert lone.announced["port"] > 0
+        assert lone.announced["node_id"] == f"127.0.0.1:{lone.announced['port']}"
         status = await asker.until_status(lambda status: "waiting for 2 of 2" in status["waiting_for"])
-        assert not status["ready"] and "127.0.0.1:1" in status["waiting_for"] and "127.0.0.1:2" in status["waiting_for"]
+        assert not status["ready"]
+        assert "127.0.0.1:1" in status["waiting_for"]
+        assert "127.0.0.1:2" in status["waiting_for"]
         reply = await asker.ask(Put(1, Consistency.ONE, 5000, [b"k"], [b"v"]))
         assert "is not ready: waiting for 2 of 2 configured peers" in reply.error[1]
         assert (await asker.query("status"))["keys"] == 0
@@ -230,7 +239,8 @@ async def test_nodes_with_different_settings_refuse_each_other_and_log_the_diffe
             for running in nodes.values():
                 async with asking(running.data_address) as asker:
                     status = await asker.query("status")
-                    assert status["epoch"] == 0 and not status["ready"]
+                    assert status["epoch"] == 0
+                    assert not status["ready"]
 
 
 # --- foreign protocols
@@ -284,7 +294,8 @@ async def test_garbage_closes_only_its_own_link(tmp_path: Path) -> None:
         assert len(logged) == len(reasons)
         for message, line in zip(reasons, logged, strict=True):
             assert message in line
-        assert "Traceback" not in running.said() and running.events("link_handler_failed") == []
+        assert "Traceback" not in running.said()
+        assert running.events("link_handler_failed") == []
 
 
 async def test_link_stalled_in_mid_frame_is_closed(tmp_path: Path) -> None:

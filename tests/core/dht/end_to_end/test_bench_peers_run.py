@@ -34,14 +34,18 @@ async def test_benchmark_measures_our_cluster_and_an_installed_peer() -> None:
         pytest.skip(f"none of {', '.join(BEST_FIRST)} is installed: {missing(_peer(BEST_FIRST[0]).facts)}")
     peers = [_peer("ours-group"), installed[0]]
     found = await run(peers, Options(Plan(CELLS, BATCH_KEYS, 0.05), rounds=1, budget_s=100.0, turn_max_s=60.0))
-    assert not found.failed and not found.skipped
+    assert not found.failed
+    assert not found.skipped
     assert list(found.peers) == [peer.facts.name for peer in peers]
     ours = found.peers["ours-group"]
-    assert set(ours.cells) == {cell.name for cell in CELLS} and not ours.lacks
+    assert set(ours.cells) == {cell.name for cell in CELLS}
+    assert not ours.lacks
     for peer in found.peers.values():
         for name, (sample,) in peer.cells.items():
-            assert sample.operations > 0 and not sample.errors, name
-            assert sample.server_rss_mib > 0 and sample.client_rss_mib > 0
+            assert sample.operations > 0, name
+            assert not sample.errors, name
+            assert sample.server_rss_mib > 0
+            assert sample.client_rss_mib > 0
 
 
 def test_command_line_refuses_unknown_arguments() -> None:
@@ -53,14 +57,16 @@ def test_command_line_refuses_unknown_arguments() -> None:
         timeout=60,
         check=False,
     )
-    assert done.returncode == 2 and "unknown: nobody; there are ours-memory," in done.stderr
+    assert done.returncode == 2
+    assert "unknown: nobody; there are ours-memory," in done.stderr
 
 
 @pytest.mark.long
 async def test_load_benchmark_reports_keys_cpu_and_memory_per_stage() -> None:
     said: list[str] = []
     first, second = await load.measure(_peer("ours-memory"), (2000, 5000), said.append)
-    assert (first.keys, second.keys) == (2000, 5000) and len(said) == 2
+    assert (first.keys, second.keys) == (2000, 5000)
+    assert len(said) == 2
     assert all(stage.cpu_us > 0 and stage.later_cpu_us >= 0 and stage.rss_mib > 0 for stage in (first, second))
 
 

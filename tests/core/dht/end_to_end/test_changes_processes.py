@@ -5,81 +5,18 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import signal
-import sys
 import time
 from pathlib import Path
 
 import pytest
-from process_harness import ONE_CLOCK, WAIT_S, environment, node, options
+from end_to_end.changes_processes_support import PAUSE_S, VALUES, Load, cli, dead
+from process_harness import ONE_CLOCK, node, options
 from waiting import until
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.errors import ChangeRefused, DHTError, OutcomeUnknown
+from agi.core.dht.errors import DHTError, OutcomeUnknown
 from agi.core.dht.local import LocalCluster
 from agi.core.dht.types import Consistency
-
-VALUES = {f"k{i}": b"v" * 200 for i in range(1000)}
-
-
-async def cli(*arguments: str) -> tuple[int, str]:
-    process = await asyncio.create_subprocess_exec(
-        sys.executable,
-        "-m",
-        "agi.core.dht.cli",
-        *arguments,
-        env=environment(),
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.STDOUT,
-    )
-    out, _ = await process.communicate()
-    assert process.returncode is not None
-    return process.returncode, out.decode()
-
-
-PAUSE_S = 0.01
-"""The pause between a caller's operations, which leaves the nodes CPU time for the membership change."""
-
-
-class Load:
-    """Callers that put and get until they are told to stop. Records failures with the start times of their calls."""
-
-    def __init__(self, client: DHTClient, callers: int) -> None:
-        self.written: dict[str, bytes] = {}
-        self.failures: list[tuple[float, DHTError]] = []
-        self._client = client
-        self._stop = False
-        self._tasks = [asyncio.create_task(self._call(number)) for number in range(callers)]
-
-    async def _call(self, number: int) -> None:
-        turn = 0
-        while not self._stop:
-            turn += 1
-            key, value = f"w{number}:{turn % 50}", str(turn).encode()
-            began = time.monotonic()
-            try:
-                await self._client.put(key, value)
-                self.written[key] = value
-                assert await self._client.get(key) == value
-            except DHTError as error:
-                self.written.pop(key, None)
-                self.failures.append((began, error))
-            await asyncio.sleep(PAUSE_S)
-
-    async def end(self) -> None:
-        self._stop = True
-        await asyncio.gather(*self._tasks)
-
-
-async def dead(client: DHTClient, name: str) -> None:
-    """Returns once the member is dead, so it may be replaced."""
-    async with asyncio.timeout(WAIT_S):
-        while True:
-            try:
-                await client.plan("replace", name)
-            except ChangeRefused:
-                await asyncio.sleep(0.05)
-            else:
-                return
 
 
 @pytest.mark.long
@@ -100,7 +37,8 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
             located = await client.locate("k0")
             assert all(held["state"] == "live" for held in located["replicas"].values())
             code, said = await cli("topology", "--connect", joiner.address)
-            assert code == 0 and said.splitlines()[-1].split() == ["1", "at", "formation", "formed"], said
+            assert code == 0, said
+            assert said.splitlines()[-1].split() == ["1", "at", "formation", "formed"], said
             code, said = await cli("leave", "n3", "--connect", connect)
             assert code == 0, said
             assert "done: n3 leaves" in said
@@ -113,7 +51,9 @@ async def test_a_process_joins_under_load_and_leaves_again_and_one_is_replaced(t
         await dead(client, "n2")
         known = time.monotonic()
         code, said = await cli("replace", "n2", "--dry-run", "--connect", connect)
-        assert code == 0 and said.startswith("(new node) replaces n2: ") and "agi-dht serve" not in said, said
+        assert code == 0, said
+        assert said.startswith("(new node) replaces n2: "), said
+        assert "agi-dht serve" not in said, said
         async with node(tmp_path, *arguments, "--node-id", "n4", "--replace", "n2", name="n4") as joiner:
             after = await client.wait_replaced("n2", timeout=30)
             assert [member["node_id"] for member in after["members"]] == ["n0", "n1", "n4"]
@@ -181,7 +121,9 @@ async def test_no_call_fails_while_a_single_node_becomes_three(tmp_path: Path) -
     ):
         await client.connect([first.address])
         await client.put_many(VALUES)
-        load, counts, grows = Load(client, 4), [0, 0], True
+        load = Load(client, 4)
+        counts = [0, 0]
+        grows = True
 
         async def count(which: int) -> None:
             while grows:

@@ -96,7 +96,9 @@ async def test_nothing_is_lost_under_faults(tmp_path: Path, form: list[str]) -> 
     summary = lines[-1]
     assert summary["line"] == "summary"
     assert summary["violations"] == {kind.value: 0 for kind in PromiseKind}
-    assert summary["acknowledged"] > 100 and summary["keys_checked"] > 50 and summary["reads_judged"] > 20
+    assert summary["acknowledged"] > 100
+    assert summary["keys_checked"] > 50
+    assert summary["reads_judged"] > 20
     assert len(summary["faults"]) >= 2
     assert sum(line["line"] == "fault" for line in lines) >= sum(summary["faults"].values())
     lacking = {fault for names in summary["not_possible"] for fault in names.split(", ")}
@@ -136,7 +138,8 @@ async def test_each_fault_happens_and_is_survived(tmp_path: Path, form: list[str
 def test_each_fault_is_in_the_plan_once() -> None:
     assert sorted(fault for lane in EACH for fault in lane) == sorted(ChaosFault)
     steps = [step for lane in each(without=MEMBERS).values() for step in lane]
-    assert {step.fault for step in steps} == set(ChaosFault) - MEMBERS and len(steps) == len(ChaosFault) - len(MEMBERS)
+    assert {step.fault for step in steps} == set(ChaosFault) - MEMBERS
+    assert len(steps) == len(ChaosFault) - len(MEMBERS)
     assert all(step.lasts_s for step in steps)
 
 
@@ -175,7 +178,8 @@ def test_missing_tools_are_reported(monkeypatch: pytest.MonkeyPatch, capsys: pyt
     monkeypatch.setattr(network, "TOOLS", {"no-such-tool": "no-such-package"})
     assert run.main(["--seconds", "1"]) == 2
     said = capsys.readouterr().out
-    assert "no-such-tool not found (apt-get install no-such-package)" in said and "--no-network" in said
+    assert "no-such-tool not found (apt-get install no-such-package)" in said
+    assert "--no-network" in said
 
 
 @pytest.mark.parametrize("words", [["--nodes", "2"], ["--nodes", "3,"], ["--seconds", "0"], ["--without", "rain"]])

@@ -88,7 +88,8 @@ async def cluster(folder: Path) -> AsyncIterator[list[str]]:
 
 async def late_holder(folder: Path) -> tuple[PromiseChecker, RunJournal]:
     """Runs the scenario and checks its history."""
-    auditor, journal = PromiseChecker(), RunJournal(lambda: 0.0, None, lambda line: None)
+    auditor = PromiseChecker()
+    journal = RunJournal(lambda: 0.0, None, lambda line: None)
     async with asyncio.timeout(STORY_TIMEOUT_S), cluster(folder) as addresses, AsyncExitStack() as stack:
         holders = Holders(folder, lambda: addresses, [LOCK], 1, unexpected)
         stack.push_async_callback(holders.kill_all)
@@ -187,10 +188,12 @@ def test_clock_skew_affects_one_process_and_can_change_while_it_runs(tmp_path: P
         env=os.environ | {"FAKETIME": "+5d"},
         text=True,
     ) as process:
-        assert process.stdin is not None and process.stdout is not None
+        assert process.stdin is not None
+        assert process.stdout is not None
 
         def ahead() -> tuple[float, float]:
-            assert process.stdin is not None and process.stdout is not None
+            assert process.stdin is not None
+            assert process.stdout is not None
             process.stdin.write("\n")
             process.stdin.flush()
             wall_s, monotonic_s = map(float, process.stdout.readline().split())

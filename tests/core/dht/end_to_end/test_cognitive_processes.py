@@ -81,7 +81,8 @@ async def planner(seconds: float, name: str, addresses: list[str]) -> asyncio.su
 async def test_processes_create_one_plan_even_if_its_creator_is_killed(tmp_path: Path) -> None:
     async with LocalCluster(3, tmp_path, storage="memory") as cluster, DHTClient() as client:
         first = await planner(600, "never", cluster.addresses)
-        assert first.stdout is not None and await first.stdout.readline() == b"makes\n"
+        assert first.stdout is not None
+        assert await first.stdout.readline() == b"makes\n"
         others = [await planner(1, f"by {i}", cluster.addresses) for i in range(3)]
         await client.connect(cluster.addresses)
         await asyncio.sleep(3)  # This is longer than the lease.
@@ -93,4 +94,5 @@ async def test_processes_create_one_plan_even_if_its_creator_is_killed(tmp_path:
         assert sum(lines.count("makes") for lines in said) == 1
         assert len({lines[-1] for lines in said}) == 1
         plan = await PlanCache(client).find("r")
-        assert isinstance(plan, PlanGraph) and plan.goal_text == said[0][-1]
+        assert isinstance(plan, PlanGraph)
+        assert plan.goal_text == said[0][-1]

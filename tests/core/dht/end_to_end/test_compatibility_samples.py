@@ -44,11 +44,13 @@ async def test_compatibility_modules_work_together(tmp_path) -> None:
         await DataMigrator(ring, storage, batch_size=5).on_node_join(joined)
         here = [entry.key for entry in await storage.scan("", 100)]
         there = await client.scan("moved:")
-        assert len(here) + len(there) == 20 and 0 < len(there) < 20
+        assert len(here) + len(there) == 20
+        assert 0 < len(there) < 20
         assert all(ring.get_node(entry.key) is joined and 500 < entry.ttl_seconds <= 600 for entry in there)
         await storage.close()
 
-        changes, dead = [], asyncio.Event()
+        changes = []
+        dead = asyncio.Event()
         gossip = GossipProtocol("me", gossip_interval=0.02, suspect_timeout=0.02, dead_timeout=0.05)
         for name in ("silent", "n1"):
             gossip.add_node(name)

@@ -92,7 +92,8 @@ async def test_every_view_shows_its_metrics(tmp_path: Path) -> None:
             shown, complaints = await _seen(f"{page}#{view}", tmp_path / view.partition("/")[0])
             assert complaints == ""
             assert [text for text in texts if text not in shown] == [], shown
-            assert 'aria-current="page"' in shown and 'role="status"' in shown
+            assert 'aria-current="page"' in shown
+            assert 'role="status"' in shown
             assert str(version) not in shown, "a key's page shows its newest version"
         changes.cancel()
 
@@ -101,10 +102,13 @@ class Tab:
     """A browser tab, driven through the DevTools protocol on the browser's pipes."""
 
     def __init__(self, process: asyncio.subprocess.Process) -> None:
-        self._process, self._number, self.session = process, 0, {}
+        self._process = process
+        self._number = 0
+        self.session = {}
 
     async def call(self, method: str, **params: Any) -> Any:
-        assert self._process.stdin is not None and self._process.stdout is not None
+        assert self._process.stdin is not None
+        assert self._process.stdout is not None
         self._number += 1
         request = {"id": self._number, "method": method, "params": params, **self.session}
         self._process.stdin.write(json.dumps(request).encode() + b"\0")
@@ -118,12 +122,14 @@ class Tab:
 
     async def shows(self, view: str | None, *texts: str) -> str:
         """Follows a link to a view, or stays for None. Returns the view's text once it contains all of `texts`."""
-        until, turn = CLOCK.monotonic() + WAIT_S, 0
+        until = CLOCK.monotonic() + WAIT_S
+        turn = 0
         while True:
             if view is not None and turn % 50 == 0:  # Some views poll rarely.
                 await self.run(f"location.hash = {json.dumps(view)}; dispatchEvent(new Event('hashchange'))")
             await asyncio.sleep(0.05)
-            shown, turn = await self.run("document.querySelector('main')?.innerText") or "", turn + 1
+            shown = await self.run("document.querySelector('main')?.innerText") or ""
+            turn = turn + 1
             if all(text in shown for text in texts):
                 return shown
             assert CLOCK.monotonic() < until, f"{view} lacks one of {texts}: {shown}"

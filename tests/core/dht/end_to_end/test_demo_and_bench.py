@@ -51,8 +51,10 @@ async def test_demo_stores_its_data_and_cleans_up(tmp_path: Path) -> None:
     out, err = await asyncio.wait_for(process.communicate(), WAIT_S)
     assert process.returncode == 0, err.decode()
     report = json.loads(out)
-    assert report["files"] >= 600 and report["matched"] == report["files"]
-    assert "got SIGKILL" in err.decode() and "byte for byte" in err.decode()
+    assert report["files"] >= 600
+    assert report["matched"] == report["files"]
+    assert "got SIGKILL" in err.decode()
+    assert "byte for byte" in err.decode()
     assert _processes(tmp_path) == []
     assert list(tmp_path.iterdir()) == []
 
@@ -135,7 +137,8 @@ def test_the_bench_command_emits_json(capsys: pytest.CaptureFixture[str]) -> Non
 def test_invalid_bench_arguments_give_a_one_line_error(wrong: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "--storage", "memory", "--seconds", "0.1", *wrong]) == ConfigError.exit_code
     captured = capsys.readouterr()
-    assert captured.err.splitlines()[-1].startswith("error: ") and captured.out == ""
+    assert captured.err.splitlines()[-1].startswith("error: ")
+    assert captured.out == ""
 
 
 @pytest.mark.long
@@ -153,4 +156,5 @@ async def test_bench_compares_with_a_reference_program(tmp_path: Path, monkeypat
     assert f"{ours / 1000:.2f}" in out.decode()
     process = await _start(tmp_path, "-m", "bench.limit", *arguments)
     out, _ = await asyncio.wait_for(process.communicate(), WAIT_S)
-    assert process.returncode == 0 and out.decode().count("not measured") == 5
+    assert process.returncode == 0
+    assert out.decode().count("not measured") == 5

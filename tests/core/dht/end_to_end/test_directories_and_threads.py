@@ -40,7 +40,8 @@ def test_a_copy_of_a_reader_keeps_its_data_set(tmp_path: Path) -> None:
     for version in ("v1", "v2"):
         with SyncDHTClient.open(tmp_path / version) as writer:
             writer.put("k", version.encode())
-    (link := tmp_path / "current").symlink_to("v1")
+    link = tmp_path / "current"
+    link.symlink_to("v1")
     with SyncDHTClient.open(link, read_only=True) as reader:
         link.unlink()
         link.symlink_to("v2")
@@ -60,7 +61,8 @@ def test_threads_take_turns_with_a_codec_and_can_be_ranks() -> None:
     bodies = [b"%d" % number for number in range(20)]
     with LocalCluster(1, storage="memory") as cluster, ThreadPoolExecutor(20) as pool:
         client = cluster.client(timeout=30)
-        handles = (queue := client.queue("q", codec=Buffered())).submit_many(bodies)
+        queue = client.queue("q", codec=Buffered())
+        handles = queue.submit_many(bodies)
         queue.work(bytes, concurrency=8, idle=0)
         assert [each.result(30) for each in handles] == bodies
         gathered = pool.map(lambda body: client.all_gather("all", body, rank=int(body), size=20, timeout=60), bodies)
@@ -68,7 +70,8 @@ def test_threads_take_turns_with_a_codec_and_can_be_ranks() -> None:
 
 
 def test_only_the_users_timeout_outlasts_a_launch() -> None:
-    config, chosen = load_config(None, {}, {}), {"--set network.timeout_ms": "2000"}
+    config = load_config(None, {}, {})
+    chosen = {"--set network.timeout_ms": "2000"}
     with mock.patch.dict(os.environ, clear=True):
         _extend_default_timeout(config, {})
         assert queue_timeout_s() == 30

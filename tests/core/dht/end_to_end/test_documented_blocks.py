@@ -22,7 +22,8 @@ REPOSITORY = Path(__file__).parents[4]
 PAGES = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").glob("*.md"))]
 PAGES.remove(REPOSITORY / "docs/integrations.md")  # `make test-frameworks` has what these two pages import.
 PAGES.remove(REPOSITORY / "docs/files.md")
-SERVER, REDIS = "localhost:7000", "localhost:6379"
+SERVER = "localhost:7000"
+REDIS = "localhost:6379"
 BLOCK = re.compile(r"^```python\n(.*?)^```", re.MULTILINE | re.DOTALL)
 """Signatures are marked `python signature`."""
 COMMAND = re.compile(r"^    ((?:agi-dht |export A|version=).*)$", re.MULTILINE)
@@ -61,7 +62,8 @@ def secured(tmp_path: Path) -> Iterator[str]:
 
 def paste(blocks: list[str], address: str, redis: str) -> None:
     """Runs blocks as `python -m asyncio` does, where `await` needs no function."""
-    session, clients = {"__name__": "__main__"}, {}
+    session = {"__name__": "__main__"}
+    clients = {}
     with asyncio.Runner() as runner:
         for number, block in enumerate(blocks):
             code = compile(
@@ -75,14 +77,16 @@ def paste(blocks: list[str], address: str, redis: str) -> None:
                 runner.run(eval(code, session))
             else:
                 exec(code, session)
-            if callable(example := session.pop("example", None)):  # Some pages show a function of that name.
+            example = session.pop("example", None)
+            if callable(example):  # Some pages show a function of that name.
                 result = example()
                 if inspect.iscoroutine(result):
                     runner.run(result)
             clients[id(session.get("client"))] = session.get("client")
         clients.pop(id(None), None)
         for client in clients.values():  # An interactive session ends with its process.
-            if (closing := client.close()) is not None:
+            closing = client.close()
+            if closing is not None:
                 runner.run(closing)
 
 

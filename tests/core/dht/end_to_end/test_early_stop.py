@@ -26,7 +26,8 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
         stderr=asyncio.subprocess.PIPE,
         limit=1 << 20,
     )
-    assert process.stderr is not None and process.stdout is not None
+    assert process.stderr is not None
+    assert process.stdout is not None
     try:
         async with asyncio.timeout(WAIT_S):
             said = b""
@@ -42,7 +43,8 @@ async def ended_by(number: signal.Signals, words: list[str], sign: str, folder: 
         if process.returncode is None:
             process.kill()
             await process.wait()
-    assert process.returncode == 0 and out == b"", (process.returncode, out, err)
+    assert process.returncode == 0, (process.returncode, out, err)
+    assert out == b"", (process.returncode, out, err)
     assert b"Traceback" not in err
     return (said + err).decode()
 
@@ -62,11 +64,13 @@ async def test_signal_while_resolving_peer_names_stops_the_node(tmp_path: Path) 
     async with hosts(tmp_path, 1) as (one,):
         words = one.inside(*command("--peers", "dht-2:7000", "--storage", "memory"))
         said = await ended_by(signal.SIGTERM, words, "starting", tmp_path)
-        assert "waiting_for_address" in said and "stopped_while_starting" in said
+        assert "waiting_for_address" in said
+        assert "stopped_while_starting" in said
 
 
 async def test_signal_during_cluster_formation_stops_the_node(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--peers", f"127.0.0.1:{port}") as running:
             assert await running.end() == 0  # Its peer never comes, so it cannot have waited for the cluster.
-            assert "Traceback" not in running.said() and running.events("topology_adopted") == []
+            assert "Traceback" not in running.said()
+            assert running.events("topology_adopted") == []

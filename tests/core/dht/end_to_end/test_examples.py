@@ -69,7 +69,8 @@ async def test_examples_work_on_a_cluster(tmp_path: Path) -> None:
         assert len(set(tokens)) == 6, "each process leads three times, and no two terms share a token"
 
         said = "".join(await asyncio.gather(*(run("examples/planner.py", name, *cluster.addresses) for name in "ab")))
-        assert said.count("asks the model") == 1 and said.count("has the plan: boil water, take a cup, pour") == 2
+        assert said.count("asks the model") == 1
+        assert said.count("has the plan: boil water, take a cup, pour") == 2
 
         assert (await run("examples/model_calls.py", cluster.addresses[0])).endswith("40 answers, 120 tokens\n")
 

@@ -5,8 +5,8 @@ import re
 import shlex
 from contextlib import AsyncExitStack
 
-from end_to_end.test_changes_processes import VALUES, Load, cli
-from membership.test_quiet_logs import ALARMING
+from end_to_end.changes_processes_support import VALUES, Load, cli
+from membership.quiet_logs_support import ALARMING
 from process_harness import WAIT_S, node
 from waiting import result_of
 

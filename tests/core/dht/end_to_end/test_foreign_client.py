@@ -44,7 +44,8 @@ async def run(*arguments: object, path: Path) -> None:
 
 async def test_stubs_generated_from_the_proto_alone_cover_the_api(tmp_path: Path) -> None:
     pytest.importorskip("grpc_tools")
-    stubs, data = tmp_path / "stubs", tmp_path / "data"
+    stubs = tmp_path / "stubs"
+    data = tmp_path / "data"
     stubs.mkdir()
     data.mkdir()
     with as_file(files("agi.core.dht.proto") / "dht.proto") as contract:
@@ -96,4 +97,6 @@ async def test_an_in_flight_call_at_a_stopping_node_fails_with_a_typed_error(tmp
                 process.send_signal(signal.SIGCONT)
         details = dict(tuple(caught.value.trailing_metadata() or ()))
         detail = pb.ErrorDetail.FromString(details["dht-error-bin"])  # type: ignore[arg-type]
-        assert caught.value.code() == grpc.StatusCode.UNKNOWN and detail.code == 40 and "stopped" in detail.message
+        assert caught.value.code() == grpc.StatusCode.UNKNOWN
+        assert detail.code == 40
+        assert "stopped" in detail.message

@@ -46,7 +46,8 @@ async def _contents(folder: Path) -> dict[bytes, bytes]:
     await store.open()
     try:
         page = await store.scan(b"", None, 100_000, 1 << 30)
-        assert page.complete and (await store.load_hints(b"", 10)).hints == []
+        assert page.complete
+        assert (await store.load_hints(b"", 10)).hints == []
         return dict(page.items)
     finally:
         await store.close()
@@ -108,4 +109,5 @@ async def test_hints_survive_sigkill_of_the_nodes_that_store_them(tmp_path: Path
             assert [state["hints"] for state in status.values()] == [{}, {}, {}]
         assert [await cluster.stop_node(i) for i in range(3)] == [0, 0, 0]
         contents = [await _contents(tmp_path / f"n{i}") for i in range(3)]
-        assert contents[0] == contents[1] == contents[2] and len(contents[0]) == 300
+        assert contents[0] == contents[1] == contents[2]
+        assert len(contents[0]) == 300

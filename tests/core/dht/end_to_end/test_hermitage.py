@@ -41,7 +41,8 @@ class Session:
 
 class Table:
     def __init__(self, client: DHTClient) -> None:
-        self.client, self.prefix = client, secrets.token_hex(4)
+        self.client = client
+        self.prefix = secrets.token_hex(4)
 
     def begin(self) -> Session:
         return Session(self.client, self.prefix)

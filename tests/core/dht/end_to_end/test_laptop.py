@@ -17,6 +17,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+from end_to_end.laptop_support import PATIENCE_S, agi_dht, opened, python
 
 from agi.core.dht import DHTClient, ReadOnly, SyncDHTClient, system
 from agi.core.dht.errors import ConfigError, StorageCorrupt
@@ -26,24 +27,9 @@ from agi.core.dht.proto import dht_pb2, dht_pb2_grpc
 pytestmark = pytest.mark.long
 
 README = (Path(__file__).parents[4] / "README.md").read_text(encoding="utf-8")
-PATIENCE_S = 100
 VALUES = {f"size:{size}": (b"\r\n\x1a\n\0" * size)[:size] for size in (0, 100, 12_000, 16_384, 70_000, 3_000_000)}
 """A file in text mode would change these."""
 KILL = 9
-
-
-def opened(place: object, **settings: bool) -> SyncDHTClient:
-    return SyncDHTClient.open(place, timeout=PATIENCE_S, connect_timeout=PATIENCE_S, **settings)
-
-
-def python(*arguments: object, cwd: Path | None = None, code: int = 0) -> bytes:
-    done = subprocess.run([sys.executable, *map(str, arguments)], capture_output=True, cwd=cwd, timeout=4 * PATIENCE_S)
-    assert done.returncode == code, done.stderr.decode(errors="replace")
-    return done.stderr if code else done.stdout
-
-
-def agi_dht(*arguments: object, code: int = 0) -> bytes:
-    return python("-m", "agi.core.dht.cli", *arguments, code=code)
 
 
 @pytest.fixture(scope="module")
@@ -142,7 +128,8 @@ def test_a_snapshot_is_restored(client: SyncDHTClient, tmp_path: Path) -> None:
 
 @pytest.mark.smoke
 def test_a_killed_node_loses_nothing(client: SyncDHTClient, state: Path) -> None:
-    client.put_many(kept := {f"kept:{key}": value for key, value in VALUES.items()})
+    kept = {f"kept:{key}": value for key, value in VALUES.items()}
+    client.put_many(kept)
     node = listener(str(state))
     assert node
     os.kill(node, KILL)
@@ -198,7 +185,8 @@ def test_job_lease_is_renewed_until_its_worker_is_killed(client: SyncDHTClient, 
         finally:
             worker.kill()
     job = jobs.take(timeout=PATIENCE_S)
-    assert job is not None and job.tries == 1
+    assert job is not None
+    assert job.tries == 1
 
 
 def test_serve_takes_over_a_local_mode_directory(client: SyncDHTClient, state: Path) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import numpy
 import pytest
-from end_to_end.test_laptop import PATIENCE_S, agi_dht, opened
+from end_to_end.laptop_support import PATIENCE_S, agi_dht, opened
 
 from agi.core.dht import NewItem, SyncDHTClient, system
 from agi.core.dht.cli.transfer.files import walk
@@ -49,7 +49,9 @@ def test_a_larger_search_is_exact(client: SyncDHTClient) -> None:
 
 def test_top_reports_memory_and_disk_usage(client: SyncDHTClient, state: Path) -> None:
     [node] = json.loads(agi_dht("top", "--once", "--json", "--connect", state))["nodes"]
-    assert node["state"] == "ready" and node["rss_bytes"] > 0 and node["disk_free_bytes"] > 0
+    assert node["state"] == "ready"
+    assert node["rss_bytes"] > 0
+    assert node["disk_free_bytes"] > 0
 
 
 def test_a_dump_loads_after_windows_powershell_has_made_it_utf16(
@@ -114,10 +116,8 @@ def test_a_process_without_the_secret_gets_nothing_from_a_local_node(client: Syn
         return int(subprocess.check_output(command, timeout=PATIENCE_S))
 
     endpoint, _ = _read_endpoint(str(state / SOCKET))
-    hello, nearly = (
-        encode(Hello(1, "client", "c")),
-        endpoint.client_secret[:-1] + bytes([endpoint.client_secret[-1] ^ 1]),
-    )
+    hello = encode(Hello(1, "client", "c"))
+    nearly = endpoint.client_secret[:-1] + bytes([endpoint.client_secret[-1] ^ 1])
     assert [answered(start + hello) for start in (b"", nearly, endpoint.node_secret)] == [0, 0, 0]
     assert answered(endpoint.client_secret + hello) > 0
     assert client.put("still", b"served")
@@ -160,4 +160,5 @@ def test_load_follows_no_junction(tmp_path: Path) -> None:
     except OSError:
         pytest.skip("Wine has no junctions")
     [found] = walk(tmp_path / "inside")
-    assert found.name == "up" and found.skipped
+    assert found.name == "up"
+    assert found.skipped

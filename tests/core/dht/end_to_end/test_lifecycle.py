@@ -58,8 +58,10 @@ async def test_nodes_wait_for_their_last_peer_and_report_it(tmp_path: Path, last
             early = [await up(i) for i in range(3) if i != last]
             for running, asker in early:
                 status = await asker.until_status(lambda status: "waiting for 1 of 2" in status["waiting_for"])
-                assert f"({missing}: " in status["waiting_for"] and "cannot connect" in status["waiting_for"]
-                assert not status["ready"] and status["epoch"] == 0
+                assert f"({missing}: " in status["waiting_for"]
+                assert "cannot connect" in status["waiting_for"]
+                assert not status["ready"]
+                assert status["epoch"] == 0
 
                 def says(running: Any = running, reason: str = f"waiting for {missing} to start") -> bool:
                     return bool(running.events("bootstrap_waiting")[-1]["reason"] == reason)
@@ -68,12 +70,14 @@ async def test_nodes_wait_for_their_last_peer_and_report_it(tmp_path: Path, last
                 assert running.events("topology_adopted") == []
                 for request in (Put(1, Consistency.ONE, 5000, [b"k"], [b"v"]), Get(2, Consistency.ONE, 5000, [b"k"])):
                     error = from_wire(*(await asker.ask(request)).error)
-                    assert isinstance(error, NotReady) and missing in str(error)
+                    assert isinstance(error, NotReady)
+                    assert missing in str(error)
             late = await up(last)
             digests = set()
             for running, asker in [*early, late]:
                 status = await asker.until_status(is_ready)
-                assert status["epoch"] == 1 and status["keys"] == 0
+                assert status["epoch"] == 1
+                assert status["keys"] == 0
                 await until(lambda running=running: running.events("topology_adopted"), "it is logged")
                 (adopted,) = running.events("topology_adopted")
                 digests.add(adopted["digest"])
@@ -92,7 +96,9 @@ async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(t
         alone = await cluster.start_node(0)
         async with asking(alone.announced["data_address"]) as asker:
             status = await asker.query("status")
-            assert status["epoch"] == 1 and status["boot"] == 2 and not status["ready"]
+            assert status["epoch"] == 1
+            assert status["boot"] == 2
+            assert not status["ready"]
             assert status["waiting_for"].startswith("too few peers are connected for quorums: n1, n2 missing (")
             numbers = count(10)  # First the node waits a moment for the others.
             read = await result_of(
@@ -107,7 +113,8 @@ async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(t
             ):
                 ((_, wire),) = (await asker.ask(request)).errors
                 error = from_wire(*wire)
-                assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
+                assert type(error) is Unavailable
+                assert (error.needed, error.answered) == (2, 1)
         await cluster.start_node(1)
         await cluster.wait_ready()
         async with DHTClient() as client:  # Two of three nodes are a quorum again.
@@ -142,7 +149,8 @@ async def test_node_restarted_on_another_port_is_found_there(tmp_path: Path) -> 
                 await cluster.kill(0)  # The node that moved is needed now.
                 assert await client.get("k") == b"w"
                 history = await client.history()
-                assert [past["epoch"] for past in history] == [1, 2] and "n1 moved" in history[1]["note"]
+                assert [past["epoch"] for past in history] == [1, 2]
+                assert "n1 moved" in history[1]["note"]
 
 
 def test_node_raises_its_open_file_limit_to_the_maximum() -> None:

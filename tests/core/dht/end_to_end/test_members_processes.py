@@ -16,9 +16,9 @@ from typing import Any
 import grpc
 import pytest
 from contract.storage_harness import redis_server
+from end_to_end.changes_processes_support import Load, cli, dead
+from end_to_end.recovery_processes_support import QUICK
 from process_harness import ANY_PORTS, ONE_CLOCK, asking, node, options, refused
-from test_changes_processes import Load, cli, dead
-from test_recovery_processes import QUICK
 from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient
@@ -46,17 +46,21 @@ async def test_a_node_is_reweighted_and_leaves_on_sigterm(tmp_path: Path) -> Non
         await client.put_many({key: key.encode() for key in KEYS}, consistency=Consistency.ALL)
         connect = ",".join(cluster.addresses)
         code, said = await cli("plan", "--connect", connect)
-        assert code == 0 and said.startswith("(new node) joins: ") and "75.0%" in said
+        assert code == 0
+        assert said.startswith("(new node) joins: ")
+        assert "75.0%" in said
         load = Load(client, 4)
         arguments = ("--peers", connect, "--node-id", "n3", "--leave", *JSON_LOG, *options(ONE_CLOCK))
         async with node(tmp_path, *arguments, name="n3", storage="rocksdb") as joiner:
             assert (await cli("wait-healthy", "--connect", joiner.address))[0] == 0
             code, said = await cli("weight", "n3", "0.5", "--dry-run", "--json", "--connect", connect)
             plan = json.loads(said)
-            assert plan["note"] == "n3 gets weight 0.5 instead of 1" and plan["shares"]["n3"]["ideal"] < 0.5
+            assert plan["note"] == "n3 gets weight 0.5 instead of 1"
+            assert plan["shares"]["n3"]["ideal"] < 0.5
             assert (await topology(connect))["epoch"] == 3
             code, said = await cli("weight", "n3", "0.5", "--connect", connect)
-            assert code == 0 and "done: n3 gets weight 0.5 instead of 1" in said, said
+            assert code == 0, said
+            assert "done: n3 gets weight 0.5 instead of 1" in said, said
             assert (await topology(connect))["epoch"] == 5
             joiner.send(signal.SIGTERM)
             assert await joiner.ended() == 0
@@ -66,7 +70,8 @@ async def test_a_node_is_reweighted_and_leaves_on_sigterm(tmp_path: Path) -> Non
         assert (tmp_path / "n3.removed-1").is_dir()
         ended = await refused(tmp_path, "--port", 0, *ANY_PORTS, "--node-id", "n3", "--path", tmp_path / "n3")
         assert ended.code == BootstrapConflict.exit_code, "it would form another cluster"
-        assert str(tmp_path / "n3.removed-1") in ended.error and "--peers" in ended.error
+        assert str(tmp_path / "n3.removed-1") in ended.error
+        assert "--peers" in ended.error
         assert [m["node_id"] for m in (await topology(connect))["members"]] == ["n0", "n1", "n2"]
         assert await client.get_many(KEYS, consistency=Consistency.ALL) == {key: key.encode() for key in KEYS}
 
@@ -147,7 +152,8 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
         await client.put_many({key: key.encode() for key in KEYS}, consistency=Consistency.ALL)
         connect = ",".join(cluster.addresses[:2])
         code, said = await cli("replace", "n2", "--connect", connect)
-        assert code == 17 and "n2, which is not known to be dead" in said
+        assert code == 17
+        assert "n2, which is not known to be dead" in said
         arguments = ["--peers", connect, "--replace", "n2", *JSON_LOG, *options(QUICK)]
         async with node(tmp_path, *arguments, "--node-id", "n3", name="n3", storage="rocksdb") as joiner:
             async with asking(joiner.data_address) as asker:
@@ -158,7 +164,8 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
             code, said = await cli("wait-healthy", "--connect", joiner.address)
             assert code == 0, said
             found = await topology(connect)
-            assert found["epoch"] == 3 and found["history"][-1]["note"] == "done: n3 replaces n2"
+            assert found["epoch"] == 3
+            assert found["history"][-1]["note"] == "done: n3 replaces n2"
             assert await client.get_many(KEYS, consistency=Consistency.ALL) == {key: key.encode() for key in KEYS}
             await joiner.end(signal.SIGKILL)
 
@@ -167,7 +174,8 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
         async with node(tmp_path, "--peers", connect, "--node-id", "n3", name="n3", storage="rocksdb") as wiped:
             async with asking(wiped.data_address) as asker:
                 status = await asker.until_status(lambda s: "a disk that the cluster does not know" in s["waiting_for"])
-                assert "start the node with `--replace n3`" in status["waiting_for"] and status["epoch"] == 0
+                assert "start the node with `--replace n3`" in status["waiting_for"]
+                assert status["epoch"] == 0
             assert (await topology(connect))["epoch"] == 3
         await dead(client, "n3")
         code, said = await cli("replace", "n3", "--json", "--connect", connect)
@@ -178,7 +186,8 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
         arguments = ["--peers", connect, "--replace", "n3", "--node-id", "n3", *options(QUICK)]
         async with node(tmp_path, *arguments, name="n3", storage="rocksdb") as restarted:
             code, said = await waits
-            assert code == 0 and "done: n3 joins in its own place, with a new disk" in said, said
+            assert code == 0, said
+            assert "done: n3 joins in its own place, with a new disk" in said, said
             code, said = await cli("wait-healthy", "--connect", restarted.address)
             assert code == 0, said
             assert await client.get_many(KEYS, consistency=Consistency.ALL) == {key: key.encode() for key in KEYS}
@@ -205,12 +214,14 @@ async def test_refused_joiners_get_the_reason_and_change_nothing(tmp_path: Path)
                 asking(f"127.0.0.1:{joiner.announced['port']}") as asker,
             ):
                 status = await asker.until_status(partial(is_waiting, said))
-                assert not status["ready"] and status["epoch"] == 0
+                assert not status["ready"]
+                assert status["epoch"] == 0
         async with node(tmp_path, "--peers", connect, "--node-id", "n1", name="second") as second:
             assert await second.ended() == ClonedNode.exit_code
             assert second.said().splitlines()[-1].startswith("error: another node runs as n1")
         found = await topology(connect)
-        assert found["epoch"] == 1 and len(found["members"]) == 3
+        assert found["epoch"] == 1
+        assert len(found["members"]) == 3
         async with DHTClient(timeout=10) as client:
             await client.connect(cluster.addresses)
             await client.put("k", b"v", consistency=Consistency.ALL)
@@ -307,7 +318,8 @@ async def test_copied_directories_form_a_new_cluster_elsewhere_beside_the_old_on
             await new.start_node(0)
             await new.wait_ready()
             await client.put("k0", b"old")
-            assert await restored.get("k0") == b"0" and await client.incr("visits") == 2
+            assert await restored.get("k0") == b"0"
+            assert await client.incr("visits") == 2
             assert (await restored.topology())["digest"] != (await client.topology())["digest"]
 
 
@@ -340,7 +352,8 @@ async def test_a_wiped_node_without_peers_serves_no_empty_store(
         await cluster.kill(0)
         await asyncio.sleep(2)  # The others' backoff reaches its maximum.
         command = [*cluster.command(0), "--node-id", name, "--set", "redis.port=0"]
-        del command[(at := command.index("--peers")) : at + 2]
+        at = command.index("--peers")
+        del command[at : at + 2]
         monkeypatch.setattr(cluster, "command", lambda i: command)
         wiped = await cluster.start_node(0)
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:

@@ -88,7 +88,8 @@ async def test_with_tls_alpn_selects_the_protocol(tmp_path: Path) -> None:
 
 def page_in_pieces(place: tuple[str, int], context: ssl.SSLContext) -> bytes:
     slowly = threading.Event()
-    came, goes = ssl.MemoryBIO(), ssl.MemoryBIO()
+    came = ssl.MemoryBIO()
+    goes = ssl.MemoryBIO()
     tls = context.wrap_bio(came, goes, server_hostname=place[0])
     with socket.create_connection(place, timeout=10) as sock:
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -148,7 +149,8 @@ async def test_a_partial_greeting_or_an_idle_connection_times_out(tmp_path: Path
 async def test_a_tls_mismatch_is_explained_to_the_client(tmp_path: Path) -> None:
     async with node(tmp_path, name="clear") as clear, node(tmp_path, "--certs", tmp_path / "certs") as secured:
         refused = await page(secured.address, "/readyz")
-        assert refused.startswith(b"HTTP/1.1 421") and HTTPS_ONLY.encode() in refused
+        assert refused.startswith(b"HTTP/1.1 421")
+        assert HTTPS_ONLY.encode() in refused
         async with aio.insecure_channel(secured.address) as channel:
             with pytest.raises(aio.AioRpcError) as caught:
                 await DHTStub(channel).Status(pb.StatusRequest(), timeout=5)

@@ -53,10 +53,12 @@ async def test_http_pages_report_health_readiness_and_metrics(tmp_path: Path) ->
         assert page == (200, '{"ready":true,"reason":"","node_id":"n0","replication":[]}\n')
         await cluster.kill(1)
         told = json.loads((await result_of(readiness, lambda page: json.loads(page[1])["replication"]))[1])
-        assert told["ready"] and told["replication"][0].startswith(("n1 is not connected: ", "n1 is down"))
+        assert told["ready"]
+        assert told["replication"][0].startswith(("n1 is not connected: ", "n1 is down"))
         await cluster.kill(2)
         page = await result_of(readiness, lambda page: page[0] != 200)
-        assert page[0] == 503 and "n1, n2 missing" in page[1]
+        assert page[0] == 503
+        assert "n1, n2 missing" in page[1]
         assert await _page(cluster, 0, "/healthz") == (200, '{"status":"ok"}\n')
 
 

@@ -91,14 +91,16 @@ def test_threaded_cluster_leaks_nothing() -> None:
         cluster.start_node(1)
         assert cluster.add_node() == 3
         cluster.wait_ready()
-        assert client.get("a") == b"1" and cluster.stop_node(3) == 0
+        assert client.get("a") == b"1"
+        assert cluster.stop_node(3) == 0
         for i in range(3):
             cluster.kill(i)
         with pytest.raises(Unavailable):
             client.get("a", timeout=0.3)
         folder = cluster._cluster.folder
         assert folder.exists()
-    assert not folder.exists() and not threads_besides(before)
+    assert not folder.exists()
+    assert not threads_besides(before)
     with pytest.raises(ConfigError), LocalCluster(1, settings={"no.such": "setting"}):
         pass
     assert not threads_besides(before)

@@ -9,8 +9,9 @@ from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
-from process_harness import ONE_CLOCK, WAIT_S
-from test_changes_processes import cli
+from end_to_end.changes_processes_support import cli
+from end_to_end.recovery_processes_support import QUICK
+from process_harness import WAIT_S
 from waiting import until
 
 from agi.core.dht.client import DHTClient
@@ -18,14 +19,6 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.types import Consistency
 
 KEYS = [f"k{i}" for i in range(300)]
-QUICK = {
-    **ONE_CLOCK,
-    "health.heartbeat_interval_ms": "200",
-    "health.probe_timeout_ms": "100",
-    "health.suspicion_mult": "2",
-    "health.suspicion_max_mult": "2",
-    "observability.log_format": "json",
-}
 
 
 async def all_held_dead(client: DHTClient, names: Iterable[str]) -> bool:
@@ -45,7 +38,8 @@ async def test_cluster_recovers_from_losing_three_of_five_nodes(tmp_path: Path) 
         connect = ",".join(cluster.addresses[:2])
 
         code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--confirm", "dht", "--connect", connect)
-        assert code == 17 and "a majority of the voters" in said
+        assert code == 17
+        assert "a majority of the voters" in said
         for i in (2, 3, 4):
             await cluster.kill(i)
 
@@ -55,30 +49,41 @@ async def test_cluster_recovers_from_losing_three_of_five_nodes(tmp_path: Path) 
         code, said = await cli("status", "--json", "--connect", connect)
         assert {node["node_id"] for node in json.loads(said)["nodes"] if node["reachable"]} == {"n0", "n1"}
         code, said = await cli("remove", "n4", "--connect", connect)
-        assert code == 17 and "too few replicas are reachable to move their data" in said
+        assert code == 17
+        assert "too few replicas are reachable to move their data" in said
         shown = ("remove", "n4", "--dry-run", "--json", "--connect", connect)
         code, said = await cli(*shown)
-        assert code == 17 and "too few replicas are reachable to move their data" in said
+        assert code == 17
+        assert "too few replicas are reachable to move their data" in said
         code, said = await cli(*shown, "--lose-data")
         plan = json.loads(said)
-        assert code == 0 and plan["note"] == "n4 given up for lost" and plan["moves"], said
+        assert code == 0, said
+        assert plan["note"] == "n4 given up for lost", said
+        assert plan["moves"], said
         code, said = await cli("topology", "recover", "--lost", "n2,n3", "--connect", connect)
-        assert code == 17 and "n4: neither listed as lost nor reachable from n" in said
+        assert code == 17
+        assert "n4: neither listed as lost nor reachable from n" in said
         code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--connect", connect)
-        assert code == 0 and "nothing was changed. To begin the recovery, add --confirm dht" in said, said
-        assert "generation 2, epoch 1001" in said and "permanently lost: n2, n3, n4" in said
-        assert "survivors, which must all consent: n0, n1" in said and "no replica left: they are gone" in said
+        assert code == 0, said
+        assert "nothing was changed. To begin the recovery, add --confirm dht" in said, said
+        assert "generation 2, epoch 1001" in said
+        assert "permanently lost: n2, n3, n4" in said
+        assert "survivors, which must all consent: n0, n1" in said
+        assert "no replica left: they are gone" in said
         code, said = await cli("topology", "recover", "--lost", "n2,n3,n4", "--confirm", "yes", "--connect", connect)
-        assert code == 10 and "confirmed with the cluster's name" in said
+        assert code == 10
+        assert "confirmed with the cluster's name" in said
         code, said = await cli("topology", "--json", "--connect", connect)
         assert (json.loads(said)["generation"], json.loads(said)["epoch"]) == (1, 1)
 
         confirmed = "topology", "recover", "--lost", "n2,n3,n4", "--confirm", "dht", "--connect", connect
         for _ in range(2):  # An operator who missed the outcome runs it again.
             code, said = await cli(*confirmed)
-            assert code == 0 and "done: recovered without n2, n3, n4" in said, said
+            assert code == 0, said
+            assert "done: recovered without n2, n3, n4" in said, said
         code, said = await cli("topology", "--connect", connect)
-        assert code == 0 and "epoch 1002 of generation 2" in said
+        assert code == 0
+        assert "epoch 1002 of generation 2" in said
         code, said = await cli("wait-healthy", "--connect", connect)
         assert code == 0, said
         async with DHTClient(timeout=10) as client:

@@ -28,7 +28,8 @@ from agi.core.dht.security.authority import authority_for_users
 pytestmark = pytest.mark.heavy
 WAIT_S = HANG_S
 AGI_DHT = Path(sys.executable).with_name("agi-dht")
-PATIENT, ONCE = Retry(ConstantBackoff(0.1), 100), Retry(NoBackoff(), 0)
+PATIENT = Retry(ConstantBackoff(0.1), 100)
+ONCE = Retry(NoBackoff(), 0)
 
 
 def port_of(cluster: ClusterOfThreads, i: int) -> int:
@@ -89,7 +90,8 @@ def test_a_client_survives_the_kill_of_another_node_and_of_its_sidecar(cluster: 
         client.set(f"k{turn}", turn)
         client.hset("h", str(turn), turn)
         assert client.get(f"k{turn}") == b"%d" % turn
-    assert len(client.hgetall("h")) == 301 and 0 < client.ttl("h") <= 1000
+    assert len(client.hgetall("h")) == 301
+    assert 0 < client.ttl("h") <= 1000
 
 
 def test_a_stopping_node_answers_the_commands_that_it_has_received() -> None:
@@ -113,7 +115,8 @@ def test_pubsub_and_pushes_reach_clients_at_other_nodes(cluster: ClusterOfThread
     hearer.get_message(timeout=WAIT_S)
     assert there.publish("news", "first") == 0
     heard = hearer.get_message(timeout=WAIT_S)
-    assert heard is not None and (heard["channel"], heard["data"]) == (b"news", b"first")
+    assert heard is not None
+    assert (heard["channel"], heard["data"]) == (b"news", b"first")
     with ThreadPoolExecutor(1) as pool:
         popped = pool.submit(here.blpop, ["empty", "jobs"], WAIT_S)
         while not here.info("clients")["blocked_clients"]:
@@ -143,15 +146,18 @@ def test_clients_with_several_addresses_survive_the_loss_of_their_node(monkeypat
             )
 
         monkeypatch.setattr(socket, "getaddrinfo", find)
-        named, alone = redis.Redis("nodes"), redis.Redis(port=ports[0], retry=ONCE)
+        named = redis.Redis("nodes")
+        alone = redis.Redis(port=ports[0], retry=ONCE)
         assert alone.ping()
         for turn in range(300):
             if turn == 100:
                 cluster.kill(0)
                 with pytest.raises(redis.ConnectionError):
                     blocking_until(lambda: not alone.ping(), "the sidecar notices that its node is gone, and exits")
-            assert named.set("k", turn) and named.get("k") == b"%d" % turn
-            assert sharded.set(f"k{turn}", turn) and sharded.get(f"k{turn}") == b"%d" % turn
+            assert named.set("k", turn)
+            assert named.get("k") == b"%d" % turn
+            assert sharded.set(f"k{turn}", turn)
+            assert sharded.get(f"k{turn}") == b"%d" % turn
             assert watched.incr("n") == turn + 1
         assert len({node.port for node in sharded.get_nodes()} - {ports[0]}) == 3
 
@@ -174,7 +180,9 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
             return clients.enter_context(redis.Redis(port=port, retry=ONCE, socket_timeout=WAIT_S, **tls, **who))
 
         anns = client(ssl_certfile=str(ann), ssl_keyfile=str(ann))
-        assert anns.set("k", "v") and anns.rpush("old", *range(1000)) == 1000 and anns.rename("old", "l")
+        assert anns.set("k", "v")
+        assert anns.rpush("old", *range(1000)) == 1000
+        assert anns.rename("old", "l")
         with anns.pipeline() as watching:
             watching.watch("absent")
             assert anns.delete("absent") == 0
@@ -184,7 +192,8 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
         assert bob.get("k") == b"v"
         while bob.memory_usage("l") > 2000:
             pass  # Its members spill to chunks, which the sidecar owns.
-        assert bob.lrange("l", 0, -1) == [b"%d" % number for number in range(1000)] and anns.lpop("l") == b"0"
+        assert bob.lrange("l", 0, -1) == [b"%d" % number for number in range(1000)]
+        assert anns.lpop("l") == b"0"
         for refused in (
             lambda: bob.set("k", "w"),
             lambda: bob.hset("h", "f", "v"),
@@ -198,7 +207,8 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
         hearer = bob.pubsub()
         hearer.subscribe("c", "__keyspace@0__:k")
         assert [hearer.get_message(timeout=WAIT_S)["type"] for _ in range(2)] == ["subscribe"] * 2
-        assert anns.publish("c", "m") == 1 and anns.expire("k", 100)
+        assert anns.publish("c", "m") == 1
+        assert anns.expire("k", 100)
         assert [hearer.get_message(timeout=WAIT_S)["data"] for _ in range(3)] == [b"m", b"set", b"expire"]
         for stranger in (
             client(),

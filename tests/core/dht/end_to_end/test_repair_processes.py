@@ -70,6 +70,7 @@ async def test_killed_and_restarted_replica_converges_without_reads(tmp_path: Pa
             assert await _reads(client) == 0
         assert [await cluster.stop_node(i) for i in range(3)] == [0, 0, 0]
         held = [await _contents(tmp_path / f"n{i}") for i in range(3)]
-    assert held[0] == held[1] == held[2] and len(held[0]) == 2100
+    assert held[0] == held[1] == held[2]
+    assert len(held[0]) == 2100
     assert all(held[2][b"k%d" % i][FLAGS] == TOMBSTONE for i in range(100))
     assert all(held[2][b"k%d" % i][FLAGS] == EXPIRES for i in range(100, 300))

@@ -7,8 +7,8 @@ import itertools
 from pathlib import Path
 
 import pytest
+from end_to_end.changes_processes_support import PAUSE_S
 from process_harness import ONE_CLOCK
-from test_changes_processes import PAUSE_S
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
@@ -31,7 +31,8 @@ async def test_a_rolling_restart_fails_no_call_and_leaves_no_hint(tmp_path: Path
             for turn in itertools.count():
                 if stop:
                     return
-                key, value = f"k{number}:{turn % 50}", b"%d" % turn
+                key = f"k{number}:{turn % 50}"
+                value = b"%d" % turn
                 try:
                     if turn % 7 == 3:
                         await client.put_many({f"{key}:{i}": value for i in range(5)})

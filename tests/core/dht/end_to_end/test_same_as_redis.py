@@ -132,7 +132,8 @@ def cold(cluster: ClusterOfThreads) -> Iterator[int]:
     async def serve() -> None:
         async with DHTClient() as client:
             await client.connect(cluster.addresses)
-            port, loop = Caller(client).session.port, asyncio.get_running_loop()
+            port = Caller(client).session.port
+            loop = asyncio.get_running_loop()
             async with await loop.create_server(lambda: ColdConnection(port), "127.0.0.1", 0) as server:
                 started.put(server.sockets[0].getsockname()[1])
                 await asyncio.to_thread(ended.wait)
@@ -311,7 +312,8 @@ def test_sort_gets_the_same_replies(ours: int, real: int, protocol: int) -> None
             if "alpha" in options and by and any(option.startswith("limit") for option in options):
                 continue  # Its partial sort is not stable.
             words = [rng.choice((b"sort", b"sort", b"sort_ro")), key.encode(), *form_of(rng, " ".join(options))]
-            if (how := rng.randrange(4)) == 0:
+            how = rng.randrange(4)
+            if how == 0:
                 for each in ([b"multi"], words, [b"exec"]):
                     both(*each)
             else:
@@ -439,14 +441,17 @@ LARGE = """
 def test_collections_that_grow_and_shrink_get_the_same_replies(cluster: ClusterOfThreads, cold: int, real: int) -> None:
     """The members are so long that a few commands turn a collection into a tree, or fill that tree's buffer."""
     forms = [form.split() for line in LARGE.splitlines() for form in line.split("|") if form.strip()]
-    native, stored = cluster.client(), cluster.client()
+    native = cluster.client()
+    stored = cluster.client()
     stored._core.wants_manifests = True
     for seed in seeds_for(2)[:1]:
-        rng, seen = random.Random(seed), set()
+        rng = random.Random(seed)
+        seen = set()
         clients = [redis.Connection(port=port, db=9, socket_timeout=30) for port in (cold, real)]
         assert [answer(client, [b"flushdb"]) for client in clients] == [b"OK"] * 2
         for _ in range(700):
-            words, count = [], rng.randint(1, 60)
+            words = []
+            count = rng.randint(1, 60)
             for part in rng.choice(forms):
                 if part in ("H", "S", "Z"):
                     words.append(f"{part}{rng.randrange(2)}".encode())
@@ -520,7 +525,8 @@ def test_large_collections_survive_load_dump_and_load(
     with SyncDHTClient() as native:
         native.connect(cluster.addresses)
         assert [whole.entry.value.startswith(HEADS) for whole in native.iterate_whole("resp:db7:")] == [True] * 3
-        assert native.delete_prefix("resp:db7:") == 3 and not list(native.iterate_keys("resp:node:resp%3Adb7"))
+        assert native.delete_prefix("resp:db7:") == 3
+        assert not list(native.iterate_keys("resp:node:resp%3Adb7"))
     cli("load", str(tmp_path / "backup.jsonl"))
     assert contents(target) == contents(source)
 
@@ -534,7 +540,8 @@ def described(port: int) -> dict[bytes, object]:
 
 def test_commands_are_described_as_in_redis(ours: int, real: int) -> None:
     """Redis Cluster clients route commands by this information."""
-    found, wanted = described(ours), described(real)
+    found = described(ours)
+    wanted = described(real)
     del found[b"sentinel"]  # Redis has this command only in Sentinel mode.
     assert found == {name: wanted[name] for name in found}
     others = {name.decode().upper() for name in wanted if name not in found}
@@ -606,7 +613,8 @@ def test_wrong_argument_counts_are_refused_as_in_redis(ours: int, real: int) -> 
     """Covers every command and subcommand of the port, with too few arguments and with one too many."""
     clients = [redis.Connection(port=port, socket_timeout=30) for port in (ours, real)]
     clients[1].send_command("COMMAND")
-    known, different = described(ours), []
+    known = described(ours)
+    different = []
     for command in clients[1].read_response():
         for name, arity, *_ in (command[9] or [command]) if command[0] in known else []:
             if name in (b"zrank", b"zrevrank", b"command|getkeys"):  # Their arity changed in Redis 7.2.

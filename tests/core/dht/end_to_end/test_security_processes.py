@@ -70,7 +70,8 @@ async def _check_every_port_in_clear(secured: LocalCluster) -> None:
                         heard += data
                 except ConnectionResetError:
                     pass
-            assert b"dht_" not in heard and b"node_id" not in heard
+            assert b"dht_" not in heard
+            assert b"node_id" not in heard
     async with DHTClient() as client:
         with pytest.raises(IdentityRefused, match="speaks TLS only"):
             await client.connect(secured.addresses, timeout=3)
@@ -105,7 +106,8 @@ async def _check_pages(secured: LocalCluster, who: str, metrics: int) -> None:
 
     assert (await asyncio.to_thread(ask, "/readyz"))[0] == 200
     status, body = await asyncio.to_thread(ask, "/metrics")
-    assert status == metrics and (b"dht_certificate_end_seconds" in body) == (metrics == 200)
+    assert status == metrics
+    assert (b"dht_certificate_end_seconds" in body) == (metrics == 200)
 
 
 async def _check_renewal(secured: LocalCluster) -> None:
@@ -119,7 +121,8 @@ async def _check_renewal(secured: LocalCluster) -> None:
     newcomer.client.load_verify_locations(cadata=trusted.read_text())
     data = NativeTransport(identity=newcomer)
     link = await data.connect(secured.node(0).announced["data_address"], _Silent())
-    assert link.principal is not None and link.principal.name == "n0"
+    assert link.principal is not None
+    assert link.principal.name == "n0"
     link.close()
 
 

@@ -39,11 +39,13 @@ class SlowLink:
 
     def entrance(self, address: str) -> str:
         """Returns an address that takes one connection to `address`."""
-        self._sockets.append(listener := socket.create_server(("127.0.0.1", 0)))
+        listener = socket.create_server(("127.0.0.1", 0))
+        self._sockets.append(listener)
 
         def serve() -> None:
             with contextlib.suppress(OSError):
-                self._sockets += (ends := [listener.accept()[0], socket.create_connection(parse_address(address))])
+                ends = [listener.accept()[0], socket.create_connection(parse_address(address))]
+                self._sockets += ends
                 threading.Thread(target=self._carry, args=(*ends, "up"), daemon=True).start()
                 self._carry(ends[1], ends[0], "down")
 
@@ -89,7 +91,8 @@ def addresses(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[str]]:
 
 @pytest.fixture
 def link(addresses: list[str], monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowLink]:
-    slow, connect = SlowLink(), NativeTransport.connect
+    slow = SlowLink()
+    connect = NativeTransport.connect
 
     async def through(transport: NativeTransport, address: str, *rest: object) -> object:
         opened = await connect(transport, slow.entrance(address), *rest)
@@ -112,7 +115,8 @@ async def client(addresses: list[str], link: SlowLink):
 async def test_a_snapshot_gets_through(client: DHTClient, tmp_path: Path) -> None:
     taken = await client.snapshot(tmp_path)
     # The directory may be smaller, because files that are identical on several nodes are stored once.
-    assert taken["bytes"] > 2 * len(DATA) and not taken["absent"]
+    assert taken["bytes"] > 2 * len(DATA)
+    assert not taken["absent"]
     verify = [sys.executable, "-m", "agi.core.dht.cli", "verify-backup", tmp_path]
     await asyncio.to_thread(subprocess.run, verify, check=True, timeout=60)
 

@@ -2,30 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
-import shutil
-import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-from lab.chaos.network import obstacle
+from end_to_end.slurm_support import HERE, LEFT, ROOT, SHOWN, WAIT, in_lab
 
 pytestmark = pytest.mark.root
 
-HERE = Path(__file__).parent
-ROOT = HERE.parents[3]
-TIMEOUT_S = 200.0
-CANNOT_START = 77
-WAIT = "while squeue --noheader | grep -q .; do sleep 0.1; done"
-LEFT = """srun --quiet -N3 sh -c 'find "$TMPDIR" /tmp/agi-dht-* -type f 2>/dev/null || true'
-ps -A -o args | grep "[a]gi.core.dht" || echo nothing is left"""
-
-SHOWN = shlex.join(sorted({str(ROOT), sys.prefix, sys.base_prefix}))
-"""The program's directories, which all hosts can see even if they are in /tmp."""
 
 REMOTE_SHELL = f"""#!/bin/bash
 host=$1
@@ -33,31 +18,6 @@ shift
 exec ip netns exec "$host" unshare --mount sh -c "{HERE}/own_tmp.sh {SHOWN}; cd /; $*
   echo left of agi-dht: \\$(find /tmp -xdev -type f | wc -l) >&2"
 """
-
-
-def in_lab(folder: Path, script: str) -> str:
-    """Runs a shell script on the host of the controller, and returns its stdout and stderr. It has to succeed."""
-    if why := "needs root" if os.geteuid() else obstacle():
-        pytest.skip(why)
-    if missing := [name for name in ("slurmctld", "slurmd", "srun", "munged") if shutil.which(name) is None]:
-        pytest.skip(f"not installed: {', '.join(missing)} (apt-get install slurmctld slurmd slurm-client munge)")
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(("DHT_", "COVERAGE_"))}
-    environment |= {"SHOWN": SHOWN, "HOME": str(folder)}
-    environment["PATH"] = f"{Path(sys.executable).parent}:{environment['PATH']}"
-    done = subprocess.run(
-        [HERE / "slurm_lab.sh", folder / "lab", "bash", "-ec", script],
-        cwd=folder,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=TIMEOUT_S,
-    )
-    if done.returncode == CANNOT_START:
-        pytest.skip(f"Slurm does not start here: {done.stdout.strip()[-300:]}")
-    assert done.returncode == 0, done.stdout
-    return done.stdout
 
 
 @pytest.mark.long
@@ -71,8 +31,10 @@ def test_example_batch_job_distributes_its_work(tmp_path: Path) -> None:
         {LEFT}""",
     )
     shares = [int(done) for done in re.findall(r"n[1-3]/\d+ did (\d+) of 30 pieces", said)]
-    assert len(shares) == 6 and sum(shares) == 30, said
-    assert "3 nodes serve in Slurm job" in said and said.endswith("\nnothing is left\n"), said
+    assert len(shares) == 6, said
+    assert sum(shares) == 30, said
+    assert "3 nodes serve in Slurm job" in said, said
+    assert said.endswith("\nnothing is left\n"), said
 
 
 @pytest.mark.long
@@ -83,7 +45,8 @@ def test_remote_shell_can_replace_slurm(tmp_path: Path) -> None:
     (tmp_path / "rsh").chmod(0o755)
     (tmp_path / "hosts").write_text("n1 slots=2\nn3 slots=2\n")
     said = in_lab(tmp_path, f"agi-dht launch --hosts hosts --rsh {tmp_path}/rsh -- agi-dht ring; {LEFT}")
-    assert "2 nodes serve on n1, n3 after" in said and said.endswith("\nnothing is left\n"), said
+    assert "2 nodes serve on n1, n3 after" in said, said
+    assert said.endswith("\nnothing is left\n"), said
     assert said.count("left of agi-dht: 0\n") == 2, said
     assert re.findall(r"(dht-\d) +(10\S+):\d+ .* (n\d) ", said) == [
         ("dht-0", "10.77.2.1", "n1"),
@@ -107,4 +70,5 @@ def test_job_survives_a_killed_node_and_cleans_up_when_cancelled(tmp_path: Path)
         cat out
         {LEFT}""",
     )
-    assert "all 6 nodes serve again\n" in said and said.endswith("\nnothing is left\n"), said
+    assert "all 6 nodes serve again\n" in said, said
+    assert said.endswith("\nnothing is left\n"), said

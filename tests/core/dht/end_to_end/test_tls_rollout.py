@@ -42,7 +42,8 @@ class _Load:
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        assert self.failures == [] and self.calls > 100
+        assert self.failures == []
+        assert self.calls > 100
 
 
 @pytest.mark.long

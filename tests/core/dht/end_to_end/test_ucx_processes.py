@@ -45,7 +45,8 @@ async def test_no_large_value_is_lost_with_a_killed_node(tmp_path: Path) -> None
         async def write(caller: int) -> None:
             rng = random.Random(caller)
             for number in range(30):
-                key, value = f"{caller}:{number % 5}", rng.randbytes(rng.choice((100, 30_000, 700_000)))
+                key = f"{caller}:{number % 5}"
+                value = rng.randbytes(rng.choice((100, 30_000, 700_000)))
                 await client.put(key, value)
                 stored[key] = value
                 assert await client.get(key) == value

@@ -16,7 +16,8 @@ from agi.core.dht.proto.dht_pb2 import WatchRequest
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
 
 pytestmark = pytest.mark.heavy
-KEYS, ROUNDS = 500, 6
+KEYS = 500
+ROUNDS = 6
 
 
 async def test_native_and_grpc_watchers_see_all_changes_in_the_redis_store(tmp_path: Path) -> None:
@@ -38,7 +39,8 @@ async def test_native_and_grpc_watchers_see_all_changes_in_the_redis_store(tmp_p
                 await client.delete("job:001")
                 await jobs.catch_up(30)
                 expected = await client.get_many(jobs)
-                assert dict(jobs) == expected and len(jobs) == KEYS - 1
+                assert dict(jobs) == expected
+                assert len(jobs) == KEYS - 1
                 seen: dict[str, bytes | None] = {}
                 async with asyncio.timeout(60):
                     while seen != {**expected, "job:001": None}:
@@ -53,5 +55,6 @@ async def test_native_and_grpc_watchers_see_all_changes_in_the_redis_store(tmp_p
                 stream = DHTStub(channel).Watch(WatchRequest(prefix="job:"))
                 async with asyncio.timeout(60):
                     again = [await stream.read() for _ in range(KEYS)]
-                assert again.pop().complete and {event.key: event.value for event in again} == expected
+                assert again.pop().complete
+                assert {event.key: event.value for event in again} == expected
                 stream.cancel()

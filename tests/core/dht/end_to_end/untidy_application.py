@@ -28,7 +28,8 @@ def client(dht_cluster, lasting):
 
 @pytest.mark.parametrize("turn", [1, 2])
 def test_features(client, turn):
-    jobs, done = client.queue("jobs"), []
+    jobs = client.queue("jobs")
+    done = []
     jobs.add(b"%d" % turn)
     jobs.work(done.append, idle=0)
     assert len(done) == 1

@@ -93,7 +93,8 @@ async def hear(node: ClusterNode, link: Ear, message: Message) -> None:
 
 def greeted(cluster: Cluster, kind: str) -> Ear:
     """Returns a link to n0 from a client, or from its peer n1."""
-    node, link = cluster.node(0), Ear()
+    node = cluster.node(0)
+    link = Ear()
     peer = cluster.node(1)
     hello = peer.hello() if kind == "node" else Hello(PROTOCOL_VERSION, "client", "c")
     node.message(link, msgspec.structs.replace(hello, join=False))
@@ -151,7 +152,8 @@ async def fuzz_node(seed: int, cases: int) -> None:
             await asyncio.sleep(0)
             if cluster.fatal:
                 raise Found(f"seed {seed}: the node ended, {cluster.fatal[0]!r}, after {last!r:.4000}")
-            if (took := CLOCK.monotonic() - started) > 2:
+            took = CLOCK.monotonic() - started
+            if took > 2:
                 raise Found(f"seed {seed}: {took:.1f} s for {message!r:.2000}")
         for _ in range(20):
             await asyncio.sleep(0.01)

@@ -75,7 +75,8 @@ def _plain(messages: list[object]) -> bytes:
 
 def greeting(*names: str) -> bytes:
     """Returns the ClientHello of a TLS client that offers these protocols."""
-    context, sent = ssl.create_default_context(), ssl.MemoryBIO()
+    context = ssl.create_default_context()
+    sent = ssl.MemoryBIO()
     context.set_alpn_protocols(list(names))
     with contextlib.suppress(ssl.SSLWantReadError):
         context.wrap_bio(ssl.MemoryBIO(), sent, server_hostname="localhost").do_handshake()
@@ -85,7 +86,8 @@ def greeting(*names: str) -> bytes:
 def greetings(data: bytes) -> None:
     """Each attempt asks for more bytes than it has, so sniffing terminates. Further bytes do not change the result."""
     detect_protocol(data)
-    if isinstance(found := alpn_protocols(data), int):
+    found = alpn_protocols(data)
+    if isinstance(found, int):
         assert len(data) < found <= CLIENT_HELLO_BYTES_MAX
         alpn_protocols(data + bytes(found - len(data)))
     else:
@@ -104,7 +106,9 @@ def topology(data: bytes) -> None:
     found = unpack(data)
     assert unpack(found.packed).packed == found.packed
     found.ring().replicas(b"k")
-    assert found.replica_count > 0 and found.digest and found.placement
+    assert found.replica_count > 0
+    assert found.digest
+    assert found.placement
 
 
 PLAIN = record.pack(b"k", b"value", 1 << 60, 7, 1 << 40, 1 << 41)
@@ -218,7 +222,8 @@ SETTINGS = b"""dht:
 
 def settings_file(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        (path := Path(folder, "settings.yaml")).write_bytes(data)
+        path = Path(folder, "settings.yaml")
+        path.write_bytes(data)
         load_config(path, {}, {})
 
 
@@ -245,7 +250,8 @@ def numbers(*values: int) -> bytes:
 def redis_requests(data: bytes) -> None:
     """Parsing does not depend on how the bytes are split, and every request leaves its key in a valid state."""
     got: list[list[bytes]] = []
-    parser, step = requests.Parser(), data[0] % 50 + 1 if data else 1
+    parser = requests.Parser()
+    step = data[0] % 50 + 1 if data else 1
     for at in range(0, len(data), step):
         got += parser.feed(data[at : at + step])
     assert got == requests.Parser().feed(data)

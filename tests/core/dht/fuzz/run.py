@@ -42,7 +42,8 @@ def fuzz(name: str, seed: int, cases: int = CASES) -> None:
             pass
         except Exception as error:
             raise Found(f"{name}, seed {seed}: {type(error).__name__} for {data!r}") from error
-        if (took := time.process_time() - started) > CASE_S_MAX:
+        took = time.process_time() - started
+        if took > CASE_S_MAX:
             raise Found(f"{name}, seed {seed}: {took:.1f} s for {data!r}")
 
 

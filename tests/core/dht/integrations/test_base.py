@@ -105,7 +105,8 @@ def test_other_processes_get_a_copy(nodes, monkeypatch: pytest.MonkeyPatch) -> N
 def in_fork(call: Callable[[], object]) -> str:
     """Returns what a call returns or raises in a forked process."""
     reading, writing = os.pipe()
-    if not (child := os.fork()):
+    child = os.fork()
+    if not child:
         try:
             os.write(writing, f"{call()!r}".encode())
         except BaseException as error:  # noqa: BLE001  # Reported to the parent.
@@ -199,7 +200,8 @@ async def test_calls_are_retried_during_node_failures(monkeypatch: pytest.Monkey
 
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        notes, hasty = Notes(client), Hasty(client)
+        notes = Notes(client)
+        hasty = Hasty(client)
         await notes.aput("a", b"1")
         failures: list[str] = []
         for name in ("get", "get_many", "put_many", "next_keys", "delete_many"):
@@ -230,7 +232,8 @@ async def test_a_cache_is_skipped_while_no_node_is_reachable() -> None:
 
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        cache, nodes = Cache(client), client._core.live().cluster
+        cache = Cache(client)
+        nodes = client._core.live().cluster
         await cache.aput("a", b"1")
         await cluster.down(0)
         await until(lambda: not nodes.up)
@@ -264,7 +267,8 @@ def test_a_copy_opens_only_the_original_store(tmp_path: Path, monkeypatch: pytes
         (tmp_path / "trial").mkdir()
         monkeypatch.chdir("trial")
         monkeypatch.setattr(base, "_shared_clients", {})  # As in another process.
-        with contextlib.closing((copied := pickle.loads(pickled))._shared_client):
+        copied = pickle.loads(pickled)
+        with contextlib.closing(copied._shared_client):
             assert asyncio.run(copied.aget("a")) == b"1"
     base._shared_clients.clear()
     base._unpickled_clients.clear()

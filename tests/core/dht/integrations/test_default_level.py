@@ -18,7 +18,8 @@ ONE = {"read_consistency": "ONE", "write_consistency": "ONE"}
 @pytest.mark.parametrize("step", ["read", "pop", "prefix"])
 async def test_a_stale_replica_hides_nothing(step: str, stale: int, level: str) -> None:
     async with Cluster(3) as cluster:
-        writer, reader = await cluster.client(), await cluster.client(read_consistency=level)
+        writer = await cluster.client()
+        reader = await cluster.client(read_consistency=level)
         with cluster.missing_writes(stale):
             await Journal(writer, "j", small_bytes=0).append([b"a"])
             await writer.put("prod:a", b"legacy")

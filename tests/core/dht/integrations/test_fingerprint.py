@@ -135,7 +135,8 @@ HOLDERS = {
 @pytest.mark.parametrize("holder", HOLDERS)
 def test_fingerprint_covers_values_in_any_kind_of_container(holder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def name_with(value: str) -> str:
-        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        module = types.ModuleType("__main__")
+        monkeypatch.setitem(sys.modules, "__main__", module)
         source = f"import collections, functools, threading, types\n{HOLDERS[holder]}\ndef process(): return held"
         exec(source.replace("VALUE", value), vars(module))
         return fingerprint(vars(module)["process"])
@@ -193,7 +194,8 @@ def test_fingerprint_covers_helpers_however_they_are_imported(program: str, inst
     for version in ((), (), (3,), (2, "n + n"), (2, "n * n  # A comment.")):
         install(*version)
         names.append(name_of(program))
-    assert names[0] == names[1] == names[4] and len({*names}) == 3
+    assert names[0] == names[1] == names[4]
+    assert len({*names}) == 3
 
 
 def test_fingerprint_imports_no_module_but_tracks_its_state_once_imported(install: Callable[..., None]) -> None:
@@ -213,7 +215,8 @@ def test_fingerprint_imports_no_module_but_tracks_its_state_once_imported(instal
 
 def test_the_fingerprint_of_helpers_ignores_libraries_and_state() -> None:
     def helpers(source: str) -> str:
-        exec(source, scope := {"__name__": "__main__"})
+        scope = {"__name__": "__main__"}
+        exec(source, scope)
         return fingerprint_of_helpers(scope["process"])
 
     assert helpers("import json\nfrom math import sin\nA = {}\ndef process(): return json, sin, A, process") == ""
@@ -282,7 +285,8 @@ def test_both_fingerprints_see_an_edit(edit: str, hashed: Callable[..., str], mo
     source, old, new = EDITS[edit]
 
     def name_with(value: str) -> str:
-        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        module = types.ModuleType("__main__")
+        monkeypatch.setitem(sys.modules, "__main__", module)
         imports = "import enum, fractions, functools, math, msgspec, operator, statistics, typing"
         exec(f"{imports}\n{source.format(value)}\ndef process(): return held", vars(module))
         return hashed(vars(module)["process"])
@@ -296,7 +300,8 @@ def test_both_fingerprints_see_an_edit(edit: str, hashed: Callable[..., str], mo
 )
 def test_code_anywhere_in_an_argument_counts(argument: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def name_with(value: int) -> str:
-        monkeypatch.setitem(sys.modules, "__main__", module := types.ModuleType("__main__"))
+        module = types.ModuleType("__main__")
+        monkeypatch.setitem(sys.modules, "__main__", module)
         source = f"import functools, types\ndef plain(): return {value}\ncached = functools.cache(plain)\n"
         exec(f"{source}class A:\n def method(self): return {value}\ndef process(f): return f()", vars(module))
         return fingerprint_of_helpers(vars(module)["process"], [eval(argument, vars(module))])
@@ -356,7 +361,8 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Callable[[str], types.ModuleType]:
     """Runs a program that can import LIBRARY as an installed package."""
 
     def load(source: str, name: str = "__main__") -> types.ModuleType:
-        monkeypatch.setitem(sys.modules, name, module := types.ModuleType(name))
+        module = types.ModuleType(name)
+        monkeypatch.setitem(sys.modules, name, module)
         exec(source, vars(module))
         return module
 
@@ -412,4 +418,5 @@ def test_a_library_s_named_constants_differ_despite_the_default_hash(
     source = f"import functools\nfrom library import *\nheld = {held}\ndef process(): return held"
     constants = "float32", "float64", "strided", "sparse", "layout.ROWS", "layout.COLUMNS"
     first, again = ([hashed(run(source.format(each)).process) for each in constants] for _ in range(2))
-    assert first == again and len({*first}) == len(constants)
+    assert first == again
+    assert len({*first}) == len(constants)

@@ -40,7 +40,8 @@ async def test_random_calls_match_a_list_model(tiny: None) -> None:
     rng = random.Random(7)
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        held, model = Journal(client, "team:a%b", small_bytes=20), list[bytes]()
+        held = Journal(client, "team:a%b", small_bytes=20)
+        model = list[bytes]()
         assert await held.newest() is None
         for _ in range(80):
             what = rng.random()
@@ -87,7 +88,9 @@ async def test_concurrent_writers_lose_nothing(tiny: None) -> None:
 async def test_a_retry_after_an_unknown_outcome_applies_once(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        held, update, failures = Journal(client, "j"), client.update, [1, 1]
+        held = Journal(client, "j")
+        update = client.update
+        failures = [1, 1]
 
         async def answer_lost(*arguments, **named):
             result = await update(*arguments, **named)
@@ -113,15 +116,20 @@ async def test_retry_applies_once_after_many_intervening_writes(
     """The lost reply is that of an append, a compaction or an index."""
     monkeypatch.setattr(journal, "DONE_MAX", 4)
     async with Cluster(1, factor=1) as cluster:
-        client, other = await cluster.client(), Journal(await cluster.client(), "j", small_bytes=20)
-        held, update, calls, sent = Journal(client, "j", small_bytes=20), client.update, itertools.count(1), []
+        client = await cluster.client()
+        other = Journal(await cluster.client(), "j", small_bytes=20)
+        held = Journal(client, "j", small_bytes=20)
+        update = client.update
+        calls = itertools.count(1)
+        sent = []
 
         async def reply_lost(*arguments, **named):
             result = await update(*arguments, **named)
             if next(calls) != lost:
                 return result
             for number in range(5):
-                sent.extend(records := [b"%d:%d" % (number, writer) for writer in range(writers)])
+                records = [b"%d:%d" % (number, writer) for writer in range(writers)]
+                sent.extend(records)
                 await asyncio.gather(*(other.append([record]) for record in records))
             raise OutcomeUnknown("the reply was lost")
 
@@ -130,7 +138,8 @@ async def test_retry_applies_once_after_many_intervening_writes(
             sent.append(bytes([number]) * size)
             with contextlib.suppress(OutcomeUnknown) if writers > 1 else contextlib.nullcontext():
                 await held.append(sent[-1:])
-        assert sorted(await held.newest()) == sorted(sent) and len(sent) > 9
+        assert sorted(await held.newest()) == sorted(sent)
+        assert len(sent) > 9
         assert all(is_internal(key) for key in [key async for key in client.iterate_keys("journal:")])
 
 
@@ -200,7 +209,9 @@ async def test_append_cost_is_proportional_to_the_record_size(
         monkeypatch.setattr(journal, name, value)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        held, put_many, written = Journal(client, "j", small_bytes=320), client.put_many, list[int]()
+        held = Journal(client, "j", small_bytes=320)
+        put_many = client.put_many
+        written = list[int]()
 
         async def counted(items, **named):
             written[-1] += sum(map(len, items.values()))
@@ -225,13 +236,16 @@ async def test_the_manifest_stays_small_however_many_large_records_there_are(tin
         await client.put_many(
             {"j": packed(JournalHead([old])), chunk_key("j", old.id): msgspec.msgpack.encode([bytes(70)])}
         )
-        held, records = Journal(client, "j", small_bytes=20), [bytes(70)]
+        held = Journal(client, "j", small_bytes=20)
+        records = [bytes(70)]
         for number in range(60):
             records.append(bytes([number]) * (3, 70, 330)[number % 3])
             await held.append(records[-1:])
             runs = opened(await client.get("j")).runs
-            assert len(runs) < 12 and runs[0] == old, "older nodes would collect a chunk of theirs inside an index"
-        assert await held.newest() == records and await held.since(7) == records[7:]
+            assert len(runs) < 12, "older nodes would collect a chunk of theirs inside an index"
+            assert runs[0] == old, "older nodes would collect a chunk of theirs inside an index"
+        assert await held.newest() == records
+        assert await held.since(7) == records[7:]
         if end == "pop":
             assert [await held.pop() for _ in records] == records[::-1]
         else:
@@ -251,7 +265,8 @@ async def test_a_failed_compaction_does_not_fail_the_append(tiny: None, monkeypa
             patch.setattr(client, "put_many", denied)
             assert [await held.append([b"a"]) for _ in range(10)] == [*range(1, 11)]
         await held.append([b"a"])
-        assert await held.newest() == [b"a"] * 11 and await client.scan("journal:")
+        assert await held.newest() == [b"a"] * 11
+        assert await client.scan("journal:")
 
 
 async def test_few_of_many_concurrent_writers_compact(tiny: None) -> None:

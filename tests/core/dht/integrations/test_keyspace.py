@@ -27,7 +27,8 @@ async def held(keys: OwnKeys) -> dict[str, bytes]:
     listed = {name async for name in keys.iterate_keys()}
     entries = {entry.key: entry.value async for entry in keys.iterate_entries()}
     found = {name: value for name, value in (await keys.get_many(NAMES)).items() if value is not None}
-    assert listed == entries.keys() and entries == found
+    assert listed == entries.keys()
+    assert entries == found
     return entries
 
 
@@ -41,7 +42,9 @@ async def test_overlapping_prefixes_are_isolated(seed: int) -> None:
         model: dict[str, dict[str, bytes]] = {prefix: {} for prefix in integrations}
         for turn in range(120):
             prefix = rng.choice(PREFIXES[: 3 + turn // 8])
-            keys, mine, name = integrations[prefix], model[prefix], rng.choice(NAMES)
+            keys = integrations[prefix]
+            mine = model[prefix]
+            name = rng.choice(NAMES)
             match rng.randrange(8):
                 case 0:
                     assert await keys.delete_many([name]) == {name: mine.pop(name, None) is not None}
@@ -99,7 +102,8 @@ async def test_concurrent_first_uses_of_a_prefix_agree_on_its_tag() -> None:
 
 
 def test_a_key_identifies_its_owner() -> None:
-    assert owner("user:notes:a") is None and owner(f"user~{'0' * 12}:a") is None
+    assert owner("user:notes:a") is None
+    assert owner(f"user~{'0' * 12}:a") is None
     for one, other in itertools.permutations(PREFIXES, 2):
         assert owner(tagged(one) + tagged(other)) == tagged(one)
         if not is_word(one) and not is_word(other):
@@ -155,7 +159,8 @@ async def test_a_prefix_never_takes_over_the_stores_own_keys() -> None:
         for prefix in ("vectors:", "queue:", "lock:team:"):
             own = OwnKeys(lambda: client, prefix)
             await own.put_many({"a": b"1"})
-            assert await own.get("a") == b"1" and await own.delete_prefix() == 1
+            assert await own.get("a") == b"1"
+            assert await own.delete_prefix() == 1
         assert await OwnKeys(lambda: client, "vectors").delete_prefix() == 0
         assert await client.exists("vectors:notes:")
 
@@ -185,7 +190,8 @@ async def test_untagged_data_under_a_reserved_word_is_distinguished_from_interna
         for prefix in RESERVED_PREFIXES:
             await client.put(f"{prefix}z", b"old")
             own = OwnKeys(lambda: client, prefix)
-            assert await own.get("z") == b"old" and await own.delete_prefix() == 1
+            assert await own.get("z") == b"old"
+            assert await own.delete_prefix() == 1
         assert set(internal) <= {key async for key in client.iterate_keys("")}
 
 

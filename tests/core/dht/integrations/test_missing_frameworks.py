@@ -62,9 +62,11 @@ def test_a_function_is_wrapped_once_and_a_missing_one_causes_a_warning(caplog) -
     framework = SimpleNamespace(run=abs)
     for _ in range(2):
         wrap_once(framework, "run", doubled, "it is slow")
-    assert framework.run(-3) == 6 and not caplog.messages
+    assert framework.run(-3) == 6
+    assert not caplog.messages
     wrap_once(framework, "walk", lambda: None, "it is slow")
-    assert private("os", "Base", "it is late").__name__ == "Base" and not hasattr(framework, "walk")
+    assert private("os", "Base", "it is late").__name__ == "Base"
+    assert not hasattr(framework, "walk")
     assert [message.rpartition("has no ")[2] for message in caplog.messages] == [
         "`walk`, so it is slow",
         "`Base`, so it is late",

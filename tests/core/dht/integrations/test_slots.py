@@ -38,7 +38,8 @@ def slots_of(client: DHTClient, count: int, seed: int = 0) -> LockSlots:
 @in_virtual_time
 async def test_last_free_slot_is_granted_immediately(watches: bool) -> None:
     async with Cluster() as cluster:
-        busy, other = slots_of(await cluster.client(), 60), slots_of(await cluster.client(), 60)
+        busy = slots_of(await cluster.client(), 60)
+        other = slots_of(await cluster.client(), 60)
         if not watches:
             other.client.watch = mock.Mock(side_effect=AccessDenied("no"))
         held = await asyncio.gather(*(busy.acquire() for _ in range(59)))
@@ -56,7 +57,11 @@ async def test_last_free_slot_is_granted_immediately(watches: bool) -> None:
 async def test_processes_share_the_limit_and_use_all_of_it() -> None:
     async with Cluster() as cluster:
         processes = [slots_of(await cluster.client(), 4, seed) for seed in range(3)]
-        now, rng, running, most, served = asyncio.get_running_loop().time, random.Random(1), 0, 0, []
+        now = asyncio.get_running_loop().time
+        rng = random.Random(1)
+        running = 0
+        most = 0
+        served = []
 
         async def call(slots: LockSlots) -> None:
             nonlocal running, most
@@ -70,7 +75,8 @@ async def test_processes_share_the_limit_and_use_all_of_it() -> None:
 
         began = now()
         await asyncio.gather(*(call(slots) for slots in processes for _ in range(12)))
-        assert most == 4 and now() - began < 1.25 * 36 * 0.5 / 4
+        assert most == 4
+        assert now() - began < 1.25 * 36 * 0.5 / 4
         assert all(served[:18].count(slots) >= 2 for slots in processes), "no process starves"
 
 
@@ -104,7 +110,8 @@ async def test_a_cancelled_caller_holds_no_slot() -> None:
 @in_virtual_time
 async def test_waiting_callers_learn_that_the_client_was_closed() -> None:
     async with Cluster() as cluster:
-        busy, other = slots_of(await cluster.client(), 1), slots_of(await cluster.client(), 1)
+        busy = slots_of(await cluster.client(), 1)
+        other = slots_of(await cluster.client(), 1)
         await busy.acquire()
         waiting = asyncio.gather(*(other.acquire() for _ in range(3)), return_exceptions=True)
         await asyncio.sleep(0.5)

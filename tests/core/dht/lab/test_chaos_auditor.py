@@ -140,7 +140,8 @@ def test_lost_write_is_detected(story: Story) -> None:
     story.put(b"b", version=20)
     story.final(b"a", 10)
     assert story.kinds == [PromiseKind.LOST]
-    assert "put #1" in story.auditor.violations[0].text and "put #2" in story.auditor.violations[0].text
+    assert "put #1" in story.auditor.violations[0].text
+    assert "put #2" in story.auditor.violations[0].text
 
 
 def test_acknowledged_write_with_an_absent_key_is_detected_as_lost(story: Story) -> None:
@@ -274,7 +275,8 @@ def test_every_freeze_outlasts_a_lease() -> None:
     frozen = {ChaosFault.FREEZE, ChaosFault.HOLDER_FREEZE}
     for seed in range(50):
         steps = [step for lane in plan.draw(seed, 120).values() for step in lane if step.fault in frozen]
-        assert steps and all(step.lasts_s > plan.LEASE_S for step in steps)
+        assert steps
+        assert all(step.lasts_s > plan.LEASE_S for step in steps)
 
 
 # --- the report
@@ -298,7 +300,9 @@ def test_the_report_lists_violations(story: Story) -> None:
     journal.absent["skew"] = "no library"
     journal.histories["cas"] = Counter(ok=2, refused=1, info=3, pending=1)
     table = journal.table(story.auditor, 1, 3)
-    assert "VIOLATED" in table and "seed 1, 3 nodes" in table and "not possible here: skew: no library" in table
+    assert "VIOLATED" in table
+    assert "seed 1, 3 nodes" in table
+    assert "not possible here: skew: no library" in table
     assert next(line.split() for line in table.splitlines() if line.startswith("cas ")) == [
         "cas",
         *map(str, (7, 2, 1, 4, 0)),

@@ -58,7 +58,8 @@ def result(tmp_path_factory: pytest.TempPathFactory) -> ScaleResult:
     with ((own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "scale.json").open("ab+") as kept:
         fcntl.flock(kept, fcntl.LOCK_EX)
         kept.seek(0)
-        if not (made := kept.read()):
+        made = kept.read()
+        if not made:
             with _quick():
                 scales = scale.measure(reversed(SIZES), Pace(), Shape(), 1, jobs=0)
             made = msgspec.json.encode(ScaleResult("lan", 1, "3.11", Pace(), Shape(), scales))
@@ -77,7 +78,8 @@ def test_failure_detection_time_follows_the_settings(result: ScaleResult) -> Non
         assert one.expected_s == pytest.approx(2 * 0.5 + least_s)
         assert least_s < one.first_s <= one.p50_s <= one.p99_s <= one.all_s < one.expected_s + 2.5
         assert one.p50_s == pytest.approx(one.expected_s, abs=1)
-        assert one.known_s == sorted(one.known_s) and len(one.known_s) == scale_members.CURVE + 1
+        assert one.known_s == sorted(one.known_s)
+        assert len(one.known_s) == scale_members.CURVE + 1
         assert (one.known_s[scale_members.CURVE // 2], one.known_s[-1]) == (one.p50_s, one.all_s)
     assert found[1].p50_s - found[0].p50_s == pytest.approx(found[1].expected_s - found[0].expected_s, abs=0.5)
 
@@ -87,7 +89,8 @@ def test_updates_spread_in_a_few_gossip_intervals_and_traffic_does_not_grow(resu
     for one in (each.detection for each in result.sizes):
         # A probe reaches the members that gossip missed.
         assert 0 < one.news_p50_s <= one.news_p99_s <= one.news_all_s < 10 * 0.5
-        assert one.news_p50_s < 3 * 0.1 and one.news_p99_s < 10 * 0.1
+        assert one.news_p50_s < 3 * 0.1
+        assert one.news_p99_s < 10 * 0.1
         assert 0 < one.leave_all_s < 3 * 0.1
         # At 2 Hz a member sends a probe, and an answer to another member.
         assert one.messages == pytest.approx(4, abs=0.1)
@@ -104,8 +107,12 @@ def test_measurement_depends_only_on_its_seed(quick: None) -> None:
         stalls = scale_members.measure_stalls(12, Pace(), seed, (0.5, 4.0), lifeguard=False)
         return scale_members.measure_detection(12, Pace(), seed), stalls
 
-    first, again, other = found(1), found(1), found(2)
-    assert first == again and first[0] != other[0] and first[1] != other[1]
+    first = found(1)
+    again = found(1)
+    other = found(2)
+    assert first == again
+    assert first[0] != other[0]
+    assert first[1] != other[1]
 
 
 @pytest.mark.heavy
@@ -117,8 +124,10 @@ def test_lifeguard_declares_fewer_stalled_members_dead(result: ScaleResult) -> N
         assert not any(one.false_sound for one in each.stalls if one.lifeguard)
         assert {one.stalled for one in each.stalls} == {max(1, each.members // 20)}
         guarded, plain = (each.stalled((0.5, 4.0), lifeguard) for lifeguard in (True, False))
-        assert guarded is not None and plain is not None
-        assert guarded.false_stalled < plain.false_stalled and guarded.bytes < plain.bytes
+        assert guarded is not None
+        assert plain is not None
+        assert guarded.false_stalled < plain.false_stalled
+        assert guarded.bytes < plain.bytes
         assert guarded.messages > each.detection.messages + 1
         assert each.stalled((0.5, 9.0), True) is None
     assert scale_members.stalls_of(1000) == STALLS_S[-1:]
@@ -140,7 +149,8 @@ def test_a_ring_is_as_even_as_documented_and_a_join_moves_its_share(quick: None,
     worst = [float(cell) for cell in re.findall(r"worst ([\d.]+)", row[1])]
     assert worst[1] < found.primary_min < 1 < found.primary_max < worst[0]
     assert worst[3] < found.held_min < 1 < found.held_max < worst[2]
-    assert found.primary_min < found.held_min and found.held_max < found.primary_max
+    assert found.primary_min < found.held_min
+    assert found.held_max < found.primary_max
     assert found.moved_ideal == 1 / (members + 1)
     assert found.moved == pytest.approx(found.moved_ideal, rel=0.15)
     assert found.primary_moved == pytest.approx(found.moved_ideal, rel=0.15)
@@ -148,8 +158,10 @@ def test_a_ring_is_as_even_as_documented_and_a_join_moves_its_share(quick: None,
     assert found.moved_else == 0  # Data moves only to the newcomer.
     assert found.points == 150 * members
     assert found.topology_bytes / members == pytest.approx(89, abs=8)  # The disk's id takes 34 of these bytes.
-    assert 0 < found.build_s < found.adopt_s and 0 < found.final_s < found.adopt_s
-    assert found.fill_s > 0 and 0 < found.lookup_us < 100
+    assert 0 < found.build_s < found.adopt_s
+    assert 0 < found.final_s < found.adopt_s
+    assert found.fill_s > 0
+    assert 0 < found.lookup_us < 100
     assert found.points * (8 + 32) < found.built_bytes < found.filled_bytes < found.joint_bytes / 1.8
 
 
@@ -218,7 +230,8 @@ def test_the_table_has_every_metric(result: ScaleResult) -> None:
 
 def _series(path: Path) -> dict[str, int]:
     """The series of a plot, with the number of points of each."""
-    assert b"<dc:date>" not in path.read_bytes() and path.stat().st_size < 100_000
+    assert b"<dc:date>" not in path.read_bytes()
+    assert path.stat().st_size < 100_000
     root = ElementTree.parse(path).getroot()
     assert root.tag == f"{SVG}svg"
     found = {}

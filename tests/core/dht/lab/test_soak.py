@@ -30,7 +30,8 @@ def test_a_wrong_result_fails_the_soak(tmp_path, monkeypatch, capsys):
 
 
 def test_errors_and_tracebacks_in_a_log_are_findings(tmp_path):
-    log, soak = tmp_path / "n0.log", Soak(tmp_path, nodes=1, seconds=0.0, keys=6, seed=1)
+    log = tmp_path / "n0.log"
+    soak = Soak(tmp_path, nodes=1, seconds=0.0, keys=6, seed=1)
     entries = [f'{{"level": "{level}", "event": "slow"}}' for level in ("info", "warning", "error")]
     log.write_text("\n".join([*entries, "Traceback (most recent call last):"]))
     soak.check_log(log)

@@ -39,7 +39,8 @@ def test_a_slurm_job_uses_one_srun_without_inherited_options(tmp_path: Path) -> 
     job |= {"SLURM_CONF": "/etc/slurm.conf", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_WORKING_CLUSTER": "c:n0:6817"}
     places = find_places(LaunchCommand(network="ib0"), 2, {**job, **wishes})
     (command,) = places.commands
-    assert command[0] == str(srun) and {"--nodes=3", "--ntasks=6", "--ntasks-per-node=2", "--wait=0"} <= {*command}
+    assert command[0] == str(srun)
+    assert {"--nodes=3", "--ntasks=6", "--ntasks-per-node=2", "--wait=0"} <= {*command}
     assert places.orders == [LaunchCommand(network="ib0")]
     assert (places.count, places.job, places.environment) == (6, "job-7", job)
     assert not [word for word in command if "oom" in word]
@@ -52,7 +53,8 @@ def test_a_slurm_job_uses_one_srun_without_inherited_options(tmp_path: Path) -> 
 
 def test_outside_of_a_job_all_nodes_are_on_this_host() -> None:
     places = find_places(LaunchCommand(port=7000), 3, {})
-    assert places.count == 3 and places.where == "on this host (no Slurm job)"
+    assert places.count == 3
+    assert places.where == "on this host (no Slurm job)"
     host = socket.gethostname()
     assert [order.seat for order in places.orders] == [Seat(rank, rank, host, []) for rank in range(3)]
 
@@ -124,14 +126,16 @@ def test_a_remote_shell_starts_the_members_of_other_hosts() -> None:
         Seat(0, 0, "n1", ["n2", here]),
         Seat(2, 0, "n2", ["n1", here]),
     ]
-    assert places.count == 4 and [order.nodes for order in places.orders] == [2, 2]
+    assert places.count == 4
+    assert [order.nodes for order in places.orders] == [2, 2]
 
 
 def test_a_lone_node_must_be_reachable_from_the_hosts_without_one() -> None:
     hosts = [socket.gethostname(), "n2", "n3"]
     places = on_hosts(hosts, LaunchCommand(), 1, "ssh", {}, max_hosts=1)
     assert [order.seat for order in places.orders] == [Seat(0, 0, hosts[0], ["n2", "n3"])]
-    assert places.count == 1 and places.omits_hosts
+    assert places.count == 1
+    assert places.omits_hosts
     assert not on_hosts(hosts, LaunchCommand(), 1, "ssh", {}, max_hosts=3).omits_hosts
 
 
@@ -156,7 +160,8 @@ def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
     )
     assert {"node.rack=n1", "cluster.name=job-7", "network.http_port=0", "node.weight=2"} <= settings(words)
     words = member.arguments(LaunchCommand(port=5000, path="/data", lock_wait_ms=7), PLACES[2], members)
-    assert words[words.index("--storage") + 1] == "rocksdb" and words[words.index("--path") + 1] == "/data/dht-2"
+    assert words[words.index("--storage") + 1] == "rocksdb"
+    assert words[words.index("--path") + 1] == "/data/dht-2"
     assert {"node.rack=n2.site", "storage.lock_wait_ms=7"} <= settings(words)
     assert "network.http_port=0" not in settings(words)
     assert "--peers" not in member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:1]))

@@ -29,11 +29,13 @@ def topology_of(zones: list[str], replicas: int = 3) -> Topology:
 def test_zones_are_used_if_the_real_ring_stays_balanced(sizes: str, replicas: int) -> None:
     zones = [f"s{index}" for index, size in enumerate(sizes) for _ in range(int(size))]
     switches = {node_id(i): zone for i, zone in enumerate(zones)}
-    ring, rng = topology_of(zones, replicas).ring(), random.Random(1)
+    ring = topology_of(zones, replicas).ring()
+    rng = random.Random(1)
     copies = Counter(switches[name] for _ in range(2000) for name in ring.replicas(rng.randbytes(8)))
     load = max(copies[zone] / zones.count(zone) for zone in copies) * len(zones) / copies.total()
     if balanced_zones(switches, switches, replicas):
-        assert load < 1.25 and len(sizes) >= replicas
+        assert load < 1.25
+        assert len(sizes) >= replicas
     else:
         assert load > 1.1 or len(sizes) < replicas
     assert not balanced_zones([*switches, "unlisted"], switches, replicas)
@@ -41,7 +43,8 @@ def test_zones_are_used_if_the_real_ring_stays_balanced(sizes: str, replicas: in
 
 def test_a_stored_cluster_keeps_its_zones() -> None:
     places = [MemberPlace(i, f"n{i}", "") for i in range(6)]
-    proposed, stored = {each.host: "x" for each in places}, StoredCluster("")
+    proposed = {each.host: "x" for each in places}
+    stored = StoredCluster("")
     assert [*stored.zones(places, proposed).values()] == [*"xxxxxx"]
     stored._topology = topology_of(["", "", ""])
     assert stored.zones(places, proposed) == {}
@@ -58,12 +61,15 @@ def test_hosts_are_taken_from_all_components_and_switches(tmp_path: Path) -> Non
     job = {"PATH": str(tmp_path), "SLURM_JOB_ID": "7", "SLURM_HET_SIZE": "2", "SLURM_MEM_PER_CPU_HET_GROUP_1": "90"}
     job |= {"SLURM_JOB_NODELIST_HET_GROUP_0": "n10", "SLURM_JOB_NODELIST_HET_GROUP_1": "n[10-30]"}
     order = LaunchCommand(environment={"SLURM_MEM_PER_NODE": "5"})
-    some, everyone = find_places(order, 2, job, max_hosts=3), find_places(order, 2, job)
+    some = find_places(order, 2, job, max_hosts=3)
+    everyone = find_places(order, 2, job)
     assert (some.count, some.zones) == (6, {"n10": "s1", "n20": "s2", "n30": "s3"})
     assert {"--het-group=1", "--nodelist=n20,n30", "--ntasks=4"} <= {*some.commands[1]}
-    assert some.orders[1].first_rank == 2 and [*filter(None, some.orders[1].environment.values())] == ["90"]
+    assert some.orders[1].first_rank == 2
+    assert [*filter(None, some.orders[1].environment.values())] == ["90"]
     assert (everyone.count, everyone.zones) == (42, {})
-    assert some.omits_hosts and not everyone.omits_hosts
+    assert some.omits_hosts
+    assert not everyone.omits_hosts
 
 
 def test_only_the_shell_of_an_interactive_job_may_launch() -> None:
@@ -85,7 +91,8 @@ def test_variables_are_added_to_what_the_job_exports(before: str, after: str | N
 def test_new_hosts_get_racks_unless_that_only_unbalances_the_ring(stored: str, hosts: str, racks: int) -> None:
     before, now = ({node_id(rank): name for rank, name in enumerate(names)} for names in (stored, hosts))
     after = grown(before, now, 3, prefers_new=True)
-    assert after.items() >= before.items() and len({*after.values()}) == racks
+    assert after.items() >= before.items()
+    assert len({*after.values()}) == racks
 
 
 def test_an_uneven_ring_is_reported() -> None:

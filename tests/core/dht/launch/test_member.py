@@ -46,7 +46,9 @@ def test_node_that_would_lose_its_data_on_restart_is_not_restarted() -> None:
 def test_a_node_that_hangs_after_its_launcher_is_gone_is_killed() -> None:
     command = [sys.executable, "-c", MEMBER, f"exec sleep {NEVER_S:.0f}"]
     done = subprocess.run(command, input="", capture_output=True, text=True, timeout=HANG_S)
-    assert done.returncode == 128 + signal.SIGKILL and "did not stop" in done.stderr and "restart" not in done.stderr
+    assert done.returncode == 128 + signal.SIGKILL
+    assert "did not stop" in done.stderr
+    assert "restart" not in done.stderr
 
 
 def test_a_member_outlives_its_node_until_the_launch_ends() -> None:
@@ -58,7 +60,8 @@ supervisor.POLL_S = 0.01
 sys.exit(supervisor.keep_running(["sh", "-c", "exit 3"], None, os.environ, lambda code: print(code, flush=True)))
 """
     with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as running:
-        assert running.stdin is not None and running.stdout is not None
+        assert running.stdin is not None
+        assert running.stdout is not None
         assert running.stdout.readline() == b"3\n"
         assert running.poll() is None
         running.stdin.close()

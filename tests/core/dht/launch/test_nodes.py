@@ -61,7 +61,8 @@ def start(*scripts: str) -> LaunchedNodes:
 def test_failing_member_aborts_the_launch(scripts: list[str], kind: type[DHTError], error: str) -> None:
     with start(*scripts) as members, pytest.raises(kind) as raised:
         asyncio.run(members.form(30))
-    assert type(raised.value) is kind and str(raised.value) == error
+    assert type(raised.value) is kind
+    assert str(raised.value) == error
 
 
 def test_launch_detects_that_all_nodes_exited_while_their_members_still_run() -> None:
@@ -109,7 +110,8 @@ def test_a_hung_login_is_killed_with_its_children(interrupted: bool, monkeypatch
         else:
             members.end()
         assert members._starters[0].wait(HANG_S) < 0
-        assert select.select([pipe], [], [], HANG_S)[0] and pipe.read() == b""
+        assert select.select([pipe], [], [], HANG_S)[0]
+        assert pipe.read() == b""
 
 
 @pytest.fixture

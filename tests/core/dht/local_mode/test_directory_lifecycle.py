@@ -103,7 +103,8 @@ def test_reopening_reuses_the_process_but_none_of_its_data(tmp_path: Path, monke
     )
     patient.chmod(0o700)
     monkeypatch.setattr(autostart, "_python", lambda: str(patient))
-    directory, nodes = tmp_path / "state", set()
+    directory = tmp_path / "state"
+    nodes = set()
     try:
         for _ in range(3):
             with SyncDHTClient.open(directory, timeout=30) as client:
@@ -127,7 +128,8 @@ def test_read_only_answers_like_a_node_and_changes_no_file(store: Path) -> None:
             assert dict(client.iterate("k:", reverse=True)) == EXPECTED
             assert client.transact(lambda tx: (tx.get("k:x"), tx.get("k:y"))) == (b"3", b"4")
             (hit,) = client.collection("notes:").search([0.1, 0.9], k=1)
-            assert hit.key == "north" and pickle.loads(pickle.dumps(hit)) == hit
+            assert hit.key == "north"
+            assert pickle.loads(pickle.dumps(hit)) == hit
             assert (listener(str(store)) is None) == read_only
         assert (files(store) == before) == read_only
 
@@ -183,7 +185,8 @@ def test_only_value_files_with_current_records_are_needed(store: Path) -> None:
 
 
 def test_a_reader_names_the_missing_table(store: Path) -> None:
-    (table := min(store.glob("*.sst"))).unlink()
+    table = min(store.glob("*.sst"))
+    table.unlink()
     with pytest.raises(StorageCorrupt, match=re.escape(str(table))):
         SyncDHTClient.open(store, read_only=True)
 
@@ -283,7 +286,8 @@ def test_forked_and_pickled_clients_reconnect(store: Path, read_only: bool) -> N
 def test_the_node_inherits_neither_backports_nor_limits(tmp_path: Path) -> None:
     (tmp_path / "packages").mkdir()
     (tmp_path / "packages" / "secrets.py").write_text("raise SystemExit('a backport')")
-    (shared := tmp_path / "state").mkdir()
+    shared = tmp_path / "state"
+    shared.mkdir()
     shared.chmod(0o2770)
     code = """
 import os, resource, signal, sys
@@ -348,7 +352,8 @@ async def test_a_node_that_loses_the_race_for_the_store_reports_the_winner(
     monkeypatch.setattr(local_mode, "_served_at", mock.AsyncMock(side_effect=["", "unix:winner"]))
     monkeypatch.setattr(local_mode, "_store", mock.AsyncMock(side_effect=FolderUnusable("it is locked")))
     monkeypatch.setattr(local_mode, "in_use", lambda _: True)
-    await local_mode._run(str(tmp_path), report := mock.Mock(), mock.Mock())
+    report = mock.Mock()
+    await local_mode._run(str(tmp_path), report, mock.Mock())
     assert report.call_args.args[0]["members"] == ["unix:winner"]
 
 
@@ -362,7 +367,8 @@ async def test_a_short_run_stores_its_time_if_the_system_clock_is_behind(system_
 
 @pytest.mark.parametrize("rebooted", [False, True])
 async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(tmp_path: Path, rebooted: bool) -> None:
-    trace, config = Trace(), local_mode._config(str(tmp_path))
+    trace = Trace()
+    config = local_mode._config(str(tmp_path))
     clock = SimClock(trace)
 
     async def run_briefly() -> int:
@@ -402,7 +408,8 @@ async def test_time_passes_between_short_runs_while_the_system_clock_is_behind(t
 def test_open_gives_up_on_a_node_that_does_not_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     silent, other_end = os.pipe()
     monkeypatch.setattr(autostart, "_spawn", lambda *_: silent)
-    read, allowed_s = system.read_report, []
+    read = system.read_report
+    allowed_s = []
 
     def watched(source: int, deadline: float) -> bytes | None:
         allowed_s.append(deadline - time.monotonic())
@@ -470,7 +477,8 @@ async def test_a_client_of_the_other_members_does_not_recreate_the_directory(
     store: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(autostart, "find_or_start_node", lambda *_, **__: {"member:7000": "disk"})
-    connector, greet = LocalModeConnector(), mock.AsyncMock(return_value=(mock.Mock(), mock.Mock(disk_id="disk")))
+    connector = LocalModeConnector()
+    greet = mock.AsyncMock(return_value=(mock.Mock(), mock.Mock(disk_id="disk")))
     await connector.greet(f"{SCHEME}{store}", greet)
     shutil.rmtree(store)
     with pytest.raises(FolderUnusable, match="was deleted"):
@@ -484,7 +492,8 @@ def test_serve_pins_and_shares_its_directory_and_keeps_relative_paths(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     Path("secrets.py").write_text("raise SystemExit('the application has a module of this name')")
-    (state := tmp_path / "n0").mkdir()
+    state = tmp_path / "n0"
+    state.mkdir()
     state.chmod(0o2770)
     (state / "dht.yaml").touch(0o600)
     settings = {"security.certs": "certs", "security.mode": "optional", "audit.path": "audit"}
@@ -497,8 +506,10 @@ def test_serve_pins_and_shares_its_directory_and_keeps_relative_paths(
     finally:
         os.umask(umask)
     assert [path.name for path in state.iterdir() if path.stat().st_mode & 0o067 != 0o060] == ["dht.yaml"]
-    assert Path("certs/admin.pem").exists() and Path("audit").is_dir()
-    assert not Path("n0.sock").exists() and not (state / lock_files.HOLDER).exists()
+    assert Path("certs/admin.pem").exists()
+    assert Path("audit").is_dir()
+    assert not Path("n0.sock").exists()
+    assert not (state / lock_files.HOLDER).exists()
 
 
 @pytest.mark.posix
@@ -563,7 +574,9 @@ threading.Thread(target=lambda: (threading.main_thread().join(), count())).start
 
 @pytest.mark.posix
 def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    reach, reaching, reached = autostart.find_or_start_node, threading.Event(), threading.Event()
+    reach = autostart.find_or_start_node
+    reaching = threading.Event()
+    reached = threading.Event()
 
     def noted(*arguments: object, **options: object) -> list[str]:
         reaching.set()
@@ -576,7 +589,8 @@ def test_close_waits_for_a_node_that_is_being_restarted(tmp_path: Path, monkeypa
         monkeypatch.setattr(autostart, "find_or_start_node", noted)
         os.kill(lock_files.holder_of(str(tmp_path))["pid"], signal.SIGKILL)
         assert reaching.wait(HANG_S)
-    assert reached.is_set() and not in_use(tmp_path)
+    assert reached.is_set()
+    assert not in_use(tmp_path)
 
 
 def test_the_path_of_a_removed_node_is_refused_without_side_effects(tmp_path: Path) -> None:

@@ -19,7 +19,10 @@ WAIT_S = 60
 
 
 def test_a_cancelled_thread_keeps_its_place_until_it_returns(tmp_path: Path) -> None:
-    started, noticed, release, runs = threading.Event(), threading.Event(), threading.Event(), []
+    started = threading.Event()
+    noticed = threading.Event()
+    release = threading.Event()
+    runs = []
 
     def function(body: bytes) -> object:
         runs.append(body)
@@ -38,13 +41,17 @@ def test_a_cancelled_thread_keeps_its_place_until_it_returns(tmp_path: Path) -> 
         slow, quick = queue.submit_many([b"slow", b"quick"])
         worker = pool.submit(queue.work, function, concurrency=2, idle=0)
         try:
-            assert started.wait(WAIT_S) and slow.cancel() and noticed.wait(WAIT_S)
+            assert started.wait(WAIT_S)
+            assert slow.cancel()
+            assert noticed.wait(WAIT_S)
             completed = queue.as_completed([quick, slow], timeout=WAIT_S)
             assert next(completed) is slow
         finally:
             release.set()
-        assert list(completed) == [quick] and quick.result() == {"body": b"quick"}
-        assert worker.result(WAIT_S) == 1 and runs == [b"slow", b"returned", b"quick"]
+        assert list(completed) == [quick]
+        assert quick.result() == {"body": b"quick"}
+        assert worker.result(WAIT_S) == 1
+        assert runs == [b"slow", b"returned", b"quick"]
         with pytest.raises(JobCancelled):
             queue.handle(slow.id).result()
 
@@ -86,7 +93,8 @@ def test_jobs_results_and_settings_survive_a_backup(tmp_path: Path, save: str, r
         run("restore", tmp_path / "backup", "--into", tmp_path / "new")
     with SyncDHTClient.open(tmp_path / "new") as client:
         queue = client.queue("jobs")
-        assert queue.limits() == QueueLimits(3) and [each.name for each in queue.schedules()] == ["name"]
+        assert queue.limits() == QueueLimits(3)
+        assert [each.name for each in queue.schedules()] == ["name"]
         assert queue.handle(done.id).result(0) == bytes(100_000)
         with pytest.raises(JobFailed, match="on purpose"):
             queue.handle(failed.id).result(0)
@@ -116,4 +124,5 @@ async def test_a_released_worker_leaves_submitted_jobs_alone(tmp_path: Path) -> 
             command = [sys.executable, "-c", OLD_WORKER, cluster.addresses[0]]
             environment = {**os.environ, "PYTHONPATH": str(tmp_path / "release" / "src")}
             assert subprocess.check_output(command, env=environment, timeout=WAIT_S) == b"plain\n"  # noqa: ASYNC221
-            assert queue.work(int, idle=0) == 1 and handle.result(0) == 7
+            assert queue.work(int, idle=0) == 1
+            assert handle.result(0) == 7

@@ -7,8 +7,13 @@ import shlex
 
 import pytest
 from cluster import Cluster
-from membership.test_changes import HASTY, KEYS, blocked, filled
-from membership.test_hosts_and_batches import kill, readable, state_of, two_per_host  # noqa: F401  # a fixture
+from membership.changes_support import HASTY, KEYS, blocked, filled
+from membership.hosts_and_batches_support import (
+    kill,  # a fixture
+    readable,  # a fixture
+    state_of,  # a fixture
+    two_per_host,  # noqa: F401  # a fixture
+)
 from waiting import until
 
 from agi.core.dht.client.api.membership import host_named
@@ -76,7 +81,8 @@ class Operator:
 
     async def follow_advice(self):
         for _ in range(6):
-            if not (commands := await self.advice()):
+            commands = await self.advice()
+            if not commands:
                 await self.client.wait_healthy(60)
                 state = await state_of(self.client)
                 assert state.is_fully_replicated
@@ -148,7 +154,8 @@ async def test_a_member_without_its_data_counts_as_dead():
     async with Cluster(3, settings=SETTINGS) as cluster:
         client = await filled(cluster)
         await kill(cluster, 1, 2)
-        topology, states = await client.topology(), await client.status()
+        topology = await client.topology()
+        states = await client.status()
         empty = {**states["n0"], "epoch": 0, "ready": False, "serves": False, "peers": {}}
         state = ClusterState(topology, {**states, "n1": empty}, {}, "n0:7000")
         assert next(state.advice()).endswith("agi-dht topology recover --lost n1,n2 --connect n0:7000")

@@ -30,14 +30,16 @@ def test_three_mutual_peers_form_one_topology_in_any_order(order: list[str]) -> 
     assert world.formed() == dict.fromkeys("abc", ("a", "b", "c"))
     topologies = [server.disk.topology for server in world.servers.values()]
     assert len({topology.digest for topology in topologies if topology is not None}) == 1
-    assert topologies[0] is not None and topologies[0].epoch == 1
+    assert topologies[0] is not None
+    assert topologies[0].epoch == 1
 
 
 def test_no_cluster_forms_until_all_peers_are_up() -> None:
     world = World(a=ABC, b=ABC, c=ABC)
     world.down = {"c"}
     said = world.rounds(20)
-    assert world.formed() == {} and all(server.disk.vote is None for server in world.servers.values())
+    assert world.formed() == {}
+    assert all(server.disk.vote is None for server in world.servers.values())
     assert said["a"] == "waiting for 1 of 2 configured peers (c:7000: refused)"
     world.down = {"b"}  # A majority of the others is no better.
     world.rounds(20)
@@ -49,7 +51,8 @@ def test_no_cluster_forms_until_all_peers_are_up() -> None:
 
 def test_without_peers_a_node_is_a_cluster_of_one() -> None:
     world = World(a=[])
-    assert world.rounds(2)["a"] == "formed" and world.formed() == {"a": ("a",)}
+    assert world.rounds(2)["a"] == "formed"
+    assert world.formed() == {"a": ("a",)}
     alone = World(a=["a:7000"])  # A node that lists itself does the same.
     alone.rounds(2)
     assert alone.formed() == {"a": ("a",)}
@@ -72,12 +75,14 @@ def test_a_node_that_the_others_do_not_list_waits_and_is_not_voted_in() -> None:
     world = World(a=["b:7000"], b=["a:7000"], d=["a:7000", "b:7000"])
     said = world.rounds(order=["d", "a", "b"])
     assert world.formed() == dict.fromkeys("ab", ("a", "b"))
-    assert "asking to join" in said["d"] and world.servers["d"].disk.vote is None
+    assert "asking to join" in said["d"]
+    assert world.servers["d"].disk.vote is None
     # Nor before the others have formed.
     world = World(a=["b:7000", "c:7000"], b=["a:7000", "c:7000"], c=ABC, d=["a:7000", "b:7000"])
     world.down = {"c"}
     world.rounds()
-    assert world.formed() == {} and world.servers["d"].disk.vote is None
+    assert world.formed() == {}
+    assert world.servers["d"].disk.vote is None
 
 
 def test_a_disk_wiped_before_any_vote_is_just_another_start() -> None:
@@ -89,7 +94,9 @@ def test_a_disk_wiped_before_any_vote_is_just_another_start() -> None:
     world.down = set()
     world.rounds()
     formed = world.servers["a"].disk.topology
-    assert formed is not None and formed.by_id["b"].disk_id == "disk-b2" and len(world.formed()) == 3
+    assert formed is not None
+    assert formed.by_id["b"].disk_id == "disk-b2"
+    assert len(world.formed()) == 3
 
 
 def test_a_disk_wiped_after_voting_is_a_conflict_for_the_operator() -> None:
@@ -106,7 +113,9 @@ def test_a_disk_wiped_after_voting_is_a_conflict_for_the_operator() -> None:
             world.ask("a")
             world.servers["a"].act()
     said = world.rounds()
-    assert world.formed() == {} and "voted" in said["a"] and "voted for a different first topology" in said["b"]
+    assert world.formed() == {}
+    assert "voted" in said["a"]
+    assert "voted for a different first topology" in said["b"]
     world.servers["a"].disk = Disk("disk-a2")  # Nothing was stored, so empty folders can start again.
     world.servers["a"].boot()
     world.servers["b"].disk = Disk("disk-b3")
@@ -179,11 +188,14 @@ def test_a_vote_is_not_shown_before_it_is_stored() -> None:
     core = world.servers["a"].core
     effect = core.step()
     assert isinstance(effect, StoreVote)
-    assert core.vote is None and world.servers["a"].hello().vote == b""
+    assert core.vote is None
+    assert world.servers["a"].hello().vote == b""
     again = core.step()  # The store has not answered yet, so the same vote comes again.
-    assert isinstance(again, StoreVote) and again.topology.digest == effect.topology.digest
+    assert isinstance(again, StoreVote)
+    assert again.topology.digest == effect.topology.digest
     core.voted(effect.topology)
-    assert core.vote is not None and unpack(world.servers["a"].hello().vote).digest == effect.topology.digest
+    assert core.vote is not None
+    assert unpack(world.servers["a"].hello().vote).digest == effect.topology.digest
     assert isinstance(core.step(), NotYet)
 
 
@@ -197,7 +209,8 @@ def test_force_start_without_excludes_dead_peers() -> None:
     assert world.formed() == dict.fromkeys("ab", ("a", "b"))
     world.down = set()
     said = world.rounds()
-    assert "asking to join" in said["c"] and "c" not in world.formed()
+    assert "asking to join" in said["c"]
+    assert "c" not in world.formed()
 
 
 def test_formed_peers_are_joined_only_where_they_name_this_node_and_disk() -> None:
@@ -255,8 +268,10 @@ def test_restored_directories_form_a_cluster_of_only_the_same_members() -> None:
     assert "configured peers (c:7000: refused)" in world.rounds()["a"]
     world.down = set()  # Without its data, the third node would be a replica that lost writes.
     said = world.rounds()
-    assert said["a"].startswith("c and this node do not come from one backup") and "a, b and" in said["c"]
-    assert said["a"].endswith("If the copy of c is lost, start it with `--replace c`") and said["c"][-60:] in said["a"]
+    assert said["a"].startswith("c and this node do not come from one backup")
+    assert "a, b and" in said["c"]
+    assert said["a"].endswith("If the copy of c is lost, start it with `--replace c`")
+    assert said["c"][-60:] in said["a"]
     assert world.formed() == {}
     from_backup(world, "c", before)
     world.rounds()
@@ -270,11 +285,13 @@ def test_restored_cluster_waits_for_every_node_with_its_original_ring_share() ->
     assert before is not None
     world = World(a=["b:7000"], b=["a:7000"])
     from_backup(world, "ab", before)
-    assert world.rounds()["a"].startswith("waiting for c, whose data belongs to the backup") and world.formed() == {}
+    assert world.rounds()["a"].startswith("waiting for c, whose data belongs to the backup")
+    assert world.formed() == {}
     heavier = [msgspec.structs.replace(member, weight=1.0 + (member.node_id == "b")) for member in before.members]
     world = World(a=ABC, b=ABC, c=ABC)
     from_backup(world, "abc", before.next(heavier, "b gets weight 2", 0))
-    assert world.rounds()["a"].startswith("b: not as in the backup") and world.formed() == {}
+    assert world.rounds()["a"].startswith("b: not as in the backup")
+    assert world.formed() == {}
 
 
 def all_listed(names: str) -> World:
@@ -285,7 +302,8 @@ def backup_of(names: str) -> Topology:
     old = all_listed(names)
     old.rounds()
     before = old.servers["a"].disk.topology
-    assert before is not None and len(before.members) == len(names)
+    assert before is not None
+    assert len(before.members) == len(names)
     return before
 
 
@@ -307,11 +325,13 @@ def test_lost_copy_keeps_its_ring_position_until_a_node_replaces_it(way: str) ->
     world.servers["b"].boot()  # A restart changes nothing.
     said = world.rounds()
     topology = world.servers["a"].disk.topology
-    assert topology is not None and world.formed() == dict.fromkeys("abde", tuple("abcde"))
+    assert topology is not None
+    assert world.formed() == dict.fromkeys("abde", tuple("abcde"))
     assert {part.replicas for part in topology.ring().partitions()} == {
         part.replicas for part in before.ring().partitions()
     }
-    assert topology.by_id["c"].disk_id not in ("disk-c", "") and topology.by_id["c"].address == "lost-1.invalid:1"
+    assert topology.by_id["c"].disk_id not in ("disk-c", "")
+    assert topology.by_id["c"].address == "lost-1.invalid:1"
     if way == "--replace":
         assert said["c"] == "asking to join the cluster at a:7000"
 

@@ -104,7 +104,8 @@ def test_peer_lists_with_one_node_per_name_need_no_expected_count() -> None:
             world.addresses |= dict.fromkeys(known, name)
             world.names[f"{name}.lan:7000"] = lambda asker, name=name: [address(name), f"[fd00::{name}]:7000"]
         said = world.rounds(8)
-        assert len(world.formed()) == len(names) and len(origins(world)) == 1, f"seed {seed}: {lists} {said}"
+        assert len(world.formed()) == len(names), f"seed {seed}: {lists} {said}"
+        assert len(origins(world)) == 1, f"seed {seed}: {lists} {said}"
 
 
 # --- error messages, and how an operator fixes the cause
@@ -140,10 +141,12 @@ def test_nodes_behind_one_name_wait_without_an_expected_count() -> None:
         "dht.svc:7000 is one name for several nodes (a, b, c): set cluster.expected_nodes to how many nodes form the "
         "cluster"
     )
-    assert world.formed() == {} and all(server.disk.vote is None for server in world.servers.values())
+    assert world.formed() == {}
+    assert all(server.disk.vote is None for server in world.servers.values())
     world.servers["a"].expected = 3  # A node with the number does not form a cluster with nodes that have none.
     world.servers["a"].boot()
-    assert world.rounds(9)["a"] == "waiting until b, c see the same 3 nodes" and world.formed() == {}
+    assert world.rounds(9)["a"] == "waiting until b, c see the same 3 nodes"
+    assert world.formed() == {}
 
 
 def test_more_nodes_than_expected_are_refused_and_fewer_waited_for() -> None:
@@ -169,7 +172,8 @@ def test_new_nodes_form_no_second_cluster_while_the_old_ones_are_down() -> None:
     complete(world)
     world.down = {"a", "b"}
     said = world.rounds(8, ["c", "d"])
-    assert len(origins(world)) == 1 and "has 4 addresses, more than the 2" in str(said)
+    assert len(origins(world)) == 1
+    assert "has 4 addresses, more than the 2" in str(said)
 
 
 def test_joining_and_restarting_need_no_expected_count() -> None:
@@ -177,12 +181,14 @@ def test_joining_and_restarting_need_no_expected_count() -> None:
     complete(world)
     world.rounds(9)
     late = pods(4, SERVICE).servers["d"]
-    world.servers["d"], world.addresses[address("d")] = late, "d"
+    world.servers["d"] = late
+    world.addresses[address("d")] = "d"
     assert "asking to join" in world.rounds(3)["d"]
     world.servers["b"].disk.topology = None  # It had voted, but never learned the result.
     world.servers["b"].expected = 0
     world.servers["b"].boot()
-    assert world.rounds(3)["b"] == "formed" and len(origins(world)) == 1
+    assert world.rounds(3)["b"] == "formed"
+    assert len(origins(world)) == 1
 
 
 def test_nodes_that_advertise_one_name_are_distinguished() -> None:

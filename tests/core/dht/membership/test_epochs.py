@@ -77,7 +77,8 @@ async def test_an_epoch_is_decided_adopted_by_all_and_outlives_a_restart() -> No
         for i in range(3):
             await cluster.down(i)
             node = await cluster.up(i)
-            assert node.epoch == 2 and node.known_topology.digest == topology.digest
+            assert node.epoch == 2
+            assert node.known_topology.digest == topology.digest
         ledger = Ledger(cluster.stores[1])
         assert [(past.epoch, past.note) for past in await ledger.history.load()] == [(1, "formed"), (2, "one")]
         promise = await ledger.promise.load()
@@ -104,7 +105,8 @@ async def test_a_minority_of_voters_may_be_down_and_no_more() -> None:
         await cluster.down(1)
         with pytest.raises((Unavailable, OutcomeUnknown)) as caught:
             await propose(cluster.node(0), "alone", 0.3)
-        assert caught.value.needed == 2 and caught.value.answered <= 1
+        assert caught.value.needed == 2
+        assert caught.value.answered <= 1
         assert cluster.node(0).epoch == 2
         await cluster.up(1)
         await cluster.up(2)
@@ -159,7 +161,8 @@ async def test_a_node_that_moves_is_found_at_its_new_address() -> None:
         await cluster.up(1)
         await everywhere(cluster, 2)
         topology = cluster.node(0).known_topology
-        assert topology.by_id["n1"].address == "n1:7100" and "moved from n1:7000 to n1:7100" in topology.note
+        assert topology.by_id["n1"].address == "n1:7100"
+        assert "moved from n1:7000 to n1:7100" in topology.note
         assert topology.placement == cluster.topology.placement  # type: ignore[union-attr]
         assert await client.put("k", b"2", consistency="ALL") > 0  # Requests of the first epoch are still understood.
 
@@ -247,7 +250,8 @@ async def test_requests_from_an_older_equivalent_epoch_are_accepted() -> None:
         await everywhere(cluster, 2)
         wire = await cluster.wire(1)
         old = await wire.ask(ReplicaRead(0, 1, "", [b"k"]))
-        assert old.error is None and old.records == [None]
+        assert old.error is None
+        assert old.records == [None]
         new = await wire.ask(ReplicaRead(0, 3, "", [b"k"]))
         assert type(from_wire(*new.error)) is StaleEpoch
 
@@ -255,7 +259,9 @@ async def test_requests_from_an_older_equivalent_epoch_are_accepted() -> None:
 async def test_requests_that_wait_for_a_newer_epoch_are_bounded_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.node.handlers.replica_requests.PARKED_BYTES_MAX", 1000)
     async with Cluster(3) as cluster:
-        calls, replica, base = cluster.node(0).calls, cluster.node(1), cluster.node(0).known_topology
+        calls = cluster.node(0).calls
+        replica = cluster.node(1)
+        base = cluster.node(0).known_topology
         record = cluster.plant(0, "key", b"v" * 600, at_ms=cluster.clocks[0].wall_ms())
         for epoch in (2, 3):  # Earlier answers no longer count.
             waiting = asyncio.create_task(calls.call("n1", ReplicaWrite(0, epoch, "t", FRESH, [b"key"], [record])))
@@ -278,7 +284,8 @@ async def test_a_client_cannot_change_the_topology() -> None:
             wire = await cluster.wire(0)
             wire.link.send(message)
             await until(lambda wire=wire: wire.closed)
-        assert cluster.node(0).epoch == 1 and not cluster.fatal
+        assert cluster.node(0).epoch == 1
+        assert not cluster.fatal
 
 
 async def test_foreign_topology_is_refused_and_conflicting_epochs_stop_the_node() -> None:
@@ -290,11 +297,13 @@ async def test_foreign_topology_is_refused_and_conflicting_epochs_stop_the_node(
             node.epochs.observe_topology(stranger, "n1")
         with pytest.raises(ClusterError, match="a different cluster"):
             await node.epochs.adopt(stranger)
-        assert node.epoch == 1 and not cluster.fatal
+        assert node.epoch == 1
+        assert not cluster.fatal
         await propose(node, "ours")
         with pytest.raises(ClusterError, match="conflicting versions of epoch 2"):
             node.epochs.observe_topology(mine.next(mine.members, "theirs", 0), "n1")
-        assert cluster.fatal and isinstance(cluster.fatal[0], ClusterError)
+        assert cluster.fatal
+        assert isinstance(cluster.fatal[0], ClusterError)
 
 
 async def test_a_promise_outlives_a_restart() -> None:
@@ -307,7 +316,8 @@ async def test_a_promise_outlives_a_restart() -> None:
         again = (await cluster.up(1)).epochs.agreement
         assert again is not None
         reply = await again.vote(EpochAccept(2, 2, (49, 9), base.next(base.members, "low", 0).packed))
-        assert not reply.granted and reply.promised == (50, 7)
+        assert not reply.granted
+        assert reply.promised == (50, 7)
 
 
 async def test_reply_is_not_sent_if_it_could_not_be_stored(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -326,7 +336,9 @@ async def test_reply_is_not_sent_if_it_could_not_be_stored(monkeypatch: pytest.M
                 with pytest.raises(Unavailable, match="the disk is gone"):
                     await agreed.vote(request)
         reply = await agreed.vote(EpochPrepare(3, 2, (6, 1), base.packed))
-        assert reply.granted and reply.accepted == (0, 0) and reply.value == b""
+        assert reply.granted
+        assert reply.accepted == (0, 0)
+        assert reply.value == b""
 
 
 async def test_a_node_that_missed_the_end_of_a_change_accepts_the_next_one() -> None:

@@ -32,7 +32,8 @@ from agi.core.dht.protocol.wire.node_messages import Gossip, Probe, ProbeAck
 from agi.core.dht.types import Consistency, MemberStatus
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberStatus
-ALL, QUORUM = Consistency.ALL, Consistency.QUORUM
+ALL = Consistency.ALL
+QUORUM = Consistency.QUORUM
 QUICK = {
     "dht.health.heartbeat_interval_ms": 100,
     "dht.health.probe_timeout_ms": 50,
@@ -89,7 +90,8 @@ async def test_failure_detection() -> None:
         await until(lambda: all(each[-1:] == [ALIVE] for each in heard))
         await until(lambda: all(len(node.peers.usable) == 2 for node in cluster.living()))
         core = cluster.node(0).detector.core
-        assert core is not None and core.false_deaths == 0, "it was dead: a restart refutes nothing"
+        assert core is not None, "it was dead: a restart refutes nothing"
+        assert core.false_deaths == 0, "it was dead: a restart refutes nothing"
 
 
 async def test_a_silent_node_is_declared_dead_although_its_links_are_up_and_refutes_when_heard_again() -> None:
@@ -97,12 +99,14 @@ async def test_a_silent_node_is_declared_dead_although_its_links_are_up_and_refu
         heard = listen(cluster.node(0), "n3")
         lift = cluster.rule(silence("n3"))  # type: ignore[arg-type]  # a Rule
         await until(lambda: DEAD in heard)
-        assert "n3" in cluster.node(0).peers.connected and "n3" not in cluster.node(0).peers.usable
+        assert "n3" in cluster.node(0).peers.connected
+        assert "n3" not in cluster.node(0).peers.usable
         lift()
         await until(lambda: heard[-1] is ALIVE)
         assert "n3" in cluster.node(0).peers.usable
         core = cluster.node(3).detector.core
-        assert core is not None and core.refutations > 0
+        assert core is not None
+        assert core.refutations > 0
         await until(lambda: all(node.detector.status(n) is ALIVE for node in cluster.living() for n in cluster.names))
 
 
@@ -196,7 +200,8 @@ async def test_suspects_are_still_used_but_read_last() -> None:
         asked.clear()
         assert (await wire.ask(Put(50, QUORUM, 5000, [b"k"], [b"v"]))).errors is None
         assert (await wire.ask(Get(51, ALL, 5000, [b"k"]))).errors is None
-        assert ("n1", ReplicaWrite) in asked and ("n1", ReplicaRead) in asked
+        assert ("n1", ReplicaWrite) in asked
+        assert ("n1", ReplicaRead) in asked
 
 
 async def test_messages_from_clients_and_non_members_are_ignored() -> None:
@@ -285,7 +290,8 @@ async def test_a_failing_status_update_does_not_hide_others(monkeypatch: pytest.
 
         monkeypatch.setattr(detector, "_set_health", broken)
         detector._perform([StatusChange("n1", DEAD, ALIVE), StatusChange("n2", DEAD, ALIVE)])
-        assert heard == [DEAD] and "n2" not in cluster.node(0).peers.usable
+        assert heard == [DEAD]
+        assert "n2" not in cluster.node(0).peers.usable
 
 
 async def test_a_stalled_process_does_not_suspect_its_peers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -299,11 +305,13 @@ async def test_a_stalled_process_does_not_suspect_its_peers(monkeypatch: pytest.
         assert core is not None
         heard = listen(node, "n2")
         told(cluster, 0, 2, SUSPECT)
-        clock, ahead_s = node.clock, 100.0
+        clock = node.clock
+        ahead_s = 100.0
         real = clock.monotonic
         monkeypatch.setattr(clock, "monotonic", lambda: real() + ahead_s)
         await until(lambda: node.detector.status("n2") is ALIVE)  # n2 refutes the suspicion.
-        assert heard == [SUSPECT, ALIVE] and core.failed_probes == 0
+        assert heard == [SUSPECT, ALIVE]
+        assert core.failed_probes == 0
         assert all(node.detector.status(name) is ALIVE for name in cluster.names)
 
 
@@ -317,7 +325,8 @@ async def test_node_without_a_cluster_does_not_gossip() -> None:
         fresh.connected(node.peers.all["n1"])
         fresh.reply(node.peers.all["n1"], Probe(1, 1, 1))
         fresh.set_members(node.known_topology)
-        assert fresh.status("n1") is ALIVE and fresh.messages == 0
+        assert fresh.status("n1") is ALIVE
+        assert fresh.messages == 0
         fresh.stop()
 
 
@@ -335,5 +344,6 @@ async def test_replaced_and_removed_members_lose_their_old_status() -> None:
             if member.node_id != "n2"
         ]
         node.detector.set_members(msgspec.structs.replace(topology, members=tuple(members)))
-        assert node.detector.status("n1") is ALIVE and "n1" in node.peers.usable
+        assert node.detector.status("n1") is ALIVE
+        assert "n1" in node.peers.usable
         assert node.peers.suspects == set()

@@ -42,7 +42,8 @@ async def test_dead_nodes_are_removed_together(monkeypatch: pytest.MonkeyPatch) 
             older.setattr(queries, "decode_request", lambda *given: replace(decode(*given), nodes=()))
             with pytest.raises(OlderNode):
                 await client.remove(["n5", "n6"])
-        assert (await client.plan("remove", ["n5", "n6"]))["arcs"] and cluster.node(0).epoch == 1
+        assert (await client.plan("remove", ["n5", "n6"]))["arcs"]
+        assert cluster.node(0).epoch == 1
         assert len((await client.remove(["n6", "n5", "n6"]))["members"]) == 5
         assert all(None not in cluster.held(key)[:5] for key in ITEMS)
 
@@ -76,12 +77,14 @@ def test_only_a_completed_change_moves_votes_and_only_to_end_a_majority() -> Non
         return [2 * max(Counter(place[:depth] for place in places).values()) > len(names) for depth in (1, 2)]
 
     for rng in map(random.Random, range(300)):
-        zones, count = rng.choice(["x", "xxy", "xxyz"]), rng.randint(1, 8)
+        zones = rng.choice(["x", "xxy", "xxyz"])
+        count = rng.randint(1, 8)
         members = [Member(f"n{i}", f"d{i}", f"h{i}:1", 1, rng.choice("aabc"), rng.choice(zones)) for i in range(count)]
         base = Topology.first("c", 3, 1, "xxhash", members[:5]).next(members, "", 0)
         best = min(majorities(base, names) for names in itertools.combinations(base.by_id, len(base.voters)))
         after = base.finished(0).voters
-        assert majorities(base, after) == best and len({*after}) == len(base.voters)
+        assert majorities(base, after) == best
+        assert len({*after}) == len(base.voters)
         assert (after == base.voters) == (majorities(base, base.voters) == best)
         assert base.undone(0).voters == base.voters
 
@@ -99,7 +102,8 @@ async def test_the_error_for_a_lost_majority_of_voters_names_the_remedy() -> Non
 @pytest.mark.parametrize("lost", ["slot:2", "reach"])
 async def test_a_semaphore_does_not_wait_for_a_key_that_it_can_do_without(lost: str) -> None:
     async with Cluster(7) as cluster:
-        client, now = await cluster.client(), asyncio.get_running_loop().time
+        client = await cluster.client()
+        now = asyncio.get_running_loop().time
         for number in (5, 6):
             await cluster.down(number)
         await asyncio.sleep(30)
@@ -119,13 +123,15 @@ async def test_a_join_that_waits_for_a_dead_node_names_the_remedy() -> None:
             joiner = await cluster.add(wait=False)
             async with asyncio.timeout(8):
                 await until(lambda: "waiting for n3, which is down" in joiner.waiting_for)
-        assert "`agi-dht cancel`" in joiner.waiting_for and "`agi-dht remove n3`" in joiner.waiting_for
+        assert "`agi-dht cancel`" in joiner.waiting_for
+        assert "`agi-dht remove n3`" in joiner.waiting_for
         assert any(line["event"] == "change_waiting" and "remove n3" in line["reason"] for line in logs)
 
 
 async def test_a_semaphore_passes_over_a_slot_without_a_quorum_while_scans_fail() -> None:
     async with Cluster(7) as cluster:
-        client, now = await cluster.client(), asyncio.get_running_loop().time
+        client = await cluster.client()
+        now = asyncio.get_running_loop().time
         for number in (5, 6):
             await cluster.down(number)
         await asyncio.sleep(5)
@@ -138,7 +144,8 @@ async def test_a_semaphore_passes_over_a_slot_without_a_quorum_while_scans_fail(
         )
         began = now()
         async with client.semaphore(name, 2, timeout=5) as permit:
-            assert permit.slot == 1 and now() - began < 2
+            assert permit.slot == 1
+            assert now() - began < 2
             with pytest.raises(Unavailable):
                 await client.semaphore(name, 2).try_acquire()
             waiter = asyncio.create_task(client.semaphore(name, 2, timeout=10).acquire())
@@ -148,22 +155,27 @@ async def test_a_semaphore_passes_over_a_slot_without_a_quorum_while_scans_fail(
 
 async def test_a_semaphore_finds_a_holder_with_a_larger_n_without_a_scan() -> None:
     async with Cluster(7) as cluster:
-        client, kinds = await cluster.client(), set()
+        client = await cluster.client()
+        kinds = set()
         cluster.rule(lambda source, target, message: kinds.add(type(message)))
         *lower, last = [await client.semaphore("s", 9).acquire() for _ in range(9)]
         await asyncio.gather(*(permit.release() for permit in lower))
         with pytest.raises(InvalidRequest, match="held with n=9"):
             await client.semaphore("s", 1).acquire()
         await last.release()
-        assert (await client.semaphore("s", 1).acquire()).slot == 0 and Scan not in kinds
+        assert (await client.semaphore("s", 1).acquire()).slot == 0
+        assert Scan not in kinds
 
 
 @pytest.mark.parametrize("reverse", [False, True])
 async def test_a_page_is_full_although_one_node_has_all_of_its_keys(reverse: bool) -> None:
     async with Cluster(5, factor=1) as cluster:
-        client, kinds, count = await cluster.client(), [], 4 * scan.SHARE_MARGIN_KEYS
+        client = await cluster.client()
+        kinds = []
+        count = 4 * scan.SHARE_MARGIN_KEYS
         keys = [key for key in map(str, range(1000)) if cluster.node(0).up(key.encode()) == ["n1"]]
         await client.put_many(dict.fromkeys(keys, b""))
         cluster.rule(lambda source, target, message: kinds.append(type(message)))
         found = await client.scan(limit=count, reverse=reverse)
-        assert [key for key, _ in found] == sorted(keys, reverse=reverse)[:count] and kinds.count(Scan) == 1
+        assert [key for key, _ in found] == sorted(keys, reverse=reverse)[:count]
+        assert kinds.count(Scan) == 1

@@ -9,18 +9,23 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from membership.test_changes import HASTY, KEYS, blocked, filled, placed
+from membership.changes_support import HASTY, KEYS, blocked, filled, placed
+from membership.hosts_and_batches_support import (
+    kill,
+    readable,
+    state_of,
+    two_per_host,  # noqa: F401  # a fixture
+)
 from msgspec.structs import replace
 from structlog.testing import capture_logs
 from waiting import until
 
-from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode
 from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.membership.joins import Joiner, plan_join
 from agi.core.dht.node import components
 from agi.core.dht.node.lifecycle.leave import leave_on_request
-from agi.core.dht.observability.cluster_state import ClusterState, remedies, summarize, verdict_of
+from agi.core.dht.observability.cluster_state import remedies, summarize, verdict_of
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreVote
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.identity import Ledger
@@ -29,32 +34,6 @@ from agi.core.dht.types import PROTOCOL_VERSION, Consistency
 
 pytestmark = pytest.mark.usefixtures("hurried", "two_per_host")
 EVICTS = {**HASTY, "dht.migration.eviction_timeout_ms": 1000}
-
-
-@pytest.fixture
-def two_per_host(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Puts n0 and n1 on the host h0, and so on. The in-memory network itself has one node per host."""
-
-    def host_of(address: str) -> str:
-        name = address.rpartition(":")[0]
-        return f"h{int(name[1:]) // 2}" if name[0] == "n" else name
-
-    for module in ("ring.hosts", "membership.joins", "client.api.membership", "node.lifecycle.leave"):
-        monkeypatch.setattr(f"agi.core.dht.{module}.host_of", host_of)
-
-
-async def state_of(client: DHTClient) -> ClusterState:
-    return ClusterState(await client.topology(), await client.status(), {})
-
-
-async def kill(cluster: Cluster, *indexes: int) -> None:
-    for i in indexes:
-        await cluster.down(i)
-    await until(lambda: all(node.changes._is_down(f"n{i}") for node in cluster.living() for i in indexes))
-
-
-async def readable(client: DHTClient) -> bool:
-    return await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
 
 
 async def test_several_hosts_are_removed_in_one_transition() -> None:
@@ -67,7 +46,8 @@ async def test_several_hosts_are_removed_in_one_transition() -> None:
         with pytest.raises(ChangeRefused, match="3 hosts for 5 replicas"):
             await client.remove(["h0", "h1"], host=True)
         after = await client.remove(["h0", "n3", "n1"], host=True, force=True)
-        assert after["epoch"] == 3 and [member["node_id"] for member in after["members"]] == cluster.names[4:]
+        assert after["epoch"] == 3
+        assert [member["node_id"] for member in after["members"]] == cluster.names[4:]
         assert await readable(client)
 
 
@@ -100,8 +80,10 @@ def first_vote(per_host: int, restored: Topology | None = None) -> list[str]:
     )  # fmt: skip
     for member in members[1:]:
         hello = Hello(PROTOCOL_VERSION, "node", member.node_id, disk_id=member.disk_id, address=member.address)
-        hello.settled, hello.members_seen = True, [(m.node_id, m.disk_id) for m in members]
-        hello.per_host, hello.restored = per_host if member.node_id == "n3" else 1, core.restored
+        hello.settled = True
+        hello.members_seen = [(m.node_id, m.disk_id) for m in members]
+        hello.per_host = per_host if member.node_id == "n3" else 1
+        hello.restored = core.restored
         core.answered(member.address, hello)
     vote = core.step()
     assert isinstance(vote, StoreVote), vote
@@ -138,7 +120,8 @@ async def test_restored_nodes_ignore_their_configured_racks_and_zones(labels: di
         after = cluster.node(0).known_topology
         assert [(m.rack, m.zone) for m in after.members] == [(m.rack, m.zone) for m in before.members]
         assert [line["setting"] for line in logs if line["event"] == "label_ignored"] == ["node.rack", "node.zone"] * 4
-        assert after.origin != before.origin and await readable(await cluster.client())
+        assert after.origin != before.origin
+        assert await readable(await cluster.client())
 
 
 async def test_nodes_that_arrive_together_join_in_one_transition_despite_a_bad_one() -> None:
@@ -152,7 +135,8 @@ async def test_nodes_that_arrive_together_join_in_one_transition_despite_a_bad_o
         await until(lambda: all(node.epoch == 3 for node in cluster.living()[:6]))
         assert cluster.node(0).known_topology.note == "done: n3, n4, n5 join"
         await cluster.down(6)
-        assert placed(cluster) and await readable(client)
+        assert placed(cluster)
+        assert await readable(client)
 
 
 async def test_an_existing_cluster_reports_the_risk_and_is_spread_on_command() -> None:
@@ -162,7 +146,8 @@ async def test_an_existing_cluster_reports_the_risk_and_is_spread_on_command() -
         assert state.verdict == ("One node can fail without loss, but a host failure cannot be tolerated.", "warn")
         assert any(line.endswith("agi-dht spread") for line in state.lines())
         assert any(line.endswith("agi-dht spread") for line in state.advice())
-        topology, stats = await client.topology(), await client.stats()
+        topology = await client.topology()
+        stats = await client.stats()
         assert verdict_of(summarize(topology["members"], stats)) == state.verdict
         assert [each["command"] for each in remedies(topology, stats)] == ["agi-dht spread --connect n0:7000"]
 
@@ -170,7 +155,9 @@ async def test_an_existing_cluster_reports_the_risk_and_is_spread_on_command() -
         await until(lambda: all(cluster.node(i).removal_notice for i in (1, 3, 5)))
         for i in (1, 3, 5):  # A node process does this by itself.
             notice = cluster.node(i).removal_notice
-            assert notice is not None and notice.asks_again and not notice.ordered
+            assert notice is not None
+            assert notice.asks_again
+            assert not notice.ordered
             await cluster.down(i)
         assert not spreading.done()
         cluster._starts = itertools.count(100)  # The next seeds would repeat the disk ids of the first topology.
@@ -179,7 +166,8 @@ async def test_an_existing_cluster_reports_the_risk_and_is_spread_on_command() -
         assert [member["rack"] for member in (await spreading)["members"]] == [f"@h{i // 2}" for i in range(6)]
         await cluster.settled()
         await cluster.connected()
-        assert placed(cluster) and (await state_of(client)).hosts_tolerated == 1
+        assert placed(cluster)
+        assert (await state_of(client)).hosts_tolerated == 1
 
 
 async def test_spreading_needs_enough_hosts_and_no_older_node(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -250,7 +238,8 @@ async def test_a_dead_host_is_replaced_in_one_transition(same_ids: bool) -> None
             await asyncio.sleep(0.5)
         await cluster.settled()
         topology = cluster.node(0).known_topology
-        assert topology.epoch == 3 and list(topology.by_id)[4:] == [f"n{first}", f"n{first + 1}"]
+        assert topology.epoch == 3
+        assert list(topology.by_id)[4:] == [f"n{first}", f"n{first + 1}"]
         assert all(cluster.held(key)[i] for key in KEYS for i in cluster.holders(key))
         assert await readable(client)
 

@@ -34,8 +34,10 @@ async def test_a_proposal_cannot_skip_an_epoch() -> None:
 async def test_a_voter_cannot_erase_its_vote_on_a_later_epoch() -> None:
     async with Cluster(1) as cluster:
         node = cluster.node(0)
-        voter, first = node.epochs.agreement, node.known_topology
-        await node.epochs.adopt(second := following(first))
+        voter = node.epochs.agreement
+        first = node.known_topology
+        second = following(first)
+        await node.epochs.adopt(second)
         await voter.vote(EpochPrepare(0, 3, (7, 7), second.packed))
         with mock.patch.object(node, "topology", first), pytest.raises(InvariantViolation, match="T1: a voter"):
             await voter.vote(EpochPrepare(0, 2, (1, 1), first.packed))
@@ -83,4 +85,5 @@ async def test_an_accepted_topology_with_the_wrong_epoch_is_not_completed(monkey
             malformed = following(node.known_topology, 5)
             assert (await node.epochs.agreement.vote(EpochAccept(0, 2, (1, 1), malformed.packed))).granted
             await asyncio.sleep(0.1)
-            assert node.epoch == 1 and not violations
+            assert node.epoch == 1
+            assert not violations

@@ -2,14 +2,12 @@
 
 import asyncio
 import random
-import re
 
 import pytest
 from cluster import Cluster
+from membership.quiet_logs_support import ALARMING
 from structlog.testing import capture_logs
 from waiting import until
-
-ALARMING = re.compile(r"error|fail|refused|cannot|unreachable|not_|lost", re.IGNORECASE)
 
 
 async def stop(cluster, number, after_s=0.0):

@@ -8,7 +8,8 @@ import contextlib
 
 import pytest
 from cluster import LOST, Cluster, KeptStore
-from test_changes import HASTY, KEYS, blocked, filled, placed
+from membership.changes_support import HASTY, KEYS, blocked, filled, placed
+from membership.recovery_support import noticed
 from waiting import until
 
 from agi.core.dht.client import DHTClient
@@ -36,21 +37,8 @@ from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import GENERATION_EPOCHS
 from agi.core.dht.ring.transition import JointSet
-from agi.core.dht.types import MemberStatus
 
 pytestmark = pytest.mark.usefixtures("hurried")
-
-
-async def noticed(cluster: Cluster, *dead: int) -> None:
-    """Waits until all running nodes see these as dead."""
-    names = [f"n{i}" for i in dead]
-    await until(
-        lambda: all(
-            node.detector.status(name) is MemberStatus.DEAD and name not in node.peers.usable
-            for node in cluster.living()
-            for name in names
-        )
-    )
 
 
 async def maimed(cluster: Cluster, *dead: int) -> DHTClient:
@@ -79,12 +67,15 @@ async def test_cluster_recovers_from_losing_three_of_five_nodes(monkeypatch: pyt
         gone = set(KEYS) - set(kept)
         plan = await client.plan("recover", lost=["n2", "n3", "n4"])
         assert (plan["generation"], plan["epoch"], plan["voters"]) == (2, 1 + GENERATION_EPOCHS, ["n0"])
-        assert plan["lost"] == ["n2", "n3", "n4"] and plan["survivors"] == ["n0", "n1"]
-        assert plan["gone_share"] == pytest.approx(len(gone) / len(KEYS), abs=0.1) and gone
+        assert plan["lost"] == ["n2", "n3", "n4"]
+        assert plan["survivors"] == ["n0", "n1"]
+        assert plan["gone_share"] == pytest.approx(len(gone) / len(KEYS), abs=0.1)
+        assert gone
         assert plan["gone_share"] < plan["doubtful_share"] < 1
         assert generations(cluster) == {(1, 1)}
         after = await client.recover(["n2", "n3", "n4"], confirm="dht")
-        assert [member["node_id"] for member in after["members"]] == ["n0", "n1"] and after["generation"] == 2
+        assert [member["node_id"] for member in after["members"]] == ["n0", "n1"]
+        assert after["generation"] == 2
         await cluster.settled()
         assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)}
         assert cluster.node(0).known_topology.lost == ()
@@ -135,12 +126,15 @@ async def test_recovery_while_a_disk_is_being_replaced(lost: list[str]) -> None:
         assert await client.get_many(KEYS) == {key: key.encode() for key in KEYS}
         await until(lambda: cluster.fatal)
         notice = cluster.node(1).removal_notice
-        assert notice is not None and notice.asks_again and not notice.replaces
+        assert notice is not None
+        assert notice.asks_again
+        assert not notice.replaces
 
 
 async def test_a_decided_recovery_can_be_requested_again() -> None:
     async with Cluster(5, settings=HASTY) as cluster:
-        client, lost = await maimed(cluster, 2, 3, 4), ["n2", "n3", "n4"]
+        client = await maimed(cluster, 2, 3, 4)
+        lost = ["n2", "n3", "n4"]
         end = cluster.rule(blocked)
         for _ in range(2):
             with pytest.raises(Unavailable, match="still in progress"):
@@ -186,7 +180,8 @@ async def test_a_lost_node_that_returns_is_removed() -> None:
             with contextlib.suppress(NotReady):
                 await cluster.up(i, wait=False)
             await until(lambda: cluster.fatal)
-            assert isinstance(cluster.fatal[0], Removed) and "recovered without n2, n3, n4" in str(cluster.fatal[0])
+            assert isinstance(cluster.fatal[0], Removed)
+            assert "recovered without n2, n3, n4" in str(cluster.fatal[0])
             await cluster.down(i, noticed=False)
             cluster.fatal.clear()
         assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)}
@@ -201,7 +196,8 @@ async def test_concurrent_recoveries_at_two_nodes_get_one_outcome() -> None:
         assert one.digest == other.digest
         end()
         await cluster.settled()
-        assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)} and not cluster.fatal
+        assert generations(cluster) == {(2, 2 + GENERATION_EPOCHS)}
+        assert not cluster.fatal
 
 
 async def test_two_separately_recovered_halves_stop_when_they_meet() -> None:
@@ -222,7 +218,8 @@ async def test_two_separately_recovered_halves_stop_when_they_meet() -> None:
         )
         one = await cluster.node(0).epochs.recovery.propose(["n2", "n3", "n4"], 5.0)
         other = await cluster.node(2).epochs.recovery.propose(["n0", "n1", "n4"], 5.0)
-        assert one.order == other.order and one.digest != other.digest
+        assert one.order == other.order
+        assert one.digest != other.digest
         assert not cluster.fatal
         end()
         cluster.node(0).epochs.observe_topology(cluster.node(0).known_topology, "n1")
@@ -248,7 +245,8 @@ async def test_interrupted_recovery_is_completed_by_the_next_operator() -> None:
         end = cluster.rule(unheard)
         with pytest.raises(OutcomeUnknown, match=r"did not all confirm the recovery \(generation 2\)"):
             await cluster.node(0).epochs.recovery.propose(["n2", "n3", "n4"], 0.1)
-        assert replies and generations(cluster) == {(1, 1)}
+        assert replies
+        assert generations(cluster) == {(1, 1)}
         end()
         before = [await node.ledger.recovery.load() for node in cluster.living()]
         assert all(promise is not None and promise.value for promise in before)
@@ -256,7 +254,8 @@ async def test_interrupted_recovery_is_completed_by_the_next_operator() -> None:
         await cluster.up(1)  # Its consent survives a restart.
         topology = await cluster.node(1).epochs.recovery.propose(["n2", "n3", "n4"], 5.0)
         # This is the first operator's topology, to the millisecond.
-        assert before[0] is not None and topology.packed == before[0].value
+        assert before[0] is not None
+        assert topology.packed == before[0].value
         await cluster.settled()
 
 
@@ -330,7 +329,8 @@ async def test_removal_with_too_few_replicas_requires_lose_data_despite_a_voter_
         end()
         after = await client.remove("n5", lose_data=True)  # The change goes on for both.
         assert "n6, n5 given up for lost" in after["note"]
-        assert (await first)["epoch"] == after["epoch"] and after["generation"] == 1
+        assert (await first)["epoch"] == after["epoch"]
+        assert after["generation"] == 1
         await cluster.settled()
         found = await client.get_many(KEYS)
         assert {key for key, value in found.items() if value is None} == {

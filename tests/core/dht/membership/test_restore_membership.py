@@ -7,7 +7,7 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
-from membership.test_changes import HASTY
+from membership.changes_support import HASTY
 from waiting import until
 
 from agi.core.dht.client.api.base import core_of
@@ -89,13 +89,15 @@ async def test_restored_directory_stays_isolated_from_other_nodes_behind_a_peer_
         cluster._per_node = {1: {"dht.cluster.expected_nodes": 1}}
         node = await cluster.add(wait=False)
         await until(lambda: "restore" in node.waiting_for)
-        assert node.topology is None and await node.ledger.vote.load() is None
+        assert node.topology is None
+        assert await node.ledger.vote.load() is None
         assert running or cluster.node(0).topology is None
 
 
 async def test_a_new_replica_drops_plain_and_consensus_records_that_its_source_has_collected():
     async with Cluster(1, factor=1) as cluster:
-        client, node = await cluster.client(), cluster.node(0)
+        client = await cluster.client()
+        node = cluster.node(0)
         await client.put("plain", b"1")
         await client.incr("counter")
         mine = await node.migration._local_records([(0, TOKENS - 1)], None)

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 import pytest
 from cluster import LOST, Cluster, KeptStore
+from membership.changes_support import HASTY, away, blocked, events, filled, placed
 from structlog.testing import capture_logs
-from test_changes import HASTY, away, blocked, events, filled, placed
 from waiting import until
 
 from agi.core.dht.errors import ChangeRefused, Removed, StorageCorrupt, StorageFull
@@ -70,7 +70,8 @@ async def test_join_is_aborted_for_a_full_disk_and_not_retried() -> None:
         worn(cluster, 1).full = False
         await until(lambda: cluster.fatal)
         error = cluster.fatal[0]
-        assert isinstance(error, Removed) and not error.asks_again
+        assert isinstance(error, Removed)
+        assert not error.asks_again
 
 
 async def test_a_member_that_cannot_scan_what_it_holds_does_not_block_a_change() -> None:
@@ -78,12 +79,14 @@ async def test_a_member_that_cannot_scan_what_it_holds_does_not_block_a_change()
         await filled(cluster)
         worn(cluster, 1).corrupt = True
         await cluster.add()
-        assert placed(cluster) and cluster.node(1).antientropy.scrubber.damaged
+        assert placed(cluster)
+        assert cluster.node(1).antientropy.scrubber.damaged
 
 
 async def test_member_that_cannot_store_an_epoch_reports_not_serving() -> None:
     async with Cluster(3, store=lambda _: Worn()) as cluster:
-        node, base = cluster.node(2), cluster.node(2).known_topology
+        node = cluster.node(2)
+        base = cluster.node(2).known_topology
         newer = base.next(base.members, "as before", 0)
         worn(cluster, 2).full = True
         with pytest.raises(StorageFull):
@@ -91,15 +94,18 @@ async def test_member_that_cannot_store_an_epoch_reports_not_serving() -> None:
         assert node.waiting_for == "epoch 2 could not be stored: no space left"
         worn(cluster, 2).full = False
         await node.epochs.adopt(newer)
-        assert not node.waiting_for and node.epoch == 2
+        assert not node.waiting_for
+        assert node.epoch == 2
 
 
 async def test_a_node_that_streams_slowly_or_waits_briefly_is_not_stuck(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(3) as cluster:
-        changes, topology = cluster.node(0).changes, cluster.node(0).known_topology
-        now, gone = 0.0, list[str]()
+        changes = cluster.node(0).changes
+        topology = cluster.node(0).known_topology
+        now = 0.0
+        gone = list[str]()
         said: dict[str, tuple[bool, int | None]] = {"n0": (True, 5), "n1": (False, 1), "n2": (False, 1)}
 
         async def state(name: str, epoch: int) -> tuple[bool, int | None]:
@@ -109,13 +115,18 @@ async def test_a_node_that_streams_slowly_or_waits_briefly_is_not_stuck(
         monkeypatch.setattr(changes, "_awaited", lambda topology, longer_than_s: gone)
         monkeypatch.setattr(cluster.node(0).clock, "monotonic", lambda: now)
         assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 0}
-        now, said["n1"] = 10.0, (False, 2)
+        now = 10.0
+        said["n1"] = (False, 2)
         assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 10}
-        now, said["n1"] = 20.0, (False, None)
+        now = 20.0
+        said["n1"] = (False, None)
         assert await changes._streaming_nodes(topology) == {"n1": 10, "n2": 20}
-        now, said["n1"], gone[:] = 30.0, (False, 2), ["n2"]
+        now = 30.0
+        said["n1"] = (False, 2)
+        gone[:] = ["n2"]
         assert await changes._streaming_nodes(topology) == {"n1": 0, "n2": 0}
-        now, gone[:] = 40.0, []
+        now = 40.0
+        gone[:] = []
         assert await changes._streaming_nodes(topology) == {"n1": 10, "n2": 10}
 
 
@@ -145,7 +156,8 @@ async def test_work_repeated_after_an_error_is_not_progress(streams: bool, monke
             impatient.setattr("agi.core.dht.membership.migration.REPLY_TIMEOUT_S", 0.05)
             joiner = await cluster.add(wait=False)
             await until(lambda: lost > 10)
-            steps, known = joiner.migration.steps, lists
+            steps = joiner.migration.steps
+            known = lists
             assert steps
             await until(lambda: lists > known + 20)
             assert joiner.migration.steps == steps

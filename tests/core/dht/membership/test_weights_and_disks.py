@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 from cluster import Cluster, KeptStore
+from membership.changes_support import HASTY, KEYS, blocked, filled, placed
 from structlog.testing import capture_logs
-from test_changes import HASTY, KEYS, blocked, filled, placed
 from waiting import until
 
 from agi.core.dht.client.api.membership import ChangeMonitor
@@ -27,14 +27,17 @@ async def test_doubling_and_restoring_a_weight_moves_data_both_ways() -> None:
     async with Cluster(5, settings={"dht.ring.virtual_nodes": 32}) as cluster:
         client = await filled(cluster)
         plan = await client.plan("weight", "n1", weight=3)
-        assert plan["note"] == "n1 gets weight 3 instead of 1" and set(plan["moves"]) == {"n1"}
+        assert plan["note"] == "n1 gets weight 3 instead of 1"
+        assert set(plan["moves"]) == {"n1"}
         share = plan["shares"]["n1"]
-        assert share["before"] == pytest.approx(0.6, abs=0.2) and share["ideal"] == 1.0
+        assert share["before"] == pytest.approx(0.6, abs=0.2)
+        assert share["ideal"] == 1.0
         assert share["after"] - share["before"] == pytest.approx(plan["moves"]["n1"]["share"])
         assert cluster.node(0).epoch == 1
         before = sum(1 in cluster.holders(key) for key in KEYS)
         after = await client.set_weight("n1", 3)
-        assert [member["weight"] for member in after["members"]] == [1, 3, 1, 1, 1] and after["epoch"] == 3
+        assert [member["weight"] for member in after["members"]] == [1, 3, 1, 1, 1]
+        assert after["epoch"] == 3
         await cluster.settled()
         assert placed(cluster)
         assert sum(1 in cluster.holders(key) for key in KEYS) > before
@@ -82,7 +85,8 @@ async def test_join_plan_predicts_the_share_of_the_new_node() -> None:
     async with Cluster(4, settings={"dht.ring.virtual_nodes": 32}) as cluster:
         client = await filled(cluster)
         plan = await client.plan("join", "n4", weight=1)
-        assert plan["note"] == "n4 joins" and list(plan["moves"]) == ["n4"]
+        assert plan["note"] == "n4 joins"
+        assert list(plan["moves"]) == ["n4"]
         assert plan["shares"]["n4"] == {
             "before": 0.0,
             "after": pytest.approx(plan["moves"]["n4"]["share"]),
@@ -109,7 +113,8 @@ async def test_a_replacement_is_planned() -> None:
         await cluster.down(3)
         await until(lambda: all(node.detector.status("n3") is MemberStatus.DEAD for node in cluster.living()))
         plan = await client.plan("replace", "n3")
-        assert plan["note"] == "(new node) replaces n3" and "(new node)" in plan["moves"]
+        assert plan["note"] == "(new node) replaces n3"
+        assert "(new node)" in plan["moves"]
         assert plan["shares"]["n3"]["after"] == 0.0
 
 
@@ -132,7 +137,8 @@ async def test_wiped_disk_under_a_known_id_gets_advice_and_counts_towards_no_quo
         await until(lambda: "came with a disk that the cluster does not know" in node.waiting_for)
         assert node.waiting_for.endswith("start the node with `--replace n1`")
         await asyncio.sleep(0.3)
-        assert node.topology is None and cluster.node(0).epoch == 1
+        assert node.topology is None
+        assert cluster.node(0).epoch == 1
         assert "n1" not in cluster.node(0).peers.connected
 
 
@@ -144,8 +150,10 @@ async def test_wiped_disk_replaces_the_old_one() -> None:
         await cluster.settled()
         await cluster.connected()
         topology = cluster.node(0).known_topology
-        assert topology.note == "done: n1 joins in its own place, with a new disk" and topology.lost == ()
-        assert topology.by_id.keys() == {"n0", "n1", "n2", "n3"} and topology.epoch == 3
+        assert topology.note == "done: n1 joins in its own place, with a new disk"
+        assert topology.lost == ()
+        assert topology.by_id.keys() == {"n0", "n1", "n2", "n3"}
+        assert topology.epoch == 3
         assert placed(cluster)
         assert await client.get_many(KEYS, consistency="ALL") == {key: key.encode() for key in KEYS}
         await cluster.down(1)
@@ -156,7 +164,8 @@ async def test_wiped_disk_replaces_the_old_one() -> None:
         cluster.stores[1] = old
         await cluster.up(1, wait=False)
         await until(lambda: cluster.fatal)
-        assert isinstance(cluster.fatal[0], Removed) and cluster.node(0).epoch == 3
+        assert isinstance(cluster.fatal[0], Removed)
+        assert cluster.node(0).epoch == 3
 
 
 async def test_a_live_node_is_not_replaced_by_its_own_name() -> None:
@@ -189,7 +198,8 @@ async def test_new_disk_counts_towards_no_quorum_until_its_data_is_streamed() ->
             assert await reader.get(KEYS[0]) == b"only n0 and the old disk have it"
         assert planted
         topology = await client.cancel_change()
-        assert topology["lost"] == [] and len(topology["members"]) == 3
+        assert topology["lost"] == []
+        assert len(topology["members"]) == 3
         await until(lambda: cluster.fatal)
         assert isinstance(cluster.fatal[0], Removed)
 
@@ -213,7 +223,9 @@ def test_aborted_disk_replacement_restores_the_old_disk() -> None:
     first = Topology.first("dht", 3, 8, "xxh3", members)
     joiner = Member("n1", "new", "n1:7100", state="joining")
     change = first.next([members[0], members[2], joiner], "n1 joins in its own place", 0, lost=(members[1],))
-    assert change.in_transition and not change.recovering and change.origin == first.origin
+    assert change.in_transition
+    assert not change.recovering
+    assert change.origin == first.origin
     assert change.undone(0).members == first.members
     assert {m.disk_id for m in change.finished(0).members} == {"disk0", "new", "disk2"}
     # A recovery during the change drops the new disk, and the old one stays lost.
@@ -234,10 +246,12 @@ async def test_the_progress_of_a_change_is_reported(monkeypatch: pytest.MonkeyPa
         with capture_logs() as logs:
             change = asyncio.create_task(client.leave("n3", on_progress=told.append))
             await until(lambda: len(told) > 1 and told[-1]["arcs"])
-            assert told[-1]["note"] == "n3 leaves" and told[-1]["arcs_done"] == told[-1]["keys"] == 0
+            assert told[-1]["note"] == "n3 leaves"
+            assert told[-1]["arcs_done"] == told[-1]["keys"] == 0
             await until(lambda: any(line["event"] == "change_under_way" for line in logs))
         line = next(line for line in logs if line["event"] == "change_under_way")
-        assert line["note"] == "n3 leaves" and line["log_level"] == "info"
+        assert line["note"] == "n3 leaves"
+        assert line["log_level"] == "info"
         assert {"arcs", "arcs_done", "keys", "bytes", "bytes_per_s", "ready"} <= line.keys()
         end()
         await change

@@ -116,9 +116,11 @@ async def failure(call: Awaitable[Any]) -> tuple[grpc.StatusCode, pb.ErrorDetail
     with pytest.raises(aio.AioRpcError) as caught:
         await call
     details = [value for key, value in caught.value.trailing_metadata() or () if key == "dht-error-bin"]
-    assert len(details) == 1 and isinstance(details[0], bytes), f"not an error of ours: {caught.value}"
+    assert len(details) == 1, f"not an error of ours: {caught.value}"
+    assert isinstance(details[0], bytes), f"not an error of ours: {caught.value}"
     detail = pb.ErrorDetail.FromString(details[0])
-    assert detail.message and detail.message in str(caught.value.details())
+    assert detail.message
+    assert detail.message in str(caught.value.details())
     return caught.value.code(), detail
 
 

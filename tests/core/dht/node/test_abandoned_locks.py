@@ -19,7 +19,8 @@ async def sweep(cluster: Cluster) -> None:
 
 @in_virtual_time(3)
 async def test_a_lock_is_released_a_day_after_its_holder_crashed(cluster: Cluster) -> None:
-    client, crashing = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    crashing = await cluster.client()
     tokens = {}
     for name in [f"job {number}" for number in range(8)]:
         lock = await crashing.try_lock(name, ttl=1)
@@ -50,4 +51,6 @@ async def test_clocks_that_jump_ahead_release_no_lock_that_is_held(cluster: Clus
         cluster.pass_time(30 * DAY_MS)
         await sweep(cluster)
         status = await client.lock_status("leader")
-        assert status is not None and status.holder and status.version == lock.token
+        assert status is not None
+        assert status.holder
+        assert status.version == lock.token

@@ -6,42 +6,18 @@ import hashlib
 import json
 import re
 import shutil
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from cluster import CLOCK, Cluster
+from cluster import Cluster
+from node.audit_witnesses_support import audited, made_again, tell
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.node.auth.audit_witnesses import HEAD
-from agi.core.dht.node.node import ClusterNode
-from agi.core.dht.observability.audit import CHAIN_FIELD, AuditLog
+from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_check import Log, check, find_files
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head
 from agi.core.dht.protocol.wire.messages import Query
-
-
-def audited(folder: Path) -> Callable[[int], Auditor]:
-    return lambda i: Auditor(AuditLog(folder / f"n{i}", 1 << 30), "writes", CLOCK)
-
-
-async def tell(node: ClusterNode | None) -> int:
-    """Sends the node's chain head to its witnesses now."""
-    assert node is not None and node.auditor is not None and node.audit_witnesses is not None
-    node.auditor.log.sync(node.auditor.log.head)
-    return await node.audit_witnesses.tell(node.audit_witnesses.signed_head())
-
-
-def made_again(path: Path, first: int) -> None:
-    """Rewrites the log from this line on, with a valid hash chain."""
-    lines = path.read_bytes().splitlines()
-    chain = lines[first - 1][-66:-2]
-    for at in range(first, len(lines)):
-        body = lines[at].rpartition(CHAIN_FIELD)[0].replace(b"secret", b"nothing")
-        chain = hashlib.sha256(chain + body).hexdigest().encode()
-        lines[at] = body + CHAIN_FIELD + chain + b'"}'
-    path.write_bytes(b"\n".join(lines) + b"\n")
 
 
 def problems(folder: Path) -> dict[str, list[str]]:
@@ -82,7 +58,8 @@ async def test_witnesses_detect_a_rewritten_log(tmp_path: Path) -> None:
 async def test_chain_head_is_accepted_only_from_its_own_node(tmp_path: Path) -> None:
     async with Cluster(2, factor=1, auditor=audited(tmp_path)) as cluster:
         n0, n1 = cluster.nodes
-        assert n0 is not None and n1 is not None
+        assert n0 is not None
+        assert n1 is not None
         head = SignedHead("n0", "log", 7, "0" * 64)
         reply = await (await cluster.wire(1)).ask(Query(0, HEAD, 5000, pack_head(head)))
         assert "only nodes may send audit log heads" in reply.error[1]

@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from pathlib import Path
 
 import pytest
 from cluster import Cluster
-from test_audit_witnesses import audited
+from node.audit_witnesses_support import audited
+from node.audited_deletes_support import deleted
 
 from agi.core.dht import Transaction
-
-
-def deleted(folder: Path) -> set[str]:
-    entries = [json.loads(line) for log in folder.glob("*/audit-*.log") for line in log.read_text().splitlines()]
-    return {key for entry in entries if entry["what"] == "delete" for key in entry["keys"]}
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_transactions_and_mixed_batches_log_their_deletes(tmp_path: Path, nodes: int) -> None:
     async with Cluster(nodes, factor=nodes, auditor=audited(tmp_path)) as cluster:
-        client, runs = await cluster.client(), list[None]()
+        client = await cluster.client()
+        runs = list[None]()
         await client.put_many(dict.fromkeys(["anchor", "other", "alone", "batched", "locked"], b"1"))
 
         async def several(tx: Transaction) -> None:
@@ -39,4 +35,5 @@ async def test_transactions_and_mixed_batches_log_their_deletes(tmp_path: Path, 
         await client.transact(several)
         await client.transact(alone)
         await asyncio.gather(client.compare_and_set("batched", b"1", None), client.incr("counter"))
-    assert len(runs) > 1 and deleted(tmp_path) == {"anchor", "other", "alone", "batched"}
+    assert len(runs) > 1
+    assert deleted(tmp_path) == {"anchor", "other", "alone", "batched"}

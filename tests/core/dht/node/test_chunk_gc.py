@@ -126,7 +126,8 @@ async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.Mon
     monkeypatch.setattr(chunk_gc, "READ_KEYS", 1)
     monkeypatch.setattr("agi.core.dht.node.orphan_gc.PAGE_KEYS", 5)
     async with Cluster(1, factor=1) as cluster:
-        client, (node,) = await cluster.client(), cluster.living()
+        client = await cluster.client()
+        (node,) = cluster.living()
         node.orphans._interval_s = 0
         for number, chore in enumerate((chunk_gc.NAME, "parts")):
             for key in keys:
@@ -140,7 +141,8 @@ async def test_an_unreadable_key_stops_neither_collector(monkeypatch: pytest.Mon
 
 async def test_a_sweep_continues_across_restarts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each process lives only long enough to check three of the eight values."""
-    orphans, left = chunk_gc.ChunkCollector._find_orphans, [0]
+    orphans = chunk_gc.ChunkCollector._find_orphans
+    left = [0]
 
     async def limited(self: chunk_gc.ChunkCollector, values: Any, *, is_final: bool) -> Any:
         left[0] -= not is_final

@@ -30,4 +30,5 @@ async def test_large_replies_use_another_link_of_the_same_client() -> None:
         first, bulk = [await cluster.wire(0, hello=hello) for _ in range(2)]
         first.link.send(Get(7, Consistency.QUORUM, 5000, [b"k"]))
         await until(lambda: bulk.heard)
-        assert bulk.heard[0].id == 7 and not first.heard
+        assert bulk.heard[0].id == 7
+        assert not first.heard

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
-import msgspec
 import pytest
 from cluster import CLOCK, Cluster
+from node.console_support import LOCAL, _ask, _console
 from waiting import HANG_S, until
 
 from agi.core.dht.errors import Unavailable
@@ -20,18 +20,6 @@ from agi.core.dht.node.http.server import CONNECTIONS_MAX, Answer, HttpServer, P
 from agi.core.dht.protocol.access import Permissions, Principal
 from agi.core.dht.protocol.wire.messages import Message, Query
 from agi.core.dht.transport.sessions import PeerSession
-
-LOCAL = {"host": "localhost:9000"}
-
-
-async def _ask(console: Console, path: str, query: str = "", headers: Any = LOCAL, peer: str = "127.0.0.1") -> Any:
-    answer = await console(PageRequest(path, query, headers, peer))
-    assert answer is not None
-    return answer.status, msgspec.json.decode(answer.body)
-
-
-def _console(cluster: Cluster, place: int = 0) -> Console:
-    return Console(NodeSource(cluster.node(place)), CLOCK)
 
 
 async def test_all_viewers_share_one_round_of_queries() -> None:
@@ -48,7 +36,8 @@ async def test_all_viewers_share_one_round_of_queries() -> None:
         assert asked == ["n1", "n2"]
         assert all(answer == answers[0] for answer in answers)
         status, state = answers[0]
-        assert status == 200 and state["headline"] == "One node can fail without loss."
+        assert status == 200
+        assert state["headline"] == "One node can fail without loss."
         assert [row["state"] for row in state["nodes"]] == ["ready"] * 3
         await asyncio.sleep(0.05)
         assert len(asked) == 2, "without a viewer, no node is queried"
@@ -58,7 +47,8 @@ async def test_a_dead_node_is_named_and_the_others_are_shown() -> None:
     async with Cluster(3) as cluster:
         await cluster.down(1)
         _, state = await _ask(_console(cluster), "/console/state")
-    assert not state["whole"] and state["failures_tolerated"] == 0
+    assert not state["whole"]
+    assert state["failures_tolerated"] == 0
     assert [row["state"] for row in state["nodes"]] == ["ready", "down", "ready"]
     assert state["headline"] == "All keys are available, but another node failure cannot be tolerated."
     assert state["missing"][0] == "n1 is not connected"
@@ -82,7 +72,8 @@ async def test_keys_are_counted_by_prefix(monkeypatch: pytest.MonkeyPatch) -> No
         await client.put_many({"plan/1": b"1", "alone": b"2", "gone:1": b"3"}, consistency="ALL")
         await client.delete("gone:1", consistency="ALL")
         status, found = await _ask(_console(cluster), "/console/prefixes")
-        assert status == 200 and not found["estimated"]
+        assert status == 200
+        assert not found["estimated"]
         rows = {row["prefix"]: row for row in found["prefixes"]}
         assert {prefix: row["keys"] for prefix, row in rows.items()} == {"agent:": 300, "plan/": 1, "": 1}
         assert 30_000 < rows["agent:"]["bytes"] < 60_000
@@ -90,7 +81,8 @@ async def test_keys_are_counted_by_prefix(monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setattr("agi.core.dht.node.handlers.prefix_stats.KEYS_MAX", 20)
         _, found = await _ask(_console(cluster), "/console/prefixes")
         count = next(row["keys"] for row in found["prefixes"] if row["prefix"] == "agent:")
-        assert found["estimated"] and 150 < count < 600
+        assert found["estimated"]
+        assert 150 < count < 600
         assert (await _ask(_console(cluster), "/console/prefixes", peer="10.0.0.7"))[0] == 403
 
 
@@ -107,15 +99,19 @@ async def test_keys_under_a_prefix_are_paged_and_values_are_previewed(monkeypatc
     monkeypatch.setattr(module, "KEYS_MAX", 2)
     monkeypatch.setattr(module, "PREVIEW_BYTES", 4)
     async with Cluster(3) as cluster:
-        client, console = await cluster.client(), _console(cluster)
+        client = await cluster.client()
+        console = _console(cluster)
         await client.put_many({f"plan:{i}": b"value \xff" for i in range(4)} | {"plan;": b"1", "pla": b"2"})
         await client.incr("plan:0n")
-        seen, after = [], ""
+        seen = []
+        after = ""
         for _ in range(9):
             status, page = await _ask(console, "/console/keys", f"prefix=plan:&after={after}")
-            assert status == 200 and len(page["keys"]) <= 2
+            assert status == 200
+            assert len(page["keys"]) <= 2
             seen += page["keys"]
-            if not (after := page["next"]):
+            after = page["next"]
+            if not after:
                 break
         assert seen == ["plan:0", "plan:0n", "plan:1", "plan:2", "plan:3"]
         assert await _ask(console, "/console/value", "key=plan:1") == (200, {"value": "valu", "bytes": 7})
@@ -134,7 +130,8 @@ async def test_hourly_history_aggregates_all_nodes() -> None:
         for node in cluster.living():
             node.stats.tick(CLOCK.monotonic() + 20)
         status, past = await _ask(_console(cluster), "/console/hour")
-    assert status == 200 and past["slot_s"] == 10
+    assert status == 200
+    assert past["slot_s"] == 10
     assert sum(past["reads_s"]) == 6.0, "60 reads in 10 s"
     assert 1 < max(filter(None, past["read_p99_ms"])) <= 2.5
     assert len({len(series) for series in past.values() if isinstance(series, list)}) == 1
@@ -145,7 +142,8 @@ async def test_a_key_is_shown_with_its_replicas() -> None:
         version = await (await cluster.client()).put("agent 42/ä", b"secret", consistency="ALL")
         console = _console(cluster)
         status, found = await _ask(console, "/console/key", "key=agent%2042/%C3%A4")
-        assert status == 200 and found["key"] == "agent 42/ä"
+        assert status == 200
+        assert found["key"] == "agent 42/ä"
         assert [(held["state"], held["version"]) for held in found["replicas"]] == [("live", str(version))] * 3
         assert "secret" not in str(found)
         assert (await _ask(console, "/console/key", "key="))[0] == 400
@@ -156,7 +154,8 @@ async def test_the_key_view_long_polls_until_the_key_changes(monkeypatch: pytest
     monkeypatch.setattr(long_poll, "WAIT_S", 0.5)
     monkeypatch.setattr(long_poll, "KEEP_S", 1.0)
     async with Cluster(3) as cluster:
-        client, console = await cluster.client(), _console(cluster)
+        client = await cluster.client()
+        console = _console(cluster)
         _, first = await _ask(console, "/console/key", "key=k")
         (look,) = console._long_polls._watches.values()
         await until(lambda: look.until > 0)
@@ -167,7 +166,8 @@ async def test_the_key_view_long_polls_until_the_key_changes(monkeypatch: pytest
             await asyncio.sleep(0)
             version = await client.put("k", b"%d" % number, consistency="ALL")
             (_, found), (_, other) = await asyncio.gather(*waiting)
-            assert found["replicas"] == other["replicas"] and found["seen"] != first["seen"]
+            assert found["replicas"] == other["replicas"]
+            assert found["seen"] != first["seen"]
             assert [held["version"] for held in found["replicas"]] == [str(version)] * 3
             first = found
         _, same = await _ask(console, "/console/key", f"key=k&seen={first['seen']}")
@@ -209,7 +209,8 @@ async def test_collections_are_shown_with_what_each_node_keeps() -> None:
 
 async def test_locks_are_shown_with_holder_and_waiters() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         console = _console(cluster)
         assert (await _ask(console, "/console/locks"))[1] == {"locks": [], "all": True}
 
@@ -223,7 +224,8 @@ async def test_locks_are_shown_with_holder_and_waiters() -> None:
             _, found = await _ask(console, "/console/locks")
             (lock,) = found["locks"]
             assert (lock["name"], lock["lease_s"], len(lock["waiting"])) == ("nightly", 5, 1)
-            assert lock["holder"] and lock["renewed_s"] < 5
+            assert lock["holder"]
+            assert lock["renewed_s"] < 5
         await waiting
         assert (await _ask(console, "/console/locks", headers={"host": "evil.example"}))[0] == 403
 
@@ -291,7 +293,8 @@ async def test_probes_are_answered_while_viewers_take_all_connections() -> None:
 async def test_an_error_is_reported_and_not_cached(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         source = NodeSource(cluster.node(0))
-        console, topology = Console(source, CLOCK), source.topology
+        console = Console(source, CLOCK)
+        topology = source.topology
 
         async def fails() -> dict[str, Any]:
             raise Unavailable("nobody is there")
@@ -320,13 +323,16 @@ async def test_the_page_is_small_and_needs_no_other_host() -> None:
         size = 0
         for path in sorted(console._files):
             answer = await console(PageRequest(path, "", {}, "10.0.0.7"))
-            assert answer is not None and answer.status == 200
+            assert answer is not None
+            assert answer.status == 200
             policy = dict(answer.headers)["content-security-policy"]
             assert policy.startswith("default-src 'self'")
             size += len(answer.body)
-            assert b"http://" not in answer.body.replace(b"http://www.w3.org/", b"") and b"https://" not in answer.body
+            assert b"http://" not in answer.body.replace(b"http://www.w3.org/", b"")
+            assert b"https://" not in answer.body
         assert await console(PageRequest("/console/../console.py", "", {}, "127.0.0.1")) is None
-    assert size < 100_000 and module._PAGE.name == "page"
+    assert size < 100_000
+    assert module._PAGE.name == "page"
 
 
 async def test_finished_queues_do_not_hide_a_waiting_one(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -342,19 +348,23 @@ async def test_finished_queues_do_not_hide_a_waiting_one(monkeypatch: pytest.Mon
 
 
 async def test_users_see_only_the_queues_that_they_may_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    ann, permissions = Principal("dht", "user", "ann"), Permissions(read=(b"queue:anns:",))
+    ann = Principal("dht", "user", "ann")
+    permissions = Permissions(read=(b"queue:anns:",))
     monkeypatch.setattr(NodeSource, "reads", lambda self, who, key: permissions.reads(key))
     async with Cluster(1, factor=1) as cluster:
-        client, node = await cluster.client(), cluster.node(0)
+        client = await cluster.client()
+        node = cluster.node(0)
         for name in ("anns", "secret"):
             await client.queue(name).add(b"job")
         await node.queue_stats.poll()
         request = PageRequest("/console/queues", "", LOCAL, "127.0.0.1", ann)
-        page, session = await _console(cluster)(request), PeerSession("client", "c", "", False, ann, permissions)
+        page = await _console(cluster)(request)
+        session = PeerSession("client", "c", "", False, ann, permissions)
         assert page is not None
         reply, _ = await node.queries._try_answer(session, Query(1, "queues", 1000))
         for body in (page.body, (await _metrics(node, request)).body, reply):
-            assert b"anns" in body and b"secret" not in body
+            assert b"anns" in body
+            assert b"secret" not in body
 
 
 async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -371,7 +381,9 @@ async def test_a_listing_does_not_reveal_the_names_of_tree_nodes(monkeypatch: py
                 query = f"prefix={prefix}&after={after}"
                 request = PageRequest("/console/keys", query, LOCAL, "127.0.0.1", Principal("dht", "user", "ann"))
                 page = await _console(cluster)(request)
-                assert page is not None and b"next" in page.body and b"secret" not in page.body
+                assert page is not None
+                assert b"next" in page.body
+                assert b"secret" not in page.body
                 bodies |= {page.body} if after else set()
             assert len(bodies) == 1, "the paging tells whether a guess is too high"
 

@@ -169,20 +169,23 @@ def test_prefix_counts_are_incomplete_once_some_keys_have_no_live_replica() -> N
 @pytest.mark.parametrize(("survivor", "lost", "led"), [(0, (1, 2), 3), (1, (0, 2), 0)])
 def test_queue_metrics_are_unknown_during_an_outage_and_return_after_it(survivor: int, lost: Any, led: int) -> None:
     async def scenario(cluster: Cluster, client: DHTClient) -> None:
-        node, names = cluster.node(survivor), ["a", "b", "c"]
+        node = cluster.node(survivor)
+        names = ["a", "b", "c"]
         console = Console(NodeSource(node), CLOCK)
         assert metric(node, "dht_queues_discovered") == {"": 0}
         for name in names:
             await client.queue(name).add(b"job")
         await asyncio.sleep(queue_stats.POLL_S + 1)
         own = metric(node, "dht_queue_waiting")
-        assert len(own) == led and metric(node, "dht_queues_discovered") == {"": 1}
+        assert len(own) == led
+        assert metric(node, "dht_queues_discovered") == {"": 1}
         for place in lost:
             await cluster.down(place)
         assert metric(node, "dht_queues_discovered") == {"": 0}
         await asyncio.sleep(queue_stats.STALE_AFTER_S)
         ages = metric(node, "dht_queue_stats_age_seconds")
-        assert sorted(ages) == names and {name for name in ages if ages[name] < math.inf} == own.keys()
+        assert sorted(ages) == names
+        assert {name for name in ages if ages[name] < math.inf} == own.keys()
         assert metric(node, "dht_queue_waiting") == {}
         rows = (await panel(console, "queues"))["queues"]
         assert len(rows) == len(names)
@@ -192,7 +195,8 @@ def test_queue_metrics_are_unknown_during_an_outage_and_return_after_it(survivor
         await asyncio.sleep(queue_stats.POLL_S + 1)
         assert sum(sum(metric(each, "dht_queue_waiting").values()) for each in cluster.living()) == len(names)
         found = await panel(console, "queues")
-        assert found["complete"] and [row["waiting"] for row in found["queues"]] == [1] * len(names)
+        assert found["complete"]
+        assert [row["waiting"] for row in found["queues"]] == [1] * len(names)
 
     run(scenario)
 
@@ -218,17 +222,23 @@ def test_lists_are_filtered_before_they_are_limited(monkeypatch: pytest.MonkeyPa
             async with client.lock("a"), client.lock("b"):
                 assert not (await panel(cluster, "locks"))["all"]
                 assert len((await panel(cluster, "locks", who=ANN))["locks"]) == 1
-        keys, after = [], "r"
+        keys = []
+        after = "r"
         while after:
             page = await panel(cluster, "keys", f"after={after}", ANN)
             keys.append(page["keys"])
             after = page["next"]
         assert keys == [["z:0", "z:1"], ["z:2"]]
-        await (node := cluster.node(0)).queue_stats.poll()
+        node = cluster.node(0)
+        await node.queue_stats.poll()
         for name, field, last in (("queues", "name", "z"), ("prefixes", "prefix", "z:")):
-            everyone, ann = await panel(cluster, name), await panel(cluster, name, who=ANN)
-            assert len(everyone[name]) == 2 and everyone["more"] >= 2 and last not in [r[field] for r in everyone[name]]
-            assert [row[field] for row in ann[name]] == [last] and not ann["more"]
+            everyone = await panel(cluster, name)
+            ann = await panel(cluster, name, who=ANN)
+            assert len(everyone[name]) == 2
+            assert everyone["more"] >= 2
+            assert last not in [r[field] for r in everyone[name]]
+            assert [row[field] for row in ann[name]] == [last]
+            assert not ann["more"]
         assert metric(node, "dht_queues_omitted") == {"": 2}
         assert [row.name for row in node.queue_stats.readable(permissions.reads)[0]] == ["z"]
 
@@ -244,7 +254,8 @@ def test_the_charts_count_a_node_once_after_it_was_cut_off() -> None:
             restore = cluster.rule(lambda _, to, sent: LOST if cut_off and isinstance(sent, Query) else None)  # noqa: B023
             await asyncio.sleep(21)
             found = await panel(console, "hour")
-            assert sum(found["reads_s"]) == 5 and ("unanswered" in found) == cut_off
+            assert sum(found["reads_s"]) == 5
+            assert ("unanswered" in found) == cut_off
             restore()
 
     run(scenario)

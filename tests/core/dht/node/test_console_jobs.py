@@ -27,7 +27,8 @@ OWN_PAGE = {"host": "localhost", "x-agi-dht-console": "1", "sec-fetch-site": "sa
 async def test_jobs_are_filtered_and_paged(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_MAX", 2)
     async with Cluster(1) as cluster:
-        queue, console = (await cluster.client()).queue("q"), Console(NodeSource(cluster.node(0)), CLOCK)
+        queue = (await cluster.client()).queue("q")
+        console = Console(NodeSource(cluster.node(0)), CLOCK)
         running, *waiting = await queue.submit_many([b"job"] * 6)
         job = await queue.take(timeout=WAIT_S)
         assert job is not None
@@ -48,7 +49,8 @@ async def test_jobs_are_filtered_and_paged(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.real_time
 async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
     async with Cluster(1) as cluster:
-        handle, server = await (await cluster.client()).queue("q").submit(b"job"), admin_server(cluster.node(0))
+        handle = await (await cluster.client()).queue("q").submit(b"job")
+        server = admin_server(cluster.node(0))
         path = f"/console/cancel?queue=q&id={handle.id}"
 
         def send(method: str, target: str, headers: dict[str, str]) -> int:
@@ -94,7 +96,8 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
 async def test_roles_decide_who_sees_and_cancels_jobs(role: str, statuses: list[int], tmp_path: Path) -> None:
     async with Cluster(1, certificates=Certificates(tmp_path)) as cluster:
         handle = await (await cluster.client()).queue("q").submit(b"job")
-        console, who = Console(NodeSource(cluster.node(0)), CLOCK), Principal("dht", "user", "ann", (role,))
+        console = Console(NodeSource(cluster.node(0)), CLOCK)
+        who = Principal("dht", "user", "ann", (role,))
         answers = [
             await handler(PageRequest(f"/console/{name}", f"queue=q&id={handle.id}", OWN_PAGE, "10.0.0.7", who))
             for name, handler in {"jobs": console, "cancel": console.answer_post}.items()

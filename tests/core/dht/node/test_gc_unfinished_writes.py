@@ -77,7 +77,8 @@ def test_unfinished_large_value_never_takes_effect_after_gc(collector: str) -> N
         node, other = await crash_during(cluster, "k", client.put_large("k", bytes(3000)))
         chunks = await parts(other)
         await (sweep(cluster) if collector == "nodes" else ChunkStore(other).delete_orphans("k"))
-        assert len(chunks) == 3 and not chunks & await parts(other)
+        assert len(chunks) == 3
+        assert not chunks & await parts(other)
         assert await (await restart(cluster, node)).get("k", consistency="ALL") == b"old"
 
     run()
@@ -86,7 +87,8 @@ def test_unfinished_large_value_never_takes_effect_after_gc(collector: str) -> N
 def test_unfinished_large_value_without_a_work_record_never_takes_effect_after_gc() -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        client, head = await cluster.client(), LargeHead(3, 1, new_id("k", "0" * 16))
+        client = await cluster.client()
+        head = LargeHead(3, 1, new_id("k", "0" * 16))
         await client.put_many(dict.fromkeys(head.chunk_names("k"), b"x"))
         await asyncio.sleep(0.1)
         version = await client.put_large("k", b"old")
@@ -127,6 +129,7 @@ def test_unfinished_queue_write_never_takes_effect_after_gc(collector: str) -> N
         await admin.delete_orphans(by_node if collector == "nodes" else other.queue("jobs")._steps(10), float("inf"))
         assert not await parts(other)
         records = cluster.held(queue._keys.head)  # They sort by ballot.
-        assert records[node] == min(records) and records.count(records[node]) == 1
+        assert records[node] == min(records)
+        assert records.count(records[node]) == 1
 
     run()

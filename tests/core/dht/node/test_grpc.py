@@ -47,12 +47,16 @@ async def test_get_returns_a_put_value_until_it_is_deleted(key: str, value: byte
         before_ms = cluster.clocks[0].wall_ms()
         version = await served.put(key, value)
         got = await served.get(key)
-        assert got.found and got.record.value == value and got.record.version == version
+        assert got.found
+        assert got.record.value == value
+        assert got.record.version == version
         assert got.record.updated_at_ms == version >> 16 >= before_ms
-        assert got.record.created_at_ms >= before_ms and got.record.expires_at_ms == 0
+        assert got.record.created_at_ms >= before_ms
+        assert got.record.expires_at_ms == 0
         assert await served.put(key, value + b"2") > version
         again = await served.get(key)
-        assert again.record.value == value + b"2" and again.record.created_at_ms == got.record.created_at_ms
+        assert again.record.value == value + b"2"
+        assert again.record.created_at_ms == got.record.created_at_ms
         delete = pb.DeleteRequest(key=key)
         assert (await served.stub.Delete(delete, timeout=PATIENT_S)).existed
         assert not (await served.stub.Delete(delete, timeout=PATIENT_S)).existed
@@ -65,7 +69,8 @@ async def test_the_largest_value_fits(one: Served) -> None:
     await one.put(key, value)
     assert (await one.get(key)).record.value == value
     page = await one.scan()
-    assert [entry.key for entry in page.entries] == [key] and page.entries[0].record.value == value
+    assert [entry.key for entry in page.entries] == [key]
+    assert page.entries[0].record.value == value
     batch = await one.stub.BatchGet(pb.BatchGetRequest(keys=[key]), timeout=PATIENT_S)
     assert batch.results[0].record.value == value
 
@@ -92,7 +97,8 @@ async def test_consistency_levels_set_replica_counts_and_default_to_the_configur
         await cluster.down(1)
         assert (await served.get("k")).record.value == b"2"  # The configured level is ONE.
         status, detail = await failure(served.get("k", consistency=Consistency.QUORUM))
-        assert (status, detail.code, detail.needed, detail.answered) == (UNAVAILABLE, 30, 2, 1) and detail.retryable
+        assert (status, detail.code, detail.needed, detail.answered) == (UNAVAILABLE, 30, 2, 1)
+        assert detail.retryable
         delete = pb.DeleteRequest(key="k", consistency=Consistency.ONE)
         assert (await served.stub.Delete(delete, timeout=PATIENT_S)).existed
 
@@ -224,7 +230,8 @@ async def test_node_that_is_not_ready_returns_not_ready() -> None:
             assert (status, detail.code, detail.retryable) == (UNAVAILABLE, 31, True), method
             assert reason in detail.message
         answer = await served.stub.Status(pb.StatusRequest(), timeout=PATIENT_S)
-        assert not answer.ready and reason in answer.reason
+        assert not answer.ready
+        assert reason in answer.reason
 
     cluster = Cluster(3, formed=False)
     cluster.rule(lambda src, dst, message: LOST)
@@ -232,7 +239,9 @@ async def test_node_that_is_not_ready_returns_not_ready() -> None:
         await until(lambda: "n1:7000" in cluster.node(0).waiting_for)
         await all_refused(served, "n1:7000")
         status = await served.stub.Status(pb.StatusRequest(), timeout=PATIENT_S)
-        assert status.node_id == "n0" and status.epoch == 0 and not status.peers
+        assert status.node_id == "n0"
+        assert status.epoch == 0
+        assert not status.peers
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         cluster.node(0).stopping = True
         await all_refused(served, "stopping")
@@ -245,8 +254,10 @@ async def test_node_that_is_not_ready_returns_not_ready() -> None:
 def deadline(served: Served, seconds: float) -> Iterator[None]:
     """Gives calls a deadline, and checks that each has its answer by then. The loop's timers judge that, because they
     fire in order. The caller's timer would not wait for a loop that a busy machine has delayed."""
-    gateway, loop = served.service._gateway, asyncio.get_running_loop()
-    new_call, answer = gateway.new_call, gateway._answer
+    gateway = served.service._gateway
+    loop = asyncio.get_running_loop()
+    new_call = gateway.new_call
+    answer = gateway._answer
     in_time: list[asyncio.Future[Any]] = []
     timers: list[asyncio.TimerHandle] = []
 
@@ -358,7 +369,8 @@ async def test_cancelled_call_leaks_nothing_but_its_write_may_apply() -> None:
         heal()
         version = await served.put("k", client_id="c", sequence=1)
         got = await served.get("k")
-        assert got.record.version == version and {version} == stored(cluster, "k")
+        assert got.record.version == version
+        assert {version} == stored(cluster, "k")
         assert node.metrics.retries_deduplicated == 1
         assert [peer.links for peer in node.peers.all.values()] == links  # No reply ended a link with an error.
 
@@ -431,7 +443,8 @@ async def test_the_correlation_id_reaches_the_replicas() -> None:
             assert await traces(given) == [given]
         for ignored in ("x" * 129, "", None):
             found = await traces(ignored)
-            assert len(found) == 4 and all(trace.startswith("grpc-") for trace in found)
+            assert len(found) == 4
+            assert all(trace.startswith("grpc-") for trace in found)
         assert "grpc-client:alice:9" in await traces(None, client_id="alice", sequence=9)
 
 
@@ -449,7 +462,9 @@ async def test_topology_locate_and_status_describe_the_cluster() -> None:
 
         located = await served.stub.Locate(pb.LocateRequest(key="k"), timeout=PATIENT_S)
         ring = cluster.node(0).ring
-        assert ring is not None and located.token == ring.token(b"k") and located.epoch == 1
+        assert ring is not None
+        assert located.token == ring.token(b"k")
+        assert located.epoch == 1
         assert list(located.node_ids) == [f"n{i}" for i in cluster.holders("k")]
 
         for i in range(9):
@@ -457,7 +472,8 @@ async def test_topology_locate_and_status_describe_the_cluster() -> None:
         status = await served.stub.Status(pb.StatusRequest(), timeout=PATIENT_S)
         assert (status.node_id, status.cluster, status.ready, status.reason) == ("n0", "dht", True, "")
         assert (status.epoch, status.replication_factor, status.failures_tolerated) == (1, 3, 1)
-        assert status.protocol_version == 1 and status.program_version
+        assert status.protocol_version == 1
+        assert status.program_version
         assert status.keys == sum(0 in cluster.holders(f"k{i}") for i in range(9)) > 0
         assert abs(status.started_at_ms - cluster.clocks[0].wall_ms()) < 60_000
         expected = [(f"n{i}", f"n{i}:7000", True, pb.MEMBER_STATUS_ALIVE) for i in (1, 2, 3)]

@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 from cluster import CLOCK, Cluster
-from test_audit_witnesses import audited
-from test_audited_deletes import deleted
-from test_grpc_consensus import pb, serving
+from node.audit_witnesses_support import audited
+from node.audited_deletes_support import deleted
+from served import serving
 
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit import AuditLog
+from agi.core.dht.proto import dht_pb2 as pb
 
 pytestmark = pytest.mark.real_time
 
@@ -33,5 +34,7 @@ async def test_a_scan_is_logged_with_the_range_that_it_reads(tmp_path: Path) -> 
         assert not (await served.scan(prefix="pay:", start="rest")).entries
     lines = map(json.loads, (tmp_path / "audit-000001.log").read_text().splitlines())
     first, second, empty = (line["keys"] for line in lines if line["what"] == "scan")
-    assert first == ["pay:5", "pay:9"] and second[0] == "pay:5" and "pay:6" < second[1] <= "pay:7"
+    assert first == ["pay:5", "pay:9"]
+    assert second[0] == "pay:5"
+    assert "pay:6" < second[1] <= "pay:7"
     assert empty == ["pay:\\xff"] * 2, "it stays within the prefix, which is all that a role may allow"

@@ -31,7 +31,8 @@ async def test_batches_answer_key_by_key_in_order() -> None:
         assert [r.record.value if r.found else None for r in got.results] == [values.get(key) for key in asked]
         versions = dict(zip(keys, (result.version for result in put.results), strict=True))
         assert [r.record.version for r in got.results[1:]] == [versions[key] for key in asked[1:]]
-        assert all(r.record.expires_at_ms for r in got.results[1:]) and not got.results[0].HasField("error")
+        assert all(r.record.expires_at_ms for r in got.results[1:])
+        assert not got.results[0].HasField("error")
         gone = await served.stub.BatchDelete(pb.BatchDeleteRequest(keys=["absent", "k1", "鍵"]), timeout=PATIENT_S)
         assert [result.existed for result in gone.results] == [False, True, True]
         assert not (await served.get("鍵")).found
@@ -48,7 +49,8 @@ async def test_repeated_key_in_a_batch_gets_its_last_value(one: Served) -> None:
     entries = [entry_of("k", b"1"), entry_of("other", b"x"), entry_of("k", b"2")]
     put = await one.stub.BatchPut(pb.BatchPutRequest(entries=entries), timeout=PATIENT_S)
     got = await one.get("k")
-    assert got.record.value == b"2" and got.record.version == put.results[2].version
+    assert got.record.value == b"2"
+    assert got.record.version == put.results[2].version
 
 
 @large_grpc_messages
@@ -63,7 +65,8 @@ async def test_invalid_keys_fail_without_affecting_their_batch(one: Served) -> N
     gone = await one.stub.BatchDelete(pb.BatchDeleteRequest(keys=["", "a", LONG]), timeout=PATIENT_S)
     assert [(r.existed, r.error.code) for r in gone.results] == [(False, 11), (True, 0), (False, 11)]
     for result in (put.results[0], got.results[1], gone.results[0]):
-        assert not result.error.retryable and "key" in result.error.message
+        assert not result.error.retryable
+        assert "key" in result.error.message
     only = await one.stub.BatchPut(pb.BatchPutRequest(entries=[entry_of("", b"")]), timeout=PATIENT_S)
     assert [result.error.code for result in only.results] == [11]
 
@@ -96,7 +99,8 @@ async def test_values_that_do_not_fit_one_message_are_marked_truncated() -> None
         keys = [f"k{i}" for i in range(9)]
         for key in keys:
             await served.put(key, key.encode() * 500_000)
-        asked, rounds = [*keys, "absent"], 0
+        asked = [*keys, "absent"]
+        rounds = 0
         found: dict[str, bytes] = {}
         while asked:
             rounds += 1
@@ -104,7 +108,9 @@ async def test_values_that_do_not_fit_one_message_are_marked_truncated() -> None
             later = []
             for key, result in zip(asked, got.results, strict=True):
                 if result.HasField("error"):
-                    assert result.error.code == 33 and result.error.retryable and not result.found
+                    assert result.error.code == 33
+                    assert result.error.retryable
+                    assert not result.found
                     later.append(key)
                 elif result.found:
                     found[key] = result.record.value
@@ -112,7 +118,8 @@ async def test_values_that_do_not_fit_one_message_are_marked_truncated() -> None
                     assert key == "absent"
             assert len(later) < len(asked)
             asked = later
-        assert found == {key: key.encode() * 500_000 for key in keys} and rounds == 3
+        assert found == {key: key.encode() * 500_000 for key in keys}
+        assert rounds == 3
 
 
 @large_grpc_messages
@@ -122,14 +129,16 @@ async def test_errors_beside_a_large_value_fit_the_default_message_limit() -> No
         await served.put("k")
         asked = pb.BatchGetRequest(keys=["big", *["k"] * (BATCH_KEYS_MAX - 1)])
         big, *others = (await served.stub.BatchGet(asked, timeout=PATIENT_S)).results
-        assert big.found and others[0].error.message
+        assert big.found
+        assert others[0].error.message
         assert {(each.error.code, each.error.retryable) for each in others} == {(33, True)}
 
 
 async def test_the_errors_of_the_largest_batch_fit_a_message(one: Served) -> None:
     keys = ["" for _ in range(BATCH_KEYS_MAX)]
     got = await one.stub.BatchGet(pb.BatchGetRequest(keys=keys), timeout=PATIENT_S)
-    assert len(got.results) == BATCH_KEYS_MAX and got.results[-1].error.code == 11
+    assert len(got.results) == BATCH_KEYS_MAX
+    assert got.results[-1].error.code == 11
 
 
 # --- scans
@@ -162,26 +171,30 @@ async def test_scan_pages_are_in_utf8_byte_order() -> None:
         assert [len(page.entries) for page in sized] == [50, 50, 27]
         under_k = [key for key in order if key.startswith("k")]
         assert await scanned(prefix="k", limit=10) == under_k
-        assert await scanned(prefix="kä") == ["kä"] and await scanned(prefix="nothing") == []
+        assert await scanned(prefix="kä") == ["kä"]
+        assert await scanned(prefix="nothing") == []
         assert await scanned(start="k2", end="k30") == [key for key in order if "k2" <= key < "k30"]
         assert await scanned(prefix="k1", start="k15", end="k3", limit=3) == [
             key for key in order if key.startswith("k1") and key >= "k15"
         ]
         assert await scanned(prefix="k", end="k11") == [key for key in under_k if key < "k11"]
-        assert await scanned(prefix="k", start="a") == under_k and await scanned(prefix="k", start="l") == []
+        assert await scanned(prefix="k", start="a") == under_k
+        assert await scanned(prefix="k", start="l") == []
         assert await scanned(start="l", end="a") == []
         for limit in (0, 1, 50):
             assert await scanned(limit=limit, reverse=True) == order[::-1]
             assert await scanned(prefix="k1", end="k15", limit=limit, reverse=True) == [
                 key for key in order[::-1] if key.startswith("k1") and key < "k15"
             ]
-        assert (await served.scan(reverse=True)).reverse and not (await served.scan()).reverse
+        assert (await served.scan(reverse=True)).reverse
+        assert not (await served.scan()).reverse
         first = await served.scan(prefix="k", limit=3, reverse=True)
         assert (await failure(served.scan(prefix="k", cursor=first.next_cursor)))[0] == INVALID
         for beyond in (b"", b"zzz"):
             forged = cursor_of(beyond, b"k1", b"k1\xff", reverse=True)
             page = await served.scan(prefix="k1", reverse=True, cursor=forged)
-            assert page.entries and all(entry.key.startswith("k1") for entry in page.entries)
+            assert page.entries
+            assert all(entry.key.startswith("k1") for entry in page.entries)
         first = await served.scan(prefix="k", limit=3)
         rest = await other.scan(prefix="k", cursor=first.next_cursor)  # A cursor is valid at any node.
         assert [entry.key for entry in [*first.entries, *rest.entries]] == under_k
@@ -191,9 +204,12 @@ async def test_scan_pages_are_in_utf8_byte_order() -> None:
 
 async def test_keys_only_omits_just_the_values(one: Served) -> None:
     version = await one.put("k", b"value", ttl_ms=60_000)
-    whole, bare = await one.scan(), await one.scan(keys_only=True)
+    whole = await one.scan()
+    bare = await one.scan(keys_only=True)
     whole.entries[0].record.value = b""
-    assert whole == bare and bare.entries[0].record.version == version and bare.entries[0].record.expires_at_ms
+    assert whole == bare
+    assert bare.entries[0].record.version == version
+    assert bare.entries[0].record.expires_at_ms
 
 
 @large_grpc_messages

@@ -113,9 +113,11 @@ async def test_retries_join_an_in_flight_write() -> None:
         await until(lambda: len(served.service._gateway._waiting) == 3)
         assert [len(waiting) for waiting in served.service._gateway._writes.values()] == [3]
         versions = set(await asyncio.gather(*calls))
-        assert len(versions) == 1 and len(writes) == 2
+        assert len(versions) == 1
+        assert len(writes) == 2
         await until(lambda: stored(cluster, "k") == versions and None not in cluster.held("k"))
-        assert not served.service._gateway._writes and not served.service._gateway._waiting
+        assert not served.service._gateway._writes
+        assert not served.service._gateway._waiting
 
 
 async def test_a_write_that_stored_nothing_runs_again_on_retry() -> None:
@@ -176,7 +178,8 @@ async def test_compare_and_set_compares_the_value() -> None:
         second = await other.swap("k", b"", b"2", ttl_ms=3_600_000)
         status, detail = await failure(served.swap("k", b"", b"x"))
         assert (status, detail.code, detail.current_version) == (FAILED, 43, second > first and second)
-        assert (await served.get("k")).record.value == b"2" and (await served.get("k")).record.expires_at_ms
+        assert (await served.get("k")).record.value == b"2"
+        assert (await served.get("k")).record.expires_at_ms
         assert await served.swap("k", b"2", None) > second
         assert not (await other.get("k")).found
         status, detail = await failure(served.swap("k", b"2", None))
@@ -192,8 +195,11 @@ async def test_increment_updates_a_counter() -> None:
             pb.IncrementRequest(key="n", delta=-26, ttl_ms=3_600_000), timeout=PATIENT_S
         )
         got = (await other.get("n")).record
-        assert (answer.value, answer.version) == (-10, got.version) and got.value == b"-10" and got.expires_at_ms
-        assert await other.add("n", 0) == -10 and (await other.get("n")).record.expires_at_ms == got.expires_at_ms
+        assert (answer.value, answer.version) == (-10, got.version)
+        assert got.value == b"-10"
+        assert got.expires_at_ms
+        assert await other.add("n", 0) == -10
+        assert (await other.get("n")).record.expires_at_ms == got.expires_at_ms
 
 
 async def test_a_new_value_keeps_the_expiry(one: Served) -> None:
@@ -240,7 +246,8 @@ async def test_linearizable_level_puts_keys_under_consensus() -> None:
         await served.stub.BatchPut(pb.BatchPutRequest(entries=[entry_of("b", b"2")], **level), timeout=PATIENT_S)
         got = await other.stub.BatchGet(pb.BatchGetRequest(keys=["b", "k"], **level), timeout=PATIENT_S)
         assert [result.record.value for result in got.results] == [b"2", b"1"]
-        assert await other.delete("k", **level) and not await served.delete("k", **level)
+        assert await other.delete("k", **level)
+        assert not await served.delete("k", **level)
         assert not (await served.get("k", **level)).found
 
 
@@ -398,7 +405,8 @@ async def test_without_a_quorum_an_operation_fails_in_time_and_changes_nothing()
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         heal = cluster.rule(lose(RegisterPromises))
         status, detail = await timed_out(served.add("n"))
-        assert (status, detail.code, detail.needed, detail.answered) == (UNAVAILABLE, 30, 2, 1) and detail.retryable
+        assert (status, detail.code, detail.needed, detail.answered) == (UNAVAILABLE, 30, 2, 1)
+        assert detail.retryable
         heal()
         assert not (await served.get("n")).found
 
@@ -475,7 +483,8 @@ async def test_a_fenced_get_fences_off_former_holders() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served, serving(cluster.node(1)) as other:
         version = await served.put("k", b"1", fence=fence(5))
         got = await other.get("k", fence=fence(9))
-        assert got == await served.get("k") and (got.record.value, got.record.version) == (b"1", version)
+        assert got == await served.get("k")
+        assert (got.record.value, got.record.version) == (b"1", version)
         await refused_for_ever(served, "k", fence(8), FAILED, 44)
         assert await served.get("nothing", fence=fence(9)) == pb.GetResponse()
         await refused_for_ever(other, "nothing", fence(8), FAILED, 44)
@@ -593,9 +602,11 @@ async def test_several_keys_change_atomically() -> None:
         )
         await served.stub.Transact(request, timeout=PATIENT_S)
         found = [(await served.get(key)).record.value for key in ("a", "b")]
-        assert found == [b"4", b"1"] and not (await served.get("gone")).HasField("record")
+        assert found == [b"4", b"1"]
+        assert not (await served.get("gone")).HasField("record")
         status, detail = await failure(served.stub.Transact(request, timeout=PATIENT_S))  # `a` has changed since.
-        assert status == grpc.StatusCode.FAILED_PRECONDITION and detail.code == VersionConflict.code
+        assert status == grpc.StatusCode.FAILED_PRECONDITION
+        assert detail.code == VersionConflict.code
         status, _ = await failure(
             served.stub.Transact(pb.TransactRequest(writes=[write(key="lock:a", value=b"")]), timeout=PATIENT_S)
         )

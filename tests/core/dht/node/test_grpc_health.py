@@ -20,7 +20,8 @@ from agi.core.dht.errors import DHTError
 from agi.core.dht.node.grpc import health as service_health
 from agi.core.dht.node.grpc.service import Service
 
-SERVING, NOT_SERVING = HealthCheckResponse.SERVING, HealthCheckResponse.NOT_SERVING
+SERVING = HealthCheckResponse.SERVING
+NOT_SERVING = HealthCheckResponse.NOT_SERVING
 NAME = "agi.core.dht.v1.DHT"
 
 
@@ -83,7 +84,8 @@ async def test_watchers_get_every_change_until_shutdown(monkeypatch: pytest.Monk
             assert (await watchers[1].read()).status == SERVING
             served.service.withdraw()
             assert (await watchers[1].read()).status == NOT_SERVING
-            assert await watchers[1].read() is aio.EOF and await stranger.read() is aio.EOF
+            assert await watchers[1].read() is aio.EOF
+            assert await stranger.read() is aio.EOF
 
 
 async def test_a_failed_health_poll_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:

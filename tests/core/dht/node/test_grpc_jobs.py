@@ -23,14 +23,16 @@ PATIENT = {"wait_ms": 60_000}
 
 async def test_a_python_worker_runs_a_job_that_grpc_submits_and_follows() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
-        queue, stub = (await cluster.client()).queue("q"), served.stub
+        queue = (await cluster.client()).queue("q")
+        stub = served.stub
         await stub.SubmitJob(pb.SubmitJobRequest(queue="q", body=b"later", priority="low"))
         request = pb.SubmitJobRequest(queue="q", body=b"urgent", priority="high", key="k")
         (job_id,) = {each.id for each in await asyncio.gather(*(stub.SubmitJob(request) for _ in range(3)))}
         assert (await queue.submit(b"again", key="k")).id == job_id
         assert (await queue.status()).waiting == 2
         job = await queue.take(timeout=HANG_S)
-        assert job is not None and (job.id, job.body) == (job_id, b"urgent")
+        assert job is not None
+        assert (job.id, job.body) == (job_id, b"urgent")
         await job.report({"epoch": 3})
         running = await stub.GetJob(pb.GetJobRequest(queue="q", id=job_id, wait_ms=1))
         assert (running.state, running.priority, running.key, running.attempts) == ("running", "high", "k", 1)
@@ -47,7 +49,8 @@ async def test_a_python_worker_runs_a_job_that_grpc_submits_and_follows() -> Non
 
 async def test_grpc_cancels_a_job_of_a_python_handle() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        handle, stub = await (await cluster.client()).queue("q").submit(b"job"), served.stub
+        handle = await (await cluster.client()).queue("q").submit(b"job")
+        stub = served.stub
         for _ in range(2):
             assert (await stub.CancelJob(pb.CancelJobRequest(queue="q", id=handle.id))).cancelled
         with pytest.raises(JobCancelled):
@@ -60,7 +63,8 @@ async def test_grpc_cancels_a_job_of_a_python_handle() -> None:
 async def test_a_large_result_is_returned_whole_or_its_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     result = random.Random(1).randbytes(9 << 20)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        queue, stub = (await cluster.client(timeout=HANG_S)).queue("q"), served.stub
+        queue = (await cluster.client(timeout=HANG_S)).queue("q")
+        stub = served.stub
         request = pb.GetJobRequest(queue="q", id=(await queue.submit(b"job")).id)
         job = await queue.take(timeout=HANG_S)
         assert job is not None
@@ -91,5 +95,6 @@ async def test_an_invalid_request_is_refused_and_submits_nothing() -> None:
             status, detail = await failure(
                 getattr(served.stub, request.DESCRIPTOR.name.removesuffix("Request"))(request)
             )
-            assert status == grpc.StatusCode.INVALID_ARGUMENT and reason in detail.message
+            assert status == grpc.StatusCode.INVALID_ARGUMENT
+            assert reason in detail.message
         assert [job async for job in (await cluster.client()).queue("q").jobs()] == []

@@ -82,9 +82,12 @@ async def test_a_failed_call_whose_caller_does_not_read_holds_no_slot(monkeypatc
 async def test_connections_stay_within_the_descriptor_budget() -> None:
     async with Cluster(1) as cluster, contextlib.AsyncExitStack() as stack:
         node = cluster.node(0)
-        budget, before = node.descriptors, node.descriptors.used
+        budget = node.descriptors
+        before = node.descriptors.used
         budget.most = before + 3 * DESCRIPTORS_PER_GRPC_CONNECTION
-        ports, grpc, http = Ports(node.config), service.Service(node, cluster.fatal.append), admin_server(node)
+        ports = Ports(node.config)
+        grpc = service.Service(node, cluster.fatal.append)
+        http = admin_server(node)
         ports.open(["127.0.0.1"], 0)
         stack.push_async_callback(ports.stop, 0.0)
         stack.push_async_callback(grpc.stop)
@@ -98,7 +101,8 @@ async def test_connections_stay_within_the_descriptor_budget() -> None:
             await stub.Get(GET, timeout=PATIENT_S)
         with pytest.raises(aio.AioRpcError) as refused:
             await stubs[2].Get(GET, timeout=PATIENT_S)
-        assert refused.value.code() == UNAVAILABLE and node.refusals.total
+        assert refused.value.code() == UNAVAILABLE
+        assert node.refusals.total
         client = await cluster.client()
         await client.put("k", b"native links still have room")
         await client.close()

@@ -71,10 +71,12 @@ async def test_grpc_and_python_holders_exclude_and_fence_each_other() -> None:
         assert await client.try_lock("l") is None
         assert await refused(acquire(a, "y")) == (ABORTED, LockHeld.code)
         assert await refused(acquire(c, "y", wait_ms=50)) == (ABORTED, LockHeld.code)
-        assert await refused(renew(a, "y")) == (ABORTED, LockLost.code) and not await release(a, "y")
+        assert await refused(renew(a, "y")) == (ABORTED, LockLost.code)
+        assert not await release(a, "y")
         assert (await acquire(c, "x")).fence == (await renew(a, "x")).fence == first.fence, "retries keep the token"
         status = await client.lock_status("l")
-        assert status is not None and (status.holder, status.token) == (holder("x"), first.fence.token)
+        assert status is not None
+        assert (status.holder, status.token) == (holder("x"), first.fence.token)
         await c.put("k", b"first", fence=first.fence)
         await a.stub.Transact(pb.TransactRequest(writes=[{"key": "t", "value": b"first"}], fence=first.fence))
         assert [await release(c, "x"), await release(b, "x")] == [True, False]
@@ -82,7 +84,8 @@ async def test_grpc_and_python_holders_exclude_and_fence_each_other() -> None:
         async with client.lock("l", ttl=600) as lock:
             assert lock.token > first.fence.token
             assert await refused(acquire(b, "y")) == (ABORTED, LockHeld.code)
-            assert await refused(renew(b, "x")) == (ABORTED, LockLost.code) and not await release(b, "x")
+            assert await refused(renew(b, "x")) == (ABORTED, LockLost.code)
+            assert not await release(b, "x")
             await client.put("k", b"second", fence=lock)
         assert await refused(a.put("k", fence=first.fence)) == (FAILED, FenceRejected.code)
         stale = pb.TransactRequest(writes=[{"key": "k", "value": b"stale"}], fence=first.fence)
@@ -96,7 +99,8 @@ async def test_grpc_and_python_waiters_share_one_wait_queue(factor: int, monkeyp
     monkeypatch.setattr(locks, "FORWARD_TIMEOUT_S", 30.0)
     monkeypatch.setattr(service, "CALLS_MAX", 2)  # Waiters do not count.
     async with three(factor) as (cluster, order, (a, b, c)):
-        client, turns = await cluster.client(), list[int]()
+        client = await cluster.client()
+        turns = list[int]()
 
         async def take(turn: int, served: Served | None) -> None:
             if served is None:
@@ -117,7 +121,8 @@ async def test_grpc_and_python_waiters_share_one_wait_queue(factor: int, monkeyp
         await until(lambda: len(waiters(cluster, order[0])) == 6)
         await release(b, "first")
         await asyncio.gather(*(task for task in tasks if not task.cancelled()))
-        assert turns == [0, 1, 3, 5, 6, 7] and not waiters(cluster, order[0])
+        assert turns == [0, 1, 3, 5, 6, 7]
+        assert not waiters(cluster, order[0])
 
 
 @pytest.mark.parametrize(("first", "second"), [(0, 1), (1, 0), (1, 2)])
@@ -143,7 +148,9 @@ async def test_a_retry_or_a_release_ends_the_earlier_wait(first: int, second: in
 
 async def test_a_release_defeats_an_acquisition_in_flight() -> None:
     async with three() as (_, _, (a, b, c)):
-        write, reached, go_on = locks._NodeLockStore.write_record, asyncio.Queue[Any](), asyncio.Event()
+        write = locks._NodeLockStore.write_record
+        reached = asyncio.Queue[Any]()
+        go_on = asyncio.Event()
 
         async def stall(*arguments: Any) -> None:
             reached.put_nowait(arguments)
@@ -181,7 +188,8 @@ async def test_lease_expires_for_its_holder_before_the_lock_is_taken_over() -> N
         waited = time.monotonic()
         second = await acquire(c, "y", wait_ms=50_000)
         now = time.monotonic()
-        assert now > sent + first.held_ms / 1000 and second.fence.token > first.fence.token
+        assert now > sent + first.held_ms / 1000
+        assert second.fence.token > first.fence.token
         assert second.held_ms <= (LEASE_MS + (now - waited) * 1000) * 7 / 8
         assert await refused(renew(a, "x")) == (ABORTED, LockLost.code)
 
@@ -211,7 +219,8 @@ async def test_a_stalled_attempt_does_not_disturb_its_retry(cancelled: bool) -> 
 
         cluster.rule(slow)
         for prompt in range(4):
-            left, name = prompt, f"x{prompt}"
+            left = prompt
+            name = f"x{prompt}"
             stalled = asyncio.create_task(acquire(b, name))
             await until(partial(has_stalled, stalled))
             lease = await acquire(c, name, wait_ms=50_000)
@@ -221,7 +230,8 @@ async def test_a_stalled_attempt_does_not_disturb_its_retry(cancelled: bool) -> 
                 await asyncio.sleep(0.15)  # Its last message arrives.
             else:
                 assert (await stalled).fence == lease.fence
-            assert (await renew(a, name)).fence == lease.fence and await release(a, name)
+            assert (await renew(a, name)).fence == lease.fence
+            assert await release(a, name)
 
 
 async def test_lost_replies_of_the_coordinator_are_resolved_or_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,7 +239,8 @@ async def test_lost_replies_of_the_coordinator_are_resolved_or_reported(monkeypa
     async with three() as (cluster, order, (a, b, _)):
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, UpdateReply) else None)
         lease = await acquire(b, "x")
-        assert (await renew(b, "x")).fence == lease.fence and await release(b, "x")
+        assert (await renew(b, "x")).fence == lease.fence
+        assert await release(b, "x")
 
         monkeypatch.setattr(locks, "FORWARD_TIMEOUT_S", 30.0)
         call = asyncio.create_task(refused(acquire(b, "y")))
@@ -246,7 +257,8 @@ async def test_a_restarted_node_does_not_get_the_replies_to_its_earlier_requests
         for name in "xy":
             async with serving(cluster.node(i)) as served:
                 lease = await acquire(served, name)
-                assert (await renew(served, name)).fence == lease.fence and await release(served, name)
+                assert (await renew(served, name)).fence == lease.fence
+                assert await release(served, name)
             await cluster.down(i)
             await cluster.up(i)
             await cluster.connected()

@@ -41,7 +41,8 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 async def test_refused_calls_are_freed_at_once(calls: set[int]) -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        stub, absent = served.stub, partial(pb.PutRequest, key="k", value=b"v", if_absent=True)
+        stub = served.stub
+        absent = partial(pb.PutRequest, key="k", value=b"v", if_absent=True)
         await served.put("k")
         for method, request in [
             (stub.Put, pb.PutRequest(key=LONG)),

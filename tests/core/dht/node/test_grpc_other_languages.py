@@ -17,7 +17,9 @@ from agi.core.dht.transport.grpc import SERVER_OPTIONS
 pytestmark = pytest.mark.real_time
 ROOT = Path(__file__).parents[4]
 GENERATORS = "protoc", "protoc-gen-go", "protoc-gen-go-grpc", "grpc_java_plugin"
-SETTINGS, PING, ACK = 4, 6, 1
+SETTINGS = 4
+PING = 6
+ACK = 1
 
 
 @pytest.mark.linux

@@ -104,10 +104,12 @@ async def test_a_reader_opens_a_collection_with_dims_and_changes_nothing(tmp_pat
 
 
 async def test_denied_key_does_not_fail_its_batch(tmp_path: Path) -> None:
-    certificates, keys = Certificates(tmp_path), ["c:no", "c:ok1", "c:no2", "c:ok2"]
+    certificates = Certificates(tmp_path)
+    keys = ["c:no", "c:ok1", "c:no2", "c:ok2"]
     certificates.make("ann", "partial")
     async with Cluster(1, certificates=certificates) as cluster:
-        admin, role = await cluster.client(), Role(("c:ok",), ("c:ok",))
+        admin = await cluster.client()
+        role = Role(("c:ok",), ("c:ok",))
         await admin._core.live().query("n0", "access", pack(RoleCommand("set", "partial", role)))
         items = await admin.collection("c:", dims=1)
         await admin.put("c:no", b"secret")
@@ -171,7 +173,8 @@ async def test_idempotency_keys_are_scoped_per_user(tmp_path: Path) -> None:
 
 
 async def test_calls_without_a_certificate_are_refused(tmp_path: Path) -> None:
-    certificates, foreign = Certificates(tmp_path / "own"), Certificates(tmp_path / "foreign")
+    certificates = Certificates(tmp_path / "own")
+    foreign = Certificates(tmp_path / "foreign")
     other = certificates.make("ann", "admin", cluster="other")
     assert other.exists()
     async with Cluster(1, certificates=certificates) as cluster:

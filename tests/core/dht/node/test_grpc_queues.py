@@ -26,13 +26,15 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
         client = await cluster.client()
         queue = client.queue("jobs")
-        add, following = served.stub.AddJobs, served.stub.NextJob
+        add = served.stub.AddJobs
+        following = served.stub.NextJob
         await add(pb.AddJobsRequest(queue="jobs", bodies=[b"1", b"2"]))
         for _ in range(2):
             await add(pb.AddJobsRequest(queue="jobs", bodies=[b"3"], key="once"))
         first = await following(pb.NextJobRequest(queue="jobs", worker="w", number=1))
         again = await following(pb.NextJobRequest(queue="jobs", worker="w", number=1))
-        assert first == again and (first.found, first.body) == (True, b"1"), "it renews its lease"
+        assert first == again, "it renews its lease"
+        assert (first.found, first.body) == (True, b"1"), "it renews its lease"
         second = await following(pb.NextJobRequest(queue="jobs", worker="w", number=2, done=first.id))
         failed = pb.NextJobRequest.Failure(id=second.id, error="no", delay_ms=10)
         third = await following(pb.NextJobRequest(queue="jobs", worker="w", number=3, failed=failed))
@@ -50,22 +52,26 @@ async def test_grpc_and_native_clients_share_a_queue() -> None:
         assert (status.waiting, status.done, [job.worker for job in status.running]) == (0, 3, ["w"])
         assert not (await following(pb.NextJobRequest(queue="jobs", worker="w"))).found
         job = await queue.take()
-        assert job is not None and (job.body, job.tries) == (b"4", 0), "the worker gave it back"
+        assert job is not None, "the worker gave it back"
+        assert (job.body, job.tries) == (b"4", 0), "the worker gave it back"
         check = pb.NextJobRequest(queue="jobs", worker="w", check_drained=True)
         assert not (await following(check)).drained
         await job.done()
         assert (await following(check)).drained
         _, detail = await failure(following(pb.NextJobRequest(queue="jobs", worker="no name", number=1)))
-        assert detail.code == InvalidRequest.code and "letters" in detail.message
+        assert detail.code == InvalidRequest.code
+        assert "letters" in detail.message
 
 
 @pytest.mark.real_time
 async def test_a_paused_queue_gives_a_grpc_worker_no_new_job(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.node.grpc.queues.POLL_INTERVAL_S", 600)  # No poll finds the queue resumed.
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        queue, following = (await cluster.client()).queue("q"), served.stub.NextJob
+        queue = (await cluster.client()).queue("q")
+        following = served.stub.NextJob
         await queue.add_many([b"1", b"2"])
-        first = await following(request := pb.NextJobRequest(queue="q", worker="w", number=1))
+        request = pb.NextJobRequest(queue="q", worker="w", number=1)
+        first = await following(request)
         await queue.pause()
         assert await following(request) == first, "it renews its lease"
         assert not (await following(pb.NextJobRequest(queue="q", worker="w", number=2, done=first.id))).found
@@ -88,7 +94,8 @@ async def test_a_late_renewal_leaves_the_next_job_alone() -> None:
         second = await ask(2, (await ask(1)).id)
         assert not (await ask(1)).found
         assert (second.body, (await ask(3, second.id)).body) == (b"2", b"3")
-        client, lease = await cluster.client(), QueueKeys("q").worker("w")
+        client = await cluster.client()
+        lease = QueueKeys("q").worker("w")
         assert await client.delete(lease)  # The worker has restarted under its old name, and its lease has expired.
         assert [(await ask(1)).body for _ in range(2)] == [b"", b"3"]
 
@@ -103,7 +110,8 @@ async def until_waiting(steps: QueueSteps, workers: int) -> None:
 @pytest.mark.real_time
 async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, following = await cluster.client(), served.stub.NextJob
+        client = await cluster.client()
+        following = served.stub.NextJob
         waiting = following(pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000), timeout=40)
         steps = QueueSteps(NodeQueueStore(cluster.node(0), HANG_S), QueueKeys("q"), 5)
         await until_waiting(steps, 1)
@@ -117,11 +125,14 @@ async def test_a_job_that_arrives_after_a_long_wait_has_a_fresh_lease() -> None:
 async def test_a_waiting_worker_keeps_a_short_lease() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
         request = pb.NextJobRequest(queue="q", worker="a", number=1, wait_ms=30_000, lease_ms=1000)
-        waiting, lease = served.stub.NextJob(request, timeout=40), QueueKeys("q").worker("a")
-        client, versions = await cluster.client(), set[int]()
+        waiting = served.stub.NextJob(request, timeout=40)
+        lease = QueueKeys("q").worker("a")
+        client = await cluster.client()
+        versions = set[int]()
         async with asyncio.timeout(POLL_INTERVAL_S / 2):
             while len(versions) < 4:  # The first two are written before the wait.
-                if (entry := await client.get_entry(lease)) is not None:
+                entry = await client.get_entry(lease)
+                if entry is not None:
                     versions.add(entry.version)
                 await asyncio.sleep(0.02)
         waiting.cancel()
@@ -138,7 +149,8 @@ async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None
         if ends == "node":
             served.service.withdraw()
             _, detail = await failure(waiting)
-            assert detail.retryable and "is stopping" in detail.message
+            assert detail.retryable
+            assert "is stopping" in detail.message
         else:
             waiting.cancel()
             await until_waiting(steps, 0)
@@ -185,7 +197,8 @@ async def test_a_repeated_addition_resumes_after_its_last_part(monkeypatch: pyte
     monkeypatch.setattr(additions, "ADD_JOBS", 1)
     async with Cluster(1) as cluster:
         steps = QueueSteps(NodeQueueStore(cluster.node(0), WAIT_S), QueueKeys("q"), 5)
-        append, bodies = steps.append, [b"x"] * (ADDED + 5)
+        append = steps.append
+        bodies = [b"x"] * (ADDED + 5)
 
         async def interrupted(jobs: list[bytes], name: bytes, *, moved: bool) -> bool:
             if (await steps.head()).ready == ADDED + 2:

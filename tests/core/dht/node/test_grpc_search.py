@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 from cluster import Cluster
-from node.test_audit_witnesses import audited
+from node.audit_witnesses_support import audited
 from served import failure, serving
 from wine import large_grpc_messages
 
@@ -27,7 +27,8 @@ Item = pb.PutItemsRequest.Item
 
 async def test_grpc_and_native_clients_share_a_collection() -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as served:
-        stub, client = served.stub, await cluster.client()
+        stub = served.stub
+        client = await cluster.client()
         told = await stub.Collection(pb.CollectionRequest(collection="notes:", dims=2, model="m"))
         assert told == pb.CollectionResponse(dims=2, metric="cosine", model="m")
         assert await stub.Collection(pb.CollectionRequest(collection="notes:")) == told
@@ -42,10 +43,12 @@ async def test_grpc_and_native_clients_share_a_collection() -> None:
         await notes.put("ada:3", [1, 0.1], b"cake", fields={"year": 2024})
         asked = pb.SearchRequest(collection="notes:", vector=[1, 0], under="ada:")
         found = (await stub.Search(asked)).hits
-        assert [hit.key for hit in found] == ["ada:1", "ada:3", "ada:2"] and found[0].score == pytest.approx(1)
+        assert [hit.key for hit in found] == ["ada:1", "ada:3", "ada:2"]
+        assert found[0].score == pytest.approx(1)
         assert (found[0].record.value, json.loads(found[0].fields)) == (b"tea", {"year": 2026})
         assert [hit.key for hit in await notes.search([1, 0], 2, under="ada:")] == ["ada:1", "ada:3"]
-        asked.where, asked.limit = json.dumps({"year": {"$lt": 2025}}), 1
+        asked.where = json.dumps({"year": {"$lt": 2025}})
+        asked.limit = 1
         assert [hit.key for hit in (await stub.Search(asked)).hits] == ["ada:3"]
         fields = {"by": {"on": {"$date": "2026-03-01"}, "tags": ["a", None]}, "id": 2**64 - 1}
         items = [Item(key="ada:4", vector=[0, 1], fields=json.dumps(fields))]
@@ -58,16 +61,20 @@ async def test_grpc_and_native_clients_share_a_collection() -> None:
 async def test_items_are_listed_counted_and_deleted_by_filter() -> None:
     """The matching items fill several pages."""
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        stub, notes = served.stub, await (await cluster.client()).collection("n:", dims=1)
+        stub = served.stub
+        notes = await (await cluster.client()).collection("n:", dims=1)
         await notes.put_many({f"{n:04}": NewItem([1], b"%d" % n, {"n": n}) for n in range(1300)})
-        where, keys = json.dumps({"$not": {"n": {"$lt": 200}}}), [f"{n:04}" for n in range(200, 1300)]
+        where = json.dumps({"$not": {"n": {"$lt": 200}}})
+        keys = [f"{n:04}" for n in range(200, 1300)]
         assert (await stub.CountItems(pb.CountItemsRequest(collection="n:", where=where))).count == 1100
         assert (await stub.CountItems(pb.CountItemsRequest(collection="n:", under="01"))).count == 100
         first = await stub.ListItems(pb.ListItemsRequest(collection="n:", where=where))
-        assert [item.key for item in first.items] == keys[:100] and first.more
+        assert [item.key for item in first.items] == keys[:100]
+        assert first.more
         assert (first.items[0].record.value, json.loads(first.items[0].fields)) == (b"200", {"n": 200})
         last = await stub.ListItems(pb.ListItemsRequest(collection="n:", where=where, after="1289"))
-        assert [item.key for item in last.items] == keys[-10:] and not last.more
+        assert [item.key for item in last.items] == keys[-10:]
+        assert not last.more
         asked = pb.SearchRequest(collection="n:", vector=[1], where=where)
         asked.after.CopyFrom((await stub.Search(asked)).hits[-1])
         assert [hit.key for hit in (await stub.Search(asked)).hits] == keys[10:20]

@@ -54,7 +54,8 @@ async def send(served: Served, *messages: Part) -> int:
 
 async def download(served: Served, key: str = "k", **fields: Any) -> tuple[Any, bytes]:
     first, *rest = [each async for each in served.stub.GetStream(pb.GetStreamRequest(key=key, **fields), timeout=60)]
-    assert all(0 < len(each.data) <= streams.CHUNK_BYTES for each in rest) and not first.data
+    assert all(0 < len(each.data) <= streams.CHUNK_BYTES for each in rest)
+    assert not first.data
     return first, b"".join(each.data for each in rest)
 
 
@@ -78,7 +79,8 @@ async def test_streams_and_python_read_each_others_values() -> None:
             assert (await download(served))[1] == value[::-1]
             version = await upload(served, value, step=rng.choice([333, CHUNK, 20 * CHUNK]))
             entry = await client.get_entry("k")
-            assert entry is not None and (entry.value, entry.version) == (value, version)
+            assert entry is not None
+            assert (entry.value, entry.version) == (value, version)
             assert (await served.get("k")).record.value == value
             for offset, length in [(0, None), (0, 0), (1 << 63, 1 << 63), (rng.randint(0, len(value)), 4321)]:
                 first, data = await download(served, offset=offset, length=length, if_version=version)
@@ -106,7 +108,8 @@ async def test_a_streamed_item_is_found_by_searches() -> None:
 
 async def test_an_unfinished_upload_leaves_nothing() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, (first, *data, size) = await cluster.client(), parts(VALUE)
+        client = await cluster.client()
+        (first, *data, size) = parts(VALUE)
         await client.put("k", b"old")
         for wrong in ([], data[:1], [first, *data], [first, *data, first], [first, *data[1:], size], [first, Part()]):
             assert (await failure(send(served, *wrong)))[0] == INVALID
@@ -132,11 +135,14 @@ async def test_an_unfinished_upload_leaves_nothing() -> None:
 async def test_concurrent_calls_share_the_nodes_byte_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.runtime.transfer_window.WINDOW_BYTES", 2 * streams.GROUP * CHUNK)
     monkeypatch.setattr("agi.core.dht.node.grpc.parts.UNCHUNKED_BYTES_MAX", CHUNK)
-    value, in_flight, most = VALUE[: 10 * CHUNK], list[int](), list[int]()
+    value = VALUE[: 10 * CHUNK]
+    in_flight = list[int]()
+    most = list[int]()
 
     def counting(call: Any, keys_of: Any) -> Any:
         async def counted(first: Any, second: Any, *rest: Any) -> Any:
-            in_flight.append(count := str(keys_of(second)).count(large.CHUNK_PREFIX))
+            count = str(keys_of(second)).count(large.CHUNK_PREFIX)
+            in_flight.append(count)
             most.append(sum(in_flight))
             try:
                 await asyncio.sleep(0.005)
@@ -159,7 +165,8 @@ async def test_concurrent_calls_share_the_nodes_byte_limit(monkeypatch: pytest.M
 
 async def test_a_long_key_gets_an_owner_record() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, key = await cluster.client(), "k" * 1000
+        client = await cluster.client()
+        key = "k" * 1000
         await upload(served, VALUE, key=key)
         await left(client, 11 + 1)
         assert (await client.scan(large.CHUNK_PREFIX))[-1].value == key.encode()
@@ -171,7 +178,8 @@ async def test_a_manifest_is_not_written_after_the_lease_on_its_chunks(monkeypat
     assert (streams.UPLOAD_LEASE_MS, streams.OUTLIVE_S) == (chunk_store.UPLOAD_LEASE_MS, chunk_store.OUTLIVE_S)
     monkeypatch.setattr(streams, "UPLOAD_LEASE_MS", -60_000)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        assert (await failure(upload(served, VALUE)))[0] == UNAVAILABLE and not (await served.get("k")).found
+        assert (await failure(upload(served, VALUE)))[0] == UNAVAILABLE
+        assert not (await served.get("k")).found
         await left(await cluster.client(), 0)
 
 
@@ -200,7 +208,8 @@ async def test_conditions_fences_and_ttls_apply() -> None:
 @pytest.mark.parametrize("reply_lost", ["of the call", "of the commit"])
 async def test_a_retry_at_another_node_takes_effect_once(reply_lost: str) -> None:
     async with Cluster(3) as cluster, serving(cluster.node(0)) as first, serving(cluster.node(1)) as second:
-        client, fields = await cluster.client(), {"idempotency_key": "once", "if_absent": True}
+        client = await cluster.client()
+        fields = {"idempotency_key": "once", "if_absent": True}
         with ExitStack() as faults:
             if reply_lost == "of the commit":  # The node dies before it can store the receipt's result.
                 faults.enter_context(mock.patch.object(Claim, "finish", mock.AsyncMock()))
@@ -211,13 +220,15 @@ async def test_a_retry_at_another_node_takes_effect_once(reply_lost: str) -> Non
         await left(client, 11)
         assert await client.get("k") == VALUE
         await client.put_large("k", b"later")
-        assert await upload(first, VALUE, **fields) == version and await client.get("k") == b"later"
+        assert await upload(first, VALUE, **fields) == version
+        assert await client.get("k") == b"later"
         await left(client, 0)
 
 
 async def test_a_retry_with_a_sequence_is_recognized() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, fields = await cluster.client(), {"client_id": "c", "sequence": 1}
+        client = await cluster.client()
+        fields = {"client_id": "c", "sequence": 1}
         assert await upload(served, VALUE, **fields) == await upload(served, VALUE, **fields)
         await left(client, 11)
         assert await client.get("k") == VALUE
@@ -225,7 +236,8 @@ async def test_a_retry_with_a_sequence_is_recognized() -> None:
 
 async def test_a_read_never_mixes_versions() -> None:
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, read_range = await cluster.client(), large.read_range
+        client = await cluster.client()
+        read_range = large.read_range
         await upload(served, VALUE)
 
         async def replaced_meanwhile(read: Any, key: str, head: Any, offset: int, size: int) -> bytes | None:
@@ -244,7 +256,9 @@ async def test_a_read_never_mixes_versions() -> None:
 async def test_a_slow_upload_keeps_its_work_record(collected: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "WORK_RENEWAL_S", 0.0)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
-        client, (*start, size), call = await cluster.client(), parts(VALUE), served.stub.PutStream()
+        client = await cluster.client()
+        (*start, size) = parts(VALUE)
+        call = served.stub.PutStream()
         for message in start:
             await call.write(message)
         await left(client, 8 + 1)

@@ -56,7 +56,8 @@ async def test_watches_leave_room_for_other_calls_and_have_a_limit(monkeypatch: 
         await served.put("k", b"v")
         assert [(await stream.read()).value for stream in streams] == [b"v"] * 3
         status, detail = await failure(_watch(served, key="k").read())
-        assert status is StatusCode.RESOURCE_EXHAUSTED and detail.code == 32
+        assert status is StatusCode.RESOURCE_EXHAUSTED
+        assert detail.code == 32
         status, _ = await failure(_watch(served, key="k", prefix="p").read())
         assert status is INVALID
         status, _ = await failure(_watch(served, prefix="p" * 1025).read())
@@ -64,7 +65,8 @@ async def test_watches_leave_room_for_other_calls_and_have_a_limit(monkeypatch: 
         served.service.withdraw()
         for stream in streams:
             status, detail = await failure(stream.read())
-            assert status is UNAVAILABLE and "watch at another node" in detail.message
+            assert status is UNAVAILABLE
+            assert "watch at another node" in detail.message
 
 
 async def test_a_caller_watches_what_its_roles_allow(tmp_path: Path) -> None:
@@ -89,7 +91,8 @@ async def test_a_caller_watches_what_its_roles_allow(tmp_path: Path) -> None:
 @large_grpc_messages
 async def test_an_oversized_value_does_not_break_a_watch() -> None:
     """The channel uses gRPC's default message limits."""
-    large, small = b"x" * (5 << 20), b"y" * ((4 << 20) - 2048)
+    large = b"x" * (5 << 20)
+    small = b"y" * ((4 << 20) - 2048)
     async with Cluster(1, factor=1) as cluster, serving(cluster.node(0), options=()) as served:
         version = await served.put("p:large", large)
         stream = _watch(served, prefix="p:")
@@ -113,4 +116,6 @@ async def test_a_node_ends_its_watches_once_it_is_cut_off(monkeypatch: pytest.Mo
         assert (await stream.read()).value == b"v"
         await cluster.down(2)
         status, detail = await failure(stream.read())
-        assert status is UNAVAILABLE and detail.retryable and "n1, n2 missing" in detail.message
+        assert status is UNAVAILABLE
+        assert detail.retryable
+        assert "n1, n2 missing" in detail.message

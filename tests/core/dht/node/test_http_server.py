@@ -95,7 +95,8 @@ async def test_bad_requests_get_an_error_and_do_not_affect_other_clients(
 ) -> None:
     async with Client(server.port) as client:
         answered, _, body = await client.ask(request_)
-        assert answered == status and b"secret" not in body
+        assert answered == status
+        assert b"secret" not in body
     async with Client(server.port) as other:
         assert (await other.ask(b"GET / HTTP/1.1\r\nhost: a\r\n\r\n"))[0] == 200
 
@@ -166,7 +167,8 @@ async def test_a_new_connection_takes_the_place_of_the_longest_idle_one(
 @pytest.mark.real_time
 async def test_connections_are_bounded_while_all_are_being_answered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(http, "CONNECTIONS_MAX", 1)
-    asked, go_on = asyncio.Event(), asyncio.Event()
+    asked = asyncio.Event()
+    go_on = asyncio.Event()
 
     async def page() -> Answer:
         asked.set()

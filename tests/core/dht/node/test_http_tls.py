@@ -43,10 +43,12 @@ async def _asked(port: int, requests: list[bytes], identity: Identity | None) ->
 def test_tls_connection_serves_several_requests_and_closes(run: Run, tmp_path: Path) -> None:
     async def main() -> None:
         certificates = Certificates(tmp_path)
-        node, user = certificates.node("n0"), certificates.user("client")
+        node = certificates.node("n0")
+        user = certificates.user("client")
         server = HttpServer({"/": _page, "/open": _page}, node, lambda who: who is not None, ["/open"])
         await server.listen("127.0.0.1", 0)
-        asked, last = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n", b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
+        asked = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"
+        last = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
         answers = await _asked(server.port, [asked, asked, last], user)
         assert [answer.endswith(b"hello") for answer in answers] == [True] * 3
         assert not server._connections

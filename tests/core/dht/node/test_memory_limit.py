@@ -60,11 +60,15 @@ def test_shared_memory_counts_as_memory_of_the_process(monkeypatch: pytest.Monke
     """cgroups account for it that way, and kill a process that exceeds its limit."""
     allow(monkeypatch, 1536)
     monkeypatch.setattr(memory_limit, "_aside_bytes", 0)
-    assert has_room(MIB) and not is_short()
+    assert has_room(MIB)
+    assert not is_short()
     set_aside(1400 * MIB)
-    assert is_short() and not has_room(16 * MIB) and within_memory(256 * MIB) == 4 * MIB
+    assert is_short()
+    assert not has_room(16 * MIB)
+    assert within_memory(256 * MIB) == 4 * MIB
     set_aside(1500 * MIB)  # The node skips a table this large (node/shm_table.py).
-    assert not is_short() and shareable_bytes() == 1416 * MIB
+    assert not is_short()
+    assert shareable_bytes() == 1416 * MIB
 
 
 def test_explicit_limit_is_not_lowered(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -117,7 +121,8 @@ async def test_memory_and_open_files_limit_the_links_of_a_node(
     config = load_config(None, {}, {"storage.backend": "memory"})
     startup = process._Startup(config, mock.Mock(), None, contextlib.ExitStack())  # It binds no port until it runs.
     budget = startup._create_node("n0", config.advertised_address(), startup._create_store()).descriptors
-    link, hello = mock.Mock(), Hello(1, "client", "c")
+    link = mock.Mock()
+    hello = Hello(1, "client", "c")
     for _ in range(links):
         budget.check_link("n0", hello, 0)
         budget.add_link(link, hello)

@@ -53,7 +53,8 @@ async def test_a_watch_is_audited_when_it_begins(tmp_path: Path) -> None:
             assert auditor.log.head.number == before, "the client has asked again, and changed nothing"
     lines = [json.loads(line) for path in tmp_path.glob("*.log") for line in path.read_text().splitlines()]
     watches = [line["keys"] for line in lines if line["what"] == "watch"]
-    assert watches and all(keys == ["plan:", "plan;"] for keys in watches)
+    assert watches
+    assert all(keys == ["plan:", "plan;"] for keys in watches)
 
 
 async def test_a_request_that_cannot_be_logged_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,7 +17,8 @@ from agi.core.dht.protocol.timers import TICK_S
 
 async def test_timer_ticks_while_requests_or_rounds_are_pending() -> None:
     async with Cluster(1, settings={"dht.replication.factor": 1}) as cluster:
-        node, client = cluster.node(0), await cluster.client()
+        node = cluster.node(0)
+        client = await cluster.client()
         node.stats.due = math.inf
         beat = periodic.PeriodicTasks(node, node.stats, IsolationWatch(node, id))
         await client.put("k", b"v")

@@ -31,7 +31,8 @@ def bound(hosts: list[str], port: int = 0) -> list[tuple[str, int]]:
 @pytest.mark.linux
 def test_ephemeral_port_is_the_same_on_all_addresses() -> None:
     (first, port), *others = bound(["127.0.0.1", "127.0.0.2", "127.0.0.3"])
-    assert first == "127.0.0.1" and port > 0
+    assert first == "127.0.0.1"
+    assert port > 0
     assert others == [("127.0.0.2", port), ("127.0.0.3", port)]
     assert {port for _, port in bound(list(EVERYWHERE), port)} == {port}
 
@@ -88,7 +89,8 @@ async def test_failure_of_the_default_unix_socket_is_not_fatal(tmp_path: Path, m
     config = Config(network=NetworkConfig(data_port=0, http_port=0))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (address,), reasons = await unix_socket_of(config)
-    assert address.startswith(f"unix:{tmp_path}/agi-dht-") and reasons == []
+    assert address.startswith(f"unix:{tmp_path}/agi-dht-")
+    assert reasons == []
     assert await unix_socket_of(config) == ([address], [])  # It replaces the socket that an earlier node left.
     with socket.socket(socket.AF_UNIX) as other:
         Path(address[5:]).unlink()

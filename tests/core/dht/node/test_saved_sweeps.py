@@ -20,7 +20,8 @@ INTERVAL_MS = 3_600_000
 
 
 async def restart_with_saved_state(cluster: Cluster, after_ms: int) -> None:
-    ledger, clock = cluster.node(0).ledger, cluster.clocks[0]
+    ledger = cluster.node(0).ledger
+    clock = cluster.clocks[0]
     await cluster.down(0)
     records = {key.encode(): bytes.fromhex(record) for key, record in SAVED["records"].items()}
     await cluster.stores[0].apply(RecordBatch(records, list(records)))
@@ -46,7 +47,8 @@ async def test_a_saved_sweep_keeps_its_position_and_the_age_of_its_candidates(
     keys = sorted(key for key in SAVED["records"] if key.startswith(prefix))
     async with Cluster(1, factor=1, settings={"dht.expiry.parts_interval_ms": INTERVAL_MS}) as cluster:
         await restart_with_saved_state(cluster, INTERVAL_MS if have_aged else INTERVAL_MS // 2)
-        client, left = await cluster.client(), []
+        client = await cluster.client()
+        left = []
         for _ in range(2):
             await cluster.node(0).chores.run_now(chore)
             left.append([key async for key in client.iterate_keys(prefix)])

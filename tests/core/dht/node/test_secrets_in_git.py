@@ -17,7 +17,8 @@ from agi.core.dht.node.lifecycle.secrets_in_git import warn_of_tracked_keys
 @pytest.mark.real_time
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 def test_only_tracked_keys_cause_a_warning(tmp_path: Path) -> None:
-    certs, values = tmp_path / "certs", tmp_path / "values.key"
+    certs = tmp_path / "certs"
+    values = tmp_path / "values.key"
     certs.mkdir()
     for path in (certs / "ca.key", certs / "ca.crt", certs / "admin.pem", values):
         path.write_text("...")

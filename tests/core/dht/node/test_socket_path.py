@@ -16,10 +16,12 @@ from agi.core.dht.node.lifecycle.ports import Ports
 async def test_the_announced_path_is_absolute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str, length: int
 ) -> None:
-    (home := tmp_path / ("d" * length)).mkdir()
+    home = tmp_path / ("d" * length)
+    home.mkdir()
     monkeypatch.chdir(home)
     monkeypatch.setenv("HOME", str(home))
     ports = Ports(load_config(None, {}, {"network.unix_socket": given}))
     ports._open_unix()
     await ports.stop(0)
-    assert ports.unix_path == str(home / "n.sock") and (home / "n.sock").is_socket()
+    assert ports.unix_path == str(home / "n.sock")
+    assert (home / "n.sock").is_socket()

@@ -49,7 +49,8 @@ def _stall_events(logs: list) -> list[tuple[str, str]]:
 
 
 async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster) -> None:
-    node, client = cluster.node(0), await cluster.client()
+    node = cluster.node(0)
+    client = await cluster.client()
     committer = node.replica._committer
     assert committer is not None
     with capture_logs() as logs:
@@ -61,9 +62,12 @@ async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster
         reason = node.waiting_for
         assert reason.startswith("writes have stalled for more than 5 s: a commit group was never sent")
         assert [line["reason"] for line in logs if line["event"] == "writes_stalled"] == [reason]
-        assert _gauge(node, "dht_ready") == 0 and _gauge(node, "dht_write_stall_seconds") > STALL_S
+        assert _gauge(node, "dht_ready") == 0
+        assert _gauge(node, "dht_write_stall_seconds") > STALL_S
         state = ClusterState(await client.topology(), await client.status(), {})
-        assert not state.ready and state.tolerated == 0 and node.failures_tolerated == 0
+        assert not state.ready
+        assert state.tolerated == 0
+        assert node.failures_tolerated == 0
         for lines in (state.lines(), state.advice()):  # What `agi-dht status` prints to a pipe and to a terminal.
             assert any(f"n0 is not ready: {reason}" in line for line in lines)
 
@@ -71,11 +75,13 @@ async def test_unsent_commit_group_is_reported_until_it_is_sent(cluster: Cluster
         await until(lambda: not node.waiting_for)
         await client.put("k", b"v", consistency="ALL")
     assert _stall_events(logs) == [("writes_stalled", "error"), ("writes_resumed", "info")]
-    assert _gauge(node, "dht_ready") == 1 and _gauge(node, "dht_write_stall_seconds") == 0
+    assert _gauge(node, "dht_ready") == 1
+    assert _gauge(node, "dht_write_stall_seconds") == 0
 
 
 async def test_a_sync_that_does_not_return_is_reported_until_it_does(cluster: Cluster) -> None:
-    node, client = cluster.node(0), await cluster.client()
+    node = cluster.node(0)
+    client = await cluster.client()
     node.store.sync_s = STALL_S + 4
     await client.put("k", b"v")
     await until(lambda: "a sync has not returned" in node.waiting_for)
@@ -86,7 +92,8 @@ async def test_a_sync_that_does_not_return_is_reported_until_it_does(cluster: Cl
 async def test_a_committer_that_rejects_all_writes_is_reported(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    node, client = cluster.node(0), await cluster.client()
+    node = cluster.node(0)
+    client = await cluster.client()
 
     def write(batch: RecordBatch) -> None:
         raise StorageError("bad sector")
@@ -99,7 +106,8 @@ async def test_a_committer_that_rejects_all_writes_is_reported(
 
 
 async def test_requests_that_wait_for_a_topology_are_reported_until_abandoned(cluster: Cluster) -> None:
-    node, peer = cluster.node(0), cluster.node(1)
+    node = cluster.node(0)
+    peer = cluster.node(1)
     cluster.rule(lambda src, dst, message: LOST if isinstance(message, TopologyUpdate) else None)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(1):
@@ -110,20 +118,23 @@ async def test_requests_that_wait_for_a_topology_are_reported_until_abandoned(cl
 
 
 async def test_a_node_that_always_has_writes_pending_is_not_stalled(cluster: Cluster) -> None:
-    node, client = cluster.node(0), await cluster.client()
+    node = cluster.node(0)
+    client = await cluster.client()
     node.store.sync_s = STALL_S - 1
     with capture_logs() as logs:
         for number in range(8):
             await client.put("k", b"%d" % number)
             await asyncio.sleep(1.5)
-            assert node.replica.unsynced and not node.waiting_for
+            assert node.replica.unsynced
+            assert not node.waiting_for
     assert not _stall_events(logs)
     node.store.sync_s = 0
 
 
 async def test_a_pause_of_the_process_is_not_a_stall() -> None:
     async with Cluster(1, store=lambda _: SyncingStore(token_bytes("xxh3"))) as cluster:
-        node, client = cluster.node(0), await cluster.client()
+        node = cluster.node(0)
+        client = await cluster.client()
         node.store.sync_s = 61.5  # The sync returns shortly after the process resumes.
         with capture_logs() as logs:
             with pytest.raises(DHTError):

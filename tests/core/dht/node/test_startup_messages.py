@@ -19,8 +19,10 @@ async def test_a_node_reports_missing_peers_and_their_return() -> None:
         await cluster.down(2)
         await until(lambda: "n2:7000 is" in situation(cluster.node(0)).text)
         said = situation(cluster.node(0))
-        assert said.text.startswith("Ready: 2 of 3 nodes. n2:7000 is ") and said.text.endswith(": start it again.")
-        assert said.ready and not said.whole
+        assert said.text.startswith("Ready: 2 of 3 nodes. n2:7000 is ")
+        assert said.text.endswith(": start it again.")
+        assert said.ready
+        assert not said.whole
         await cluster.down(1)
         await until(lambda: not situation(cluster.node(0)).ready)
         assert situation(cluster.node(0)).text == "Waiting for n1:7000 and n2:7000: start them"

@@ -13,7 +13,8 @@ from agi.core.dht.node.stats import SLOT_S, SLOTS
 
 async def test_stats_cover_recent_work_and_the_last_hour() -> None:
     async with Cluster(1, factor=1) as cluster:
-        node, client = cluster.node(0), await cluster.client()
+        node = cluster.node(0)
+        client = await cluster.client()
         stats = node.stats
         await until(lambda: stats._slots)  # The first slot begins with the node.
         await asyncio.gather(*(client.put(f"k{i}", b"v") for i in range(50)))
@@ -32,8 +33,10 @@ async def test_stats_cover_recent_work_and_the_last_hour() -> None:
                 )
 
             assert [total(name) for name in ("writes", "write_keys", "reads", "read_keys")] == [50, 50, 1, 50]
-            assert total("write_latencies") == 50 and total("read_latencies") == 0, "that was one call of many keys"
-            assert total("replica_operations") >= 100 and total("failed") == 0
+            assert total("write_latencies") == 50, "that was one call of many keys"
+            assert total("read_latencies") == 0, "that was one call of many keys"
+            assert total("replica_operations") >= 100
+            assert total("failed") == 0
         for i in range(2, SLOTS + 10):
             stats.tick(begun + i * 2 * SLOT_S)
         assert len(stats.past()["work"]) == SLOTS - 1, "an hour, and no more"

@@ -56,7 +56,8 @@ def test_a_log_continues_across_restarts_and_crashes(tmp_path: Path) -> None:
         log = opened(tmp_path)
     write(log, 6, 2)
     log.close()
-    assert log.name == name and keys(tmp_path) == [f"key {number}" for number in range(8)]
+    assert log.name == name
+    assert keys(tmp_path) == [f"key {number}" for number in range(8)]
     found = checked(tmp_path)
     assert (found.node, found.name, found.first, found.last, found.problems) == ("n1", name, 1, 9, [])
     assert file.stat().st_mode & 0o777 == 0o600
@@ -97,7 +98,8 @@ def test_tampered_log_is_detected(tmp_path: Path, tamper: Callable[[list[bytes]]
     tamper(lines)
     file.write_bytes(b"".join(lines))
     first = checked(tmp_path).problems[0]
-    assert first.startswith("audit-000001.log, line ") and "changed" in first
+    assert first.startswith("audit-000001.log, line ")
+    assert "changed" in first
 
 
 def test_files_rotate_and_the_oldest_are_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -107,10 +109,13 @@ def test_files_rotate_and_the_oldest_are_deleted(tmp_path: Path, monkeypatch: py
         log.turn()
     log.close()
     files = find_files([tmp_path])
-    assert files[0].name > "audit-000003.log" and len(files) >= 3
+    assert files[0].name > "audit-000003.log"
+    assert len(files) >= 3
     assert sum(file.stat().st_size for file in files) <= 40_000
     found = checked(tmp_path)
-    assert found.problems == [] and found.first > 1 and keys(tmp_path)[-1] == "key 599"
+    assert found.problems == []
+    assert found.first > 1
+    assert keys(tmp_path)[-1] == "key 599"
     files[1].unlink()
     assert checked(tmp_path).problems == [f"{files[2].name}: file {int(files[1].stem[-6:])} before it is missing"]
 
@@ -140,12 +145,14 @@ def test_a_removed_directory_is_created_again_or_entries_are_refused(tmp_path: P
     log.turn()
     write(log, 1, 1)
     log.close()
-    assert keys(folder) == ["key 1"] and not log.trouble
+    assert keys(folder) == ["key 1"]
+    assert not log.trouble
 
 
 def test_a_rotation_on_a_full_disk_leaves_no_file_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit, "FILE_BYTES", 300)
-    log, really = opened(tmp_path), os.write
+    log = opened(tmp_path)
+    really = os.write
     write(log, 0, 2)
     with monkeypatch.context() as full:
         full.setattr(audit.os, "write", lambda descriptor, data: really(descriptor, data[:5]))
@@ -155,13 +162,15 @@ def test_a_rotation_on_a_full_disk_leaves_no_file_behind(tmp_path: Path, monkeyp
     log.turn()
     write(log, 2, 1)
     log.close()
-    assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1", "key 2"]
+    assert checked(tmp_path).problems == []
+    assert keys(tmp_path) == ["key 0", "key 1", "key 2"]
 
 
 def test_log_continues_beside_empty_files_from_logrotate(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 3)
-    file, moved = tmp_path / "audit-000001.log", tmp_path / "moved.log"
+    file = tmp_path / "audit-000001.log"
+    moved = tmp_path / "moved.log"
     file.rename(moved)
     file.touch()
     log.turn()
@@ -207,7 +216,8 @@ def test_a_damaged_last_hash_does_not_keep_the_node_from_starting(tmp_path: Path
 
 
 def test_full_disk_raises_and_leaves_no_partial_line(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    log, room = opened(tmp_path), 300
+    log = opened(tmp_path)
+    room = 300
     write(log, 0, 1)
 
     def full(descriptor: int, data: Any) -> int:
@@ -232,23 +242,28 @@ def test_full_disk_raises_and_leaves_no_partial_line(tmp_path: Path, monkeypatch
         write(log, 9, 1)
     monkeypatch.undo()
     log.close()
-    assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1", "key 3"]
+    assert checked(tmp_path).problems == []
+    assert keys(tmp_path) == ["key 0", "key 1", "key 3"]
 
 
 def test_a_restart_keeps_the_entries_after_a_zeroed_sector(tmp_path: Path) -> None:
-    log, file = opened(tmp_path), tmp_path / "audit-000001.log"
+    log = opened(tmp_path)
+    file = tmp_path / "audit-000001.log"
     write(log, 0, 50)
     log.close()
     with file.open("r+b") as damaged:
         damaged.seek(1024)
         damaged.write(bytes(512))
-    before, problems = file.read_bytes(), checked(tmp_path).problems
+    before = file.read_bytes()
+    problems = checked(tmp_path).problems
     with capture_logs() as lines:
         log = opened(tmp_path)
     write(log, 50, 1)
     log.close()
-    assert file.read_bytes().startswith(before) and [line["event"] for line in lines] == ["audit_log_damaged"]
-    assert problems and (checked(tmp_path).problems, checked(tmp_path).last) == (problems, 52)
+    assert file.read_bytes().startswith(before)
+    assert [line["event"] for line in lines] == ["audit_log_damaged"]
+    assert problems
+    assert (checked(tmp_path).problems, checked(tmp_path).last) == (problems, 52)
 
 
 def test_a_restart_empties_a_file_that_was_never_synced(tmp_path: Path) -> None:
@@ -256,7 +271,8 @@ def test_a_restart_empties_a_file_that_was_never_synced(tmp_path: Path) -> None:
     log = opened(tmp_path)
     write(log, 0, 2)
     log.close()
-    assert checked(tmp_path).problems == [] and keys(tmp_path) == ["key 0", "key 1"]
+    assert checked(tmp_path).problems == []
+    assert keys(tmp_path) == ["key 0", "key 1"]
 
 
 @pytest.mark.parametrize("edited", ["live", "archive"])

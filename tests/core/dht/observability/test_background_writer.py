@@ -102,7 +102,8 @@ def test_writer_switches_to_the_new_file_after_rotation(
     way: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_rotation, "RECREATE_DELAY_S", 0.0)
-    log, moved = tmp_path / "node.log", tmp_path / "node.log.1"
+    log = tmp_path / "node.log"
+    moved = tmp_path / "node.log.1"
     writer = _logs_to(log)
     _say(writer, b"1")
     log.rename(moved)
@@ -111,13 +112,15 @@ def test_writer_switches_to_the_new_file_after_rotation(
     elif way == "compressed":
         moved.unlink()
     _say(writer, b"2")
-    assert log.read_bytes() == b"2" and (way == "compressed" or moved.read_bytes() == b"1")
+    assert log.read_bytes() == b"2"
+    assert way == "compressed" or moved.read_bytes() == b"1"
 
 
 @pytest.mark.posix
 def test_a_log_that_filled_the_disk_is_reopened_once_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "RETRY_S", 0.01)
-    path, write = tmp_path / "log", os.write
+    path = tmp_path / "log"
+    write = os.write
     writer = _logs_to(path)
     full = path.stat()
 
@@ -143,7 +146,8 @@ def test_copytruncate_leaves_no_hole(tmp_path: Path) -> None:
 
 def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_rotation, "RECREATE_DELAY_S", 0.0)
-    folder, moved = tmp_path / "logs", tmp_path / "moved"
+    folder = tmp_path / "logs"
+    moved = tmp_path / "moved"
     folder.mkdir()
     writer = _logs_to(folder / "node.log")
     folder.rename(moved)
@@ -151,7 +155,8 @@ def test_the_old_file_is_used_if_its_directory_is_gone(tmp_path: Path, monkeypat
         for _ in range(3):
             _say(writer, b"1")
     assert [event["event"] for event in events] == ["log_file_not_reopened"]
-    assert (moved / "node.log").read_bytes() == b"111" and not folder.exists()
+    assert (moved / "node.log").read_bytes() == b"111"
+    assert not folder.exists()
 
 
 def test_the_nodes_own_log_keeps_its_newest_lines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,4 +174,6 @@ def test_the_nodes_own_log_keeps_its_newest_lines(tmp_path: Path, monkeypatch: p
     for end in range(50, len(lines) + 1, 50):
         _say(writer, b"".join(lines[end - 50 : end]))
         kept = log.read_bytes().splitlines(keepends=True)
-        assert kept == lines[end - len(kept) : end] and len(kept) >= 50 and log.stat().st_size <= 1000
+        assert kept == lines[end - len(kept) : end]
+        assert len(kept) >= 50
+        assert log.stat().st_size <= 1000

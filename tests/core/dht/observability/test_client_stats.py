@@ -31,8 +31,10 @@ class Nodes:
 
 
 def test_each_call_counts_once_despite_lost_replies() -> None:
-    mine, nodes = ClientCalls(), Nodes()
-    reports, up = Reports(mine), {"a", "b"}
+    mine = ClientCalls()
+    nodes = Nodes()
+    reports = Reports(mine)
+    up = {"a", "b"}
     mine.ended("get", 0.001, 10)
     nodes.count("a", reports.packed_for("a", up.__contains__))  # The answer is lost.
     mine.ended("get", 0.001, 5)
@@ -47,8 +49,10 @@ def test_each_call_counts_once_despite_lost_replies() -> None:
 
 
 def test_counts_sent_to_a_lost_node_are_resent_to_another() -> None:
-    mine, nodes = ClientCalls(), Nodes()
-    reports, up = Reports(mine), {"a", "b"}
+    mine = ClientCalls()
+    nodes = Nodes()
+    reports = Reports(mine)
+    up = {"a", "b"}
     mine.ended("get", 0.001, 10)
     assert reports.packed_for("a", up.__contains__)  # It never arrives.
     up.remove("a")
@@ -57,22 +61,27 @@ def test_counts_sent_to_a_lost_node_are_resent_to_another() -> None:
 
 
 def test_counts_are_kept_until_a_node_supports_them() -> None:
-    mine, nodes = ClientCalls(), Nodes("old")
+    mine = ClientCalls()
+    nodes = Nodes("old")
     reports = Reports(mine)
     mine.ended("put", 0.2, 3)
     mine.failed("put", OutcomeUnknown("late"))
     for name in ("old", "old", "new"):
         reports.answered(name, nodes.count(name, reports.packed_for(name, lambda _: True)))
-    assert nodes.calls.operations["put"].failed == 1 and nodes.calls.operations["put"].keys == 3
-    assert nodes.calls.errors == {OutcomeUnknown.code: 1} and mine.operations == {}
+    assert nodes.calls.operations["put"].failed == 1
+    assert nodes.calls.operations["put"].keys == 3
+    assert nodes.calls.errors == {OutcomeUnknown.code: 1}
+    assert mine.operations == {}
 
 
 def test_failed_condition_does_not_count_as_a_failure() -> None:
     calls = ClientCalls()
     calls.failed("update", VersionConflict("another value"))
-    assert calls.operations == {} and calls.errors == {}
+    assert calls.operations == {}
+    assert calls.errors == {}
     calls.failed("update", Unavailable("nobody answers"))
-    assert calls.operations["update"].failed == 1 and calls.errors == {Unavailable.code: 1}
+    assert calls.operations["update"].failed == 1
+    assert calls.errors == {Unavailable.code: 1}
 
 
 def test_invalid_counts_are_ignored() -> None:
@@ -80,4 +89,5 @@ def test_invalid_counts_are_ignored() -> None:
     good = Counts()
     for counts in (Counts([1]), Counts([-1] * 17), Counts(seconds=float("nan")), Counts(keys=1 << 60)):
         calls.add(CallReport(1, {"get": counts, "put": good, "nonsense": good}, {40: -5}))
-    assert calls.operations == {"put": Counts()} and calls.errors == {}
+    assert calls.operations == {"put": Counts()}
+    assert calls.errors == {}

@@ -32,7 +32,8 @@ def _member(name: str, state: str = "normal") -> dict[str, Any]:
 
 
 def _answer(**changes: Any) -> dict[str, Any]:
-    fast, slow = [0, 0, 100, *[0] * 14], [0] * 10 + [100] + [0] * 6
+    fast = [0, 0, 100, *[0] * 14]
+    slow = [0] * 10 + [100] + [0] * 6
     recent = {
         "seconds": 10.0,
         "cpu_s": 2.5,
@@ -55,7 +56,8 @@ def test_rates_are_summed_and_the_worst_node_determines_the_state() -> None:
     found = summarize([_member("a"), _member("b")], answers)
     assert (found["whole"], found["failures_tolerated"], found["lag_s"]) == (False, 0, 7.5)
     assert (found["reads_s"], found["writes_s"], found["read_keys_s"], found["failed_s"]) == (20, 10, 60, 0.2)
-    assert 0.25 < found["read_p50_ms"] < 0.5 and 100 < found["write_p99_ms"] <= 250
+    assert 0.25 < found["read_p50_ms"] < 0.5
+    assert 100 < found["write_p99_ms"] <= 250
     assert found["missing"] == ["b: c is down", "b: 5 hints wait for c"]
     assert [(row["state"], row["cpu"], row["operations_s"]) for row in found["nodes"]] == [("ready", 0.25, 70)] * 2
     assert headline(found) == "Replication is not whole. No further failure is tolerated."
@@ -65,20 +67,25 @@ def test_a_reason_shared_by_all_nodes_is_listed_once() -> None:
     answers = {name: _answer(missing=["c is down"]) for name in "ab"} | {"c": {"error": "c is not connected"}}
     found = summarize([_member(name) for name in "abc"], answers)
     assert found["missing"] == ["c is not connected", "c is down"]
-    assert found["nodes"][2]["state"] == "down" and found["nodes"][2]["error"] == "c is not connected"
+    assert found["nodes"][2]["state"] == "down"
+    assert found["nodes"][2]["error"] == "c is not connected"
 
 
 def test_fields_that_older_nodes_omit_are_not_shown() -> None:
     old = {"node_id": "old", "cpu_s": 1.0, "rss_bytes": 5, "gets": 1, "keys": 3, "bytes": 9}
     found = summarize([_member("a"), _member("old")], {"a": _answer(), "old": old})
-    assert found["whole"] and found["reads_s"] == 10
-    assert found["nodes"][1]["state"] == "ready" and found["nodes"][1]["keys"] == 3
+    assert found["whole"]
+    assert found["reads_s"] == 10
+    assert found["nodes"][1]["state"] == "ready"
+    assert found["nodes"][1]["keys"] == 3
     alone = summarize([_member("old")], {"old": old})
-    assert not alone["whole"] and alone["failures_tolerated"] is None
+    assert not alone["whole"]
+    assert alone["failures_tolerated"] is None
 
 
 def test_top_distinguishes_unknown_metrics_from_zero() -> None:
-    members, down = [_member("a"), _member("b")], {"error": "not connected"}
+    members = [_member("a"), _member("b")]
+    down = {"error": "not connected"}
     full_disk = _answer(disk_free_bytes=0, disk_bytes=100, hints=0, keys=5, keys_exact=False)
     found = summarize(members, {"a": full_disk, "b": down})
     assert top._load(found)[-2:] == ["lag 0 s", "not counting b"]
@@ -86,7 +93,8 @@ def test_top_distinguishes_unknown_metrics_from_zero() -> None:
     assert [known[name] for name in ("disk free", "hints", "keys")] == ["0 B", "0", "~5"]
     assert [unknown[name] for name in ("disk free", "hints", "keys")] == ["-"] * 3
     found = summarize(members, {"a": down, "b": down})
-    assert found["reads_s"] is found["lag_s"] is None and top._load(found) == ["load and lag unknown"]
+    assert found["reads_s"] is found["lag_s"] is None
+    assert top._load(found) == ["load and lag unknown"]
     assert verdict_of(found).text == "No node answers, so the cluster's state is unknown."
 
 
@@ -117,7 +125,8 @@ def test_a_quantile_falls_within_its_bucket(place: int, low: float, high: float)
     assert quantile(counts, 0.5) is None
     counts[place] = 7
     found = quantile(counts, 0.99)
-    assert found is not None and low <= found <= high
+    assert found is not None
+    assert low <= found <= high
 
 
 def test_local_mode_advice_is_to_serve_the_directory_first() -> None:
@@ -155,12 +164,14 @@ async def test_connected_nodes_that_cannot_store_writes_count_as_failed(monkeypa
         for i, expected in enumerate(("failure cannot be tolerated", "some keys cannot be read or written")):
             away.add(cluster.node(i).sweeper)
             summary = summarize_topology(await client.topology(), await client.stats())
-            assert expected in verdict_of(summary).text and not summary["whole"]
+            assert expected in verdict_of(summary).text
+            assert not summary["whole"]
 
 
 async def test_a_node_whose_store_is_unreachable_reports_why(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(3) as cluster:
-        client, store = await cluster.client(), cluster.node(2).store
+        client = await cluster.client()
+        store = cluster.node(2).store
         monkeypatch.setattr(store, "stuck", lambda: "the server is down")
         monkeypatch.setattr(store, "stats", mock.AsyncMock(side_effect=StorageError("the server is down")))
         topology = await client.topology()

@@ -42,14 +42,16 @@ def test_trimming_never_drops_another_programs_line(
     with capture_logs() as events:
         largest = write_and_trim(tmp_path / "log", lines)
     kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
-    assert kept == sorted(kept, key=lambda line: int(line[5:])) and kept[-50:] == lines[-50:]
+    assert kept == sorted(kept, key=lambda line: int(line[5:]))
+    assert kept[-50:] == lines[-50:]
     assert {line for line in lines if line.startswith(b"other")} <= set(kept)
     assert {event["event"] for event in events} == ({"log_file_not_trimmed"} if share else set())
     assert share or largest <= LIMIT
 
 
 def test_a_log_that_stays_too_large_always_has_the_warning(tmp_path: Path) -> None:
-    (log := tmp_path / "log").write_bytes(b"earlier\n" * LIMIT)
+    log = tmp_path / "log"
+    log.write_bytes(b"earlier\n" * LIMIT)
     with log.open("ab", buffering=0) as file, capture_logs() as events:
         trimmed = MovedFile(file.fileno(), LIMIT)
         trimmed.spares_others = True
@@ -67,7 +69,8 @@ def test_a_log_stays_bounded_after_much_earlier_output(tmp_path: Path) -> None:
     lines = [Renderer(render_json)(None, "info", {"event": "said", "number": number}) for number in range(500)]
     assert write_and_trim(tmp_path / "log", lines) <= len(b"".join(earlier)) + LIMIT
     kept = (tmp_path / "log").read_bytes().splitlines(keepends=True)
-    assert len(kept) > 110 and kept == earlier + lines[90 - len(kept) :]
+    assert len(kept) > 110
+    assert kept == earlier + lines[90 - len(kept) :]
 
 
 def test_a_file_that_cannot_be_trimmed_causes_one_warning(tmp_path: Path) -> None:
@@ -81,7 +84,8 @@ def test_a_file_that_cannot_be_trimmed_causes_one_warning(tmp_path: Path) -> Non
 
 
 def test_every_deleted_audit_file_is_reported(tmp_path: Path) -> None:
-    log, seen = AuditLog(tmp_path, 40_000), set[str]()
+    log = AuditLog(tmp_path, 40_000)
+    seen = set[str]()
     log.open("n1")
     with capture_logs() as events:
         for number in range(400):
@@ -91,7 +95,8 @@ def test_every_deleted_audit_file_is_reported(tmp_path: Path) -> None:
                 log.turn()
     log.close()
     deleted = seen - {path.name for path in tmp_path.iterdir()}
-    assert deleted and deleted == {each["file"] for each in events if each["event"] == "audit_file_deleted"}
+    assert deleted
+    assert deleted == {each["file"] for each in events if each["event"] == "audit_file_deleted"}
 
 
 @pytest.mark.posix

@@ -35,13 +35,16 @@ def _events(said: str) -> list[str]:
 
 def test_pending_lines_are_flushed_at_exit() -> None:
     code, said = _said("for i in range(3000): log.info(str(i))\nlog.critical('last')\nsys.exit(3)")
-    assert code == 3 and _events(said) == [*map(str, range(3000)), "last"]
+    assert code == 3
+    assert _events(said) == [*map(str, range(3000)), "last"]
 
 
 def test_crash_traceback_follows_the_pending_lines() -> None:
     code, said = _said("log.critical('last')\nraise ValueError('crashed')")
     first, *rest = said.splitlines()
-    assert code == 1 and json.loads(first)["event"] == "last" and rest[-1] == "ValueError: crashed"
+    assert code == 1
+    assert json.loads(first)["event"] == "last"
+    assert rest[-1] == "ValueError: crashed"
 
 
 def test_a_forked_child_logs_too() -> None:
@@ -64,7 +67,8 @@ logging.getLogger("lib").info("two\\nlines")
 warnings.warn("old")
 """
     first, second, third, fourth = _events(_said(program, env={**os.environ, "LANG": "C", "LC_ALL": "C"})[1])
-    assert (first, second, third) == ("é is 3", "%d", "two\nlines") and "old" in fourth
+    assert (first, second, third) == ("é is 3", "%d", "two\nlines")
+    assert "old" in fourth
 
 
 @pytest.mark.parametrize("closed", ["2>&-", "2>/dev/full", "<&- >&- 2>&-"])
@@ -73,9 +77,11 @@ def test_a_blocked_stderr_does_not_stop_the_process(closed: str, tmp_path: Path)
     ended = subprocess.run(
         ["sh", "-c", f'exec "$@" {closed}', "sh", sys.executable, "-c", program], cwd=tmp_path, timeout=HANG_S
     )
-    assert ended.returncode == 0 and (tmp_path / "went-on").exists()
+    assert ended.returncode == 0
+    assert (tmp_path / "went-on").exists()
 
 
 def test_critical_line_is_flushed_before_a_crash() -> None:
     code, said = _said("for i in range(100): log.info(str(i))\nlog.critical('last')\nos.abort()")
-    assert code < 0 and _events(said)[-1] == "last"
+    assert code < 0
+    assert _events(said)[-1] == "last"

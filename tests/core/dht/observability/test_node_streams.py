@@ -81,4 +81,5 @@ async def test_stop_with_stdin_refuses_dev_null(tmp_path: Path) -> None:
     told = await refused(
         tmp_path, *ALONE, "--stop-with-stdin"
     )  # Its stdin is /dev/null, as for a shell's background job.
-    assert told.code == 11 and "--stop-with-stdin needs a pipe" in told.error
+    assert told.code == 11
+    assert "--stop-with-stdin needs a pipe" in told.error

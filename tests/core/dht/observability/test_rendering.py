@@ -60,8 +60,11 @@ def _line(form: Callable[[Event], str], **event: Any) -> str:
 @pytest.mark.parametrize("name", VALUES)
 def test_any_value_renders_as_one_bounded_line(form: Callable[[Event], str], name: str) -> None:
     line = _line(form, value=VALUES[name], other="kept")
-    assert line.endswith("\n") and len(line.splitlines()) == 1
-    assert len(line) <= LINE_CHARACTERS_MAX and "said" in line and "kept" in line
+    assert line.endswith("\n")
+    assert len(line.splitlines()) == 1
+    assert len(line) <= LINE_CHARACTERS_MAX
+    assert "said" in line
+    assert "kept" in line
     plain = re.sub(r"\x1b\[\d*m", "", line)  # strip the console colours
     assert plain[:-1].isprintable()
 
@@ -77,13 +80,17 @@ def test_json_format_contains_the_value() -> None:
 def test_error_includes_its_traceback_and_cannot_inject_lines() -> None:
     error = _raised(FORGED)
     said = json.loads(_line(render_json, exc_info=error))
-    assert said["exception"].startswith("Traceback") and FORGED in said["exception"]
+    assert said["exception"].startswith("Traceback")
+    assert FORGED in said["exception"]
     first, *others = _line(render_console, exc_info=error).splitlines()
-    assert "said" in first and "forged" not in first and "Traceback" in others[0]
+    assert "said" in first
+    assert "forged" not in first
+    assert "Traceback" in others[0]
     assert all(line.startswith("    ") and line.isprintable() for line in others)
 
 
 def test_long_traceback_keeps_both_ends() -> None:
     said = json.loads(_line(render_json, exc_info=_raised("x" * 100_000 + " the end")))
-    assert said["exception"].startswith("Traceback") and said["exception"].endswith(" the end")
+    assert said["exception"].startswith("Traceback")
+    assert said["exception"].endswith(" the end")
     assert len(said["exception"]) < LINE_CHARACTERS_MAX

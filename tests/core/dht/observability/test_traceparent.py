@@ -6,7 +6,8 @@ import pytest
 
 from agi.core.dht.observability.tracing import Parent
 
-TRACE, SPAN = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
+TRACE = "0af7651916cd43dd8448eb211c80319c"
+SPAN = "b7ad6b7169203331"
 
 
 @pytest.mark.parametrize(

@@ -74,7 +74,9 @@ def test_every_message_type_is_authorized_or_refused() -> None:
 
 
 def test_operation_needs_permission_on_all_of_its_keys() -> None:
-    name, read, write = bytes(16), Permissions((b"a",)), Permissions((), (b"a",))
+    name = bytes(16)
+    read = Permissions((b"a",))
+    write = Permissions((), (b"a",))
     both = read | write
     locked = both | Permissions((), (), (b"l",))
     cases = [
@@ -113,7 +115,8 @@ def test_only_the_lock_permission_writes_the_keys_of_locks() -> None:
     assert not refused(BUILT_IN["writer"], Put(1, 1, 1, keys, [b""] * 3))
     assert not refused(writer, Put(1, 1, 1, [b"a", b"z"], [b""] * 2)), "other keys may sort on both sides"
     locker = Permissions((), (), (b"l",))
-    assert not refused(locker, Get(1, 1, 1, [b"lock:l"])) and refused(locker, Get(1, 1, 1, [b"l"]))
+    assert not refused(locker, Get(1, 1, 1, [b"lock:l"]))
+    assert refused(locker, Get(1, 1, 1, [b"l"]))
 
 
 @pytest.mark.parametrize(

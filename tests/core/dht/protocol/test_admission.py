@@ -15,7 +15,8 @@ from agi.core.dht.errors import BatchError, InvalidRequest, OutcomeUnknown, Over
 from agi.core.dht.protocol.admission import BURST_MAX, Admission
 from agi.core.dht.protocol.wire.messages import PutReply, ReplicaPutReply
 
-DELAY_S, LEAST = 0.5, 100
+DELAY_S = 0.5
+LEAST = 100
 PERIOD_S = 0.4
 
 
@@ -35,8 +36,10 @@ class Server:
         self._part = 0.0
 
     def offer(self, rate: float, seconds: float) -> None:
-        self.waits, self.refused = [], 0
-        rng, coming = random.Random(1), 0.0
+        self.waits = []
+        self.refused = 0
+        rng = random.Random(1)
+        coming = 0.0
         for _ in range(int(seconds * 1000)):
             self.now += 0.001
             coming += rate / 1000 * rng.uniform(0.5, 1.5)
@@ -62,7 +65,8 @@ class Server:
 def test_nothing_is_refused_while_throughput_matches_arrivals() -> None:
     server = Server(rate=10_000)
     server.offer(9_000, 20)
-    assert server.refused == 0 and max(server.waits) < 0.05
+    assert server.refused == 0
+    assert max(server.waits) < 0.05
 
 
 @pytest.mark.heavy
@@ -76,7 +80,8 @@ def test_admitted_work_finishes_in_time_under_overload(times: float) -> None:
     assert max(late) < 1.1 * DELAY_S
     assert max(server.waits) < min(DELAY_S * (times + 1), (BURST_MAX + 1) / 10_000)
     server.offer(5_000, 5)
-    assert server.refused == 0 and max(server.waits[-5_000:]) < 0.05
+    assert server.refused == 0
+    assert max(server.waits[-5_000:]) < 0.05
 
 
 @pytest.mark.heavy
@@ -145,7 +150,8 @@ def test_burst_is_admitted_in_full() -> None:
         server.call()
     assert server.refused == 0
     server.offer(0, 6)
-    assert not server.queue and server.admission.pending == 0
+    assert not server.queue
+    assert server.admission.pending == 0
 
 
 def test_a_stalled_server_admits_no_more_work() -> None:
@@ -214,7 +220,8 @@ async def test_client_admits_lock_renewals_and_releases_under_overload() -> None
                     refused += 1
         assert not waiting.done()
         status = await (await cluster.client()).lock_status("kept")
-        assert status is not None and not status.holder
+        assert status is not None
+        assert not status.holder
         with pytest.raises(BatchError):
             await waiting
 

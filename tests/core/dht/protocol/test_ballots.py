@@ -10,17 +10,22 @@ from agi.core.dht.protocol.registers import ballots as module
 from agi.core.dht.protocol.registers.ballots import CLOCK_LEAD_MAX_S, Ballots
 from agi.core.dht.protocol.registers.consensus import accept_refusal, ballot, ms_of, prepare_refusal, round_of
 
-ME, OTHER = 7, 9
+ME = 7
+OTHER = 9
 START_MS = 1_700_000_000_000
 
 
 @pytest.mark.parametrize("keys", [1, 3, 100_000])
 def test_rounds_and_one_phase_commits_at_any_rate_stay_near_the_clock(keys: int) -> None:
-    rng, ballots, held = random.Random(keys), Ballots(ME), dict[bytes, bytes]()
-    now, issued = 0.0, 0
+    rng = random.Random(keys)
+    ballots = Ballots(ME)
+    held = dict[bytes, bytes]()
+    now = 0.0
+    issued = 0
     for _ in range(20_000):
         now += 0.00002
-        key, wall_ms = b"%d" % rng.randrange(keys), START_MS + int(now * 1000)
+        key = b"%d" % rng.randrange(keys)
+        wall_ms = START_MS + int(now * 1000)
         if rng.random() < 0.5:
             new = ballots.ballot_for_overwrite(key, held.get(key), b"", wall_ms, now)
             assert accept_refusal(new, b"", held.get(key)) is None
@@ -38,11 +43,15 @@ def test_rounds_and_one_phase_commits_at_any_rate_stay_near_the_clock(keys: int)
 
 def test_a_ballot_never_recurs_whatever_clocks_and_competitors_do(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "KEYS_PER_BALLOT_MAX", 3)
-    rng, ballots, last = random.Random(1), Ballots(ME), dict[bytes, bytes]()
+    rng = random.Random(1)
+    ballots = Ballots(ME)
+    last = dict[bytes, bytes]()
     for step in range(5000):
-        key, wall_ms = b"%d" % rng.randrange(6), START_MS + step // 3 + rng.randrange(-20, 3)
+        key = b"%d" % rng.randrange(6)
+        wall_ms = START_MS + step // 3 + rng.randrange(-20, 3)
         if rng.random() < 0.1:
-            ballots.advance_past(competing := ballot(wall_ms + rng.randrange(30), OTHER))
+            competing = ballot(wall_ms + rng.randrange(30), OTHER)
+            ballots.advance_past(competing)
             last[key] = max(last.get(key, b""), competing)
         new = ballots.begin(key, wall_ms, 0.0)
         assert new[:6] > last.get(key, b"")[:6]

@@ -102,7 +102,8 @@ def test_the_size_of_a_claim_is_an_upper_bound(
     )
 )
 def test_every_claim_is_transmitted_as_often_as_it_should_be(steps: list[tuple[str, int]]) -> None:
-    queue, members = BroadcastQueue(2), 8
+    queue = BroadcastQueue(2)
+    members = 8
     limit = queue.limit(members)
     version = 0
     current: dict[str, int] = {}

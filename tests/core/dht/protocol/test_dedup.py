@@ -14,7 +14,8 @@ def test_batch_is_identified_by_client_and_sequence_number() -> None:
     table: RequestTable[str] = RequestTable(10)
     table.add("a", 1, "running", 1)
     assert table.get("a", 1) == "running"
-    assert table.get("b", 1) is None and table.get("a", 2) is None
+    assert table.get("b", 1) is None
+    assert table.get("a", 2) is None
     table.update("a", 1, "answer")
     assert table.get("a", 1) == "answer"
     table.update("a", 2, "answer")  # An unknown write is not added.
@@ -34,9 +35,11 @@ def test_oversized_batch_evicts_all_others() -> None:
     table: RequestTable[str] = RequestTable(5)
     table.add("a", 1, "small", 1)
     table.add("a", 2, "large", 100)
-    assert table.get("a", 1) is None and table.get("a", 2) == "large"
+    assert table.get("a", 1) is None
+    assert table.get("a", 2) == "large"
     table.add("a", 3, "small", 1)
-    assert table.get("a", 2) is None and table.get("a", 3) == "small"
+    assert table.get("a", 2) is None
+    assert table.get("a", 3) == "small"
 
 
 def test_dropped_batch_is_forgotten_and_frees_its_space() -> None:

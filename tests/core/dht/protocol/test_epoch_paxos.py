@@ -27,13 +27,17 @@ ABC = frozenset("abc")
 def test_promise_is_stored_with_its_reply_and_refuses_lower_ballots() -> None:
     acceptor = Acceptor()
     step = acceptor.prepare(Ballot(2, 1))
-    assert step.state == AcceptorState(Ballot(2, 1)) and step.reply.granted
+    assert step.state == AcceptorState(Ballot(2, 1))
+    assert step.reply.granted
     lower = acceptor.prepare(Ballot(1, 9))
-    assert lower.state is None and not lower.reply.granted and lower.reply.state.promised == Ballot(2, 1)
+    assert lower.state is None
+    assert not lower.reply.granted
+    assert lower.reply.state.promised == Ballot(2, 1)
     assert not acceptor.accept(Ballot(1, 9), b"x").reply.granted
     assert acceptor.state == AcceptorState(Ballot(2, 1))
     again = acceptor.prepare(Ballot(2, 1))
-    assert again.state is None and again.reply.granted  # A duplicate message.
+    assert again.state is None
+    assert again.reply.granted  # A duplicate message.
 
 
 def test_an_accepted_value_is_reported_to_the_next_proposer() -> None:
@@ -42,7 +46,8 @@ def test_an_accepted_value_is_reported_to_the_next_proposer() -> None:
     assert acceptor.accept(Ballot(1, 1), b"v").state == AcceptorState(Ballot(1, 1), Ballot(1, 1), b"v")
     assert acceptor.accept(Ballot(1, 1), b"v").state is None  # A duplicate message.
     reply = acceptor.prepare(Ballot(2, 2)).reply
-    assert reply.granted and (reply.state.accepted, reply.state.value) == (Ballot(1, 1), b"v")
+    assert reply.granted
+    assert (reply.state.accepted, reply.state.value) == (Ballot(1, 1), b"v")
 
 
 def test_a_proposer_takes_the_newest_value_that_it_finds() -> None:
@@ -56,10 +61,14 @@ def test_duplicate_replies_count_once_and_late_ones_are_ignored() -> None:
     proposer = Proposer([ABC], Ballot(1, 1), b"v")
     granted = AcceptorReply(True, AcceptorState(Ballot(1, 1)))
     assert proposer.promised("a", granted) is None
-    assert proposer.promised("a", granted) is None and proposer.answered == 1 and not proposer.sent_accept
-    assert proposer.promised("b", granted) == Accept(Ballot(1, 1), b"v") and proposer.sent_accept
+    assert proposer.promised("a", granted) is None
+    assert proposer.answered == 1
+    assert not proposer.sent_accept
+    assert proposer.promised("b", granted) == Accept(Ballot(1, 1), b"v")
+    assert proposer.sent_accept
     assert proposer.promised("c", granted) is None
-    assert proposer.accepted("a", granted) is None and proposer.accepted("a", granted) is None
+    assert proposer.accepted("a", granted) is None
+    assert proposer.accepted("a", granted) is None
     assert proposer.accepted("b", granted) == Chosen(b"v")
     assert proposer.accepted("c", granted) is None
 
@@ -67,7 +76,8 @@ def test_duplicate_replies_count_once_and_late_ones_are_ignored() -> None:
 def test_a_refusal_ends_the_attempt_with_the_ballot_to_beat() -> None:
     proposer = Proposer([ABC], Ballot(1, 1), b"v")
     assert proposer.promised("a", AcceptorReply(False, AcceptorState(Ballot(5, 2)))) == Preempted(Ballot(5, 2))
-    assert proposer.promised("b", AcceptorReply(True, AcceptorState(Ballot(1, 1)))) is None and proposer.finished
+    assert proposer.promised("b", AcceptorReply(True, AcceptorState(Ballot(1, 1)))) is None
+    assert proposer.finished
 
 
 def test_both_quorums_are_needed_and_a_shared_acceptor_counts_in_both() -> None:
@@ -108,7 +118,8 @@ class World:
         kind, number, name, what = self.air[index % len(self.air)]
         if not keep:
             self.air.pop(index % len(self.air))
-        proposer, acceptor = self.proposers[number], self.acceptors[name]
+        proposer = self.proposers[number]
+        acceptor = self.acceptors[name]
         if kind in ("prepare", "accept"):
             step = acceptor.prepare(proposer.ballot) if kind == "prepare" else acceptor.accept(proposer.ballot, what)  # type: ignore[arg-type]
             if step.state is not None:

@@ -41,7 +41,9 @@ def mutate(monkeypatch, function, old, new):
     monkeypatch.setattr(function, "__code__", names[function.__name__].__code__)
 
 
-TWICE, REFUSED, UNKNOWN = "is applied twice", "was refused, and is applied", "although the lineage is complete"
+TWICE = "is applied twice"
+REFUSED = "was refused, and is applied"
+UNKNOWN = "although the lineage is complete"
 ONE_ENTRY = "repr(newest_of({})).encode()"
 MUTANTS = {
     "R4: the history is not searched": (

@@ -24,7 +24,8 @@ from agi.core.dht.protocol.wire.messages import Op
 
 def test_writes_are_taken_in_arrival_order() -> None:
     queue: WaitQueue[str] = WaitQueue(ClientRetryTimes())
-    assert not queue and queue.take(0.0) is None
+    assert not queue
+    assert queue.take(0.0) is None
     for client in (b"a", b"b", b"c"):
         assert queue.join(client, f"write of {client!r}", 0.0) is None
     assert queue.join(b"b", "newer", 0.0) == "write of b'b'"
@@ -38,7 +39,8 @@ def test_refused_client_gets_a_temporary_reservation() -> None:
     queue.join(b"b", 2, 0.0)
     assert queue.take(0.0) == 1
     queue.reserve_turn(b"a", 0.0)
-    assert queue.take(BACK_S / 2) is None and queue.due() == BACK_S
+    assert queue.take(BACK_S / 2) is None
+    assert queue.due() == BACK_S
     queue.join(b"a", 3, BACK_S / 2)
     assert [queue.take(BACK_S / 2) for _ in range(2)] == [3, 2]
     queue.reserve_turn(b"a", 0.0)
@@ -70,7 +72,8 @@ def test_queued_write_times_out_and_its_client_keeps_its_place() -> None:
     queue: WaitQueue[int] = WaitQueue(ClientRetryTimes())
     for at, client in enumerate((b"a", b"b", b"c")):
         queue.join(client, at, 0.1 * at)
-    assert queue.due() == HELD_S and queue.take_overdue(HELD_S - 0.01) == []
+    assert queue.due() == HELD_S
+    assert queue.take_overdue(HELD_S - 0.01) == []
     assert queue.take_overdue(0.1 + HELD_S) == [0, 1]
     queue.join(b"b", 11, 0.3)
     queue.join(b"a", 10, 0.3)
@@ -85,7 +88,9 @@ def test_only_the_first_reservation_sets_the_deadline() -> None:
     queue.join(b"a", 3, HELD_S + 0.04)
     late = HELD_S + BACK_S + 0.01
     assert queue.due() > late, "b is late, but a is the first"
-    assert queue.take(late) == 3 and queue.take(late) is None and not queue
+    assert queue.take(late) == 3
+    assert queue.take(late) is None
+    assert not queue
 
 
 def test_only_an_outdated_update_is_refused_early_with_the_current_value() -> None:
@@ -97,7 +102,9 @@ def test_only_an_outdated_update_is_refused_early_with_the_current_value() -> No
         result = overtaken(op, found, now_ms)
         if result is None:
             return 0, b""
-        assert result.error is not None and result.record is not None and hlc_of(result.record) == result.version
+        assert result.error is not None
+        assert result.record is not None
+        assert hlc_of(result.record) == result.version
         assert apply(op, b"k", state, now_ms, lambda above: above + 1)[1] == result, "a round says the same"
         return result.version, result.record[HEADER:]
 

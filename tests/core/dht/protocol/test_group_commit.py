@@ -149,7 +149,8 @@ class GroupCommitMachine(RuleBasedStateMachine):
     @rule(patient=st.booleans())
     def sync_ends(self, patient: bool = False) -> None:
         assert self.syncing is not None
-        (self.disk, self.promised_disk), self.syncing = self.syncing, None
+        (self.disk, self.promised_disk) = self.syncing
+        self.syncing = None
         self.perform([self.commit.synced(patient=patient)])
         self.departing = True
 
@@ -195,7 +196,8 @@ class GroupCommitMachine(RuleBasedStateMachine):
                 self.a_pause_ends()
         assert all(reply.outcome != "waiting" for reply in self.told)
         if not self.dead and not any(reply.outcome == "failed" for reply in self.told):
-            assert self.disk == self.cache and sorted(self.inserted) == sorted(self.disk)
+            assert self.disk == self.cache
+            assert sorted(self.inserted) == sorted(self.disk)
             assert self.promised_disk == self.promised
         assert core._NO_PROMISES == {}, "all groups without promises would have these"
 
@@ -209,16 +211,20 @@ def test_writes_during_a_sync_form_the_next_group() -> None:
     assert commit.submit({b"a": b"1"}, [b"a"], "w1")
     assert not commit.submit({b"b": b"1"}, [b"b"], "w2")
     assert commit.depart() == Commit({b"a": b"1", b"b": b"1"}, [b"a", b"b"])
-    assert not commit.submit({b"a": b"2"}, [], "w3") and commit.depart() is None
+    assert not commit.submit({b"a": b"2"}, [], "w3")
+    assert commit.depart() is None
     assert commit.synced() == Release(["w1", "w2"])
     assert commit.depart() == Commit({b"a": b"2"}, [])
     assert commit.synced() == Release(["w3"])
-    assert commit.idle and commit.depart() is None and (commit.groups, commit.writes) == (2, 3)
+    assert commit.idle
+    assert commit.depart() is None
+    assert (commit.groups, commit.writes) == (2, 3)
 
 
 def test_promises_join_the_group_and_the_last_per_key_wins() -> None:
     commit: GroupCommit[str] = GroupCommit()
-    one, two = bytes(16), bytes(15) + b"1"
+    one = bytes(16)
+    two = bytes(15) + b"1"
     commit.submit({}, [], "p1", {b"a": one})
     assert commit.depart() == Commit({}, [], {b"a": one})
     assert not commit.idle
@@ -231,7 +237,8 @@ def test_promises_join_the_group_and_the_last_per_key_wins() -> None:
     promises = {b"a": two, b"b": b"", b"c": one}
     assert commit.depart() == Commit({b"a": b"1", b"b": b"1"}, [b"a", b"b"], promises)
     assert commit.synced() == Release(["w2", "p3", "w4"])
-    assert commit.idle and (commit.groups, commit.writes) == (2, 2)
+    assert commit.idle
+    assert (commit.groups, commit.writes) == (2, 2)
     commit.submit({b"a": b"2"}, [], "w5")
     assert commit.depart() == Commit({b"a": b"2"}, [], {})
 
@@ -253,7 +260,8 @@ def test_a_promise_only_group_commits_after_the_previous_one_and_holds_replies()
 def test_parked_reply_waits_for_the_open_group() -> None:
     commit: GroupCommit[str] = GroupCommit()
     commit.submit({b"a": b"1"}, [b"a"], "w1")
-    assert not commit.idle and commit.overlay(b"a") == b"1"
+    assert not commit.idle
+    assert commit.overlay(b"a") == b"1"
     commit.park("r1")
     commit.depart()
     assert commit.synced() == Release(["w1", "r1"])
@@ -266,7 +274,8 @@ def test_failed_group_drops_its_promises() -> None:
     commit.submit({}, [], "p2", {b"b": bytes(16)})
     full = StorageFull("full")
     assert commit.failed(full, fatal=False) == Fail(["p1", "p2"], full)
-    assert commit.idle and commit.depart() is None
+    assert commit.idle
+    assert commit.depart() is None
     assert commit.submit({b"a": b"1"}, [b"a"], "w3")
     assert commit.depart() == Commit({b"a": b"1"}, [b"a"], {})
 
@@ -276,7 +285,8 @@ def test_an_empty_submission_still_gets_its_reply() -> None:
     commit.submit({b"a": b"1"}, [b"a"], "w1")
     commit.depart()
     commit.submit({}, [], "nothing", {})
-    assert commit.synced() == Release(["w1"]) and commit.depart() == Commit({}, [], {})
+    assert commit.synced() == Release(["w1"])
+    assert commit.depart() == Commit({}, [], {})
     assert commit.synced() == Release(["nothing"])
 
 
@@ -292,7 +302,8 @@ def test_promises_count_for_the_size_of_the_open_group() -> None:
     assert 10 <= taken <= 30
     commit.synced()
     group = commit.depart()
-    assert isinstance(group, Commit) and len(group.promises) == taken
+    assert isinstance(group, Commit)
+    assert len(group.promises) == taken
 
 
 def test_the_open_group_is_bounded_but_takes_any_single_write() -> None:
@@ -327,10 +338,12 @@ def test_a_group_waits_briefly_to_reach_the_recent_group_size() -> None:
     cycle(commit, ["a", "b", "c"])
     assert commit.submit({b"d": b"1"}, [], "d")
     pause = commit.depart()
-    assert pause == Pause(1) and commit.depart() is None, "one pause for a group"
+    assert pause == Pause(1), "one pause for a group"
+    assert commit.depart() is None, "one pause for a group"
     assert not commit.submit({b"e": b"1"}, [], "e")
     assert commit.submit({b"f": b"1"}, [], "f"), "as many as before: no need to wait"
-    assert isinstance(commit.depart(), Commit) and commit.depart(1) is None
+    assert isinstance(commit.depart(), Commit)
+    assert commit.depart(1) is None
     assert commit.synced(patient=True) == Release(["d", "e", "f"])
 
 
@@ -343,14 +356,16 @@ def test_pause_timer_releases_only_its_own_group() -> None:
     assert isinstance(commit.depart(), Commit)
     commit.submit({b"e": b"1"}, [], "e")
     commit.synced(patient=True)
-    assert commit.depart() == Pause(2) and commit.depart(1) is None
+    assert commit.depart() == Pause(2)
+    assert commit.depart(1) is None
     assert commit.depart(2) == Commit({b"e": b"1"}, [])
 
 
 def test_there_is_no_pause_for_lone_writes_or_fast_syncs() -> None:
     commit: GroupCommit[str] = GroupCommit()
     cycle(commit, ["a"])
-    assert commit.submit({b"b": b"1"}, [], "b") and isinstance(commit.depart(), Commit)
+    assert commit.submit({b"b": b"1"}, [], "b")
+    assert isinstance(commit.depart(), Commit)
     commit.submit({b"c": b"1"}, [], "c")
     commit.submit({b"d": b"1"}, [], "d")
     commit.synced(patient=True)

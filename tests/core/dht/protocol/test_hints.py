@@ -54,14 +54,16 @@ def test_a_hint_has_all_that_its_replay_needs() -> None:
     core.add("n", "d", 7, [b"k", b"l"], [b"1", b"2"], 50)
     assert core.batch("n", MIB, 10) == [Hint("n", "d", 7, 1, 50, b"k", b"1"), Hint("n", "d", 7, 2, 50, b"l", b"2")]
     assert core.pending() == [Pending("n", "d", 2, 2 * COST, 50)]
-    assert core.batch("other", MIB, 10) == [] and len(core) == core.stored == 2
+    assert core.batch("other", MIB, 10) == []
+    assert len(core) == core.stored == 2
 
 
 def test_the_newest_record_of_a_key_is_kept_at_the_end_of_the_queue() -> None:
     core = hints()
     add(core, (b"a", b"5"), (b"b", b"1"))
     add(core, (b"a", b"4"), (b"a", b"5"))  # An older record, and the same one again.
-    assert held(core) == [(b"a", b"5"), (b"b", b"1")] and core.stored == 2
+    assert held(core) == [(b"a", b"5"), (b"b", b"1")]
+    assert core.stored == 2
     add(core, (b"a", b"6"), now_ms=9)
     assert held(core) == [(b"b", b"1"), (b"a", b"6")]
     assert core.pending()[0] == Pending("n", "d", 2, 2 * COST, 0)
@@ -72,7 +74,8 @@ def test_targets_have_separate_hint_queues() -> None:
     core = hints(bytes_max=COST)
     add(core, (b"k", b"1"), node="b")
     add(core, (b"k", b"2"), node="a")
-    assert held(core, "a") == [(b"k", b"2")] and held(core, "b") == [(b"k", b"1")]
+    assert held(core, "a") == [(b"k", b"2")]
+    assert held(core, "b") == [(b"k", b"1")]
     assert [target.node for target in core.pending()] == ["a", "b"]
 
 
@@ -81,9 +84,13 @@ def test_oldest_hints_are_dropped_above_the_per_target_byte_limit() -> None:
     add(core, (b"a", b"1"), (b"b", b"1"))
     assert dropped(core) == {}
     add(core, (b"c", b"1"))
-    assert held(core) == [(b"b", b"1"), (b"c", b"1")] and dropped(core) == {"full": 1}
+    assert held(core) == [(b"b", b"1"), (b"c", b"1")]
+    assert dropped(core) == {"full": 1}
     add(core, (b"d", b"x" * 2 * COST))  # A hint that never fits.
-    assert held(core) == [] and dropped(core) == {"full": 4} and core.pending() == [] and len(core) == 0
+    assert held(core) == []
+    assert dropped(core) == {"full": 4}
+    assert core.pending() == []
+    assert len(core) == 0
 
 
 def test_hints_expire_exactly_at_the_age_limit() -> None:
@@ -93,9 +100,11 @@ def test_hints_expire_exactly_at_the_age_limit() -> None:
     core.expire(1009)
     assert len(core) == 2
     core.expire(1010)
-    assert held(core) == [(b"b", b"1")] and dropped(core) == {"old": 1}
+    assert held(core) == [(b"b", b"1")]
+    assert dropped(core) == {"old": 1}
     add(core, (b"c", b"1"), now_ms=1011)  # A new hint lets the queue notice the old one.
-    assert held(core) == [(b"c", b"1")] and dropped(core) == {"old": 2}
+    assert held(core) == [(b"c", b"1")]
+    assert dropped(core) == {"old": 2}
 
 
 def test_a_batch_is_bounded_and_never_empty() -> None:
@@ -113,11 +122,14 @@ def test_delivery_removes_only_the_delivered_hints() -> None:
     batch = core.batch("n", MIB, 10)
     add(core, (b"a", b"2"))
     core.delivered(batch)
-    assert held(core) == [(b"a", b"2")] and core.replayed == 1
+    assert held(core) == [(b"a", b"2")]
+    assert core.replayed == 1
     core.delivered(batch)
-    assert held(core) == [(b"a", b"2")] and core.replayed == 1
+    assert held(core) == [(b"a", b"2")]
+    assert core.replayed == 1
     core.delivered(core.batch("n", MIB, 10))
-    assert core.pending() == [] and dropped(core) == {}
+    assert core.pending() == []
+    assert dropped(core) == {}
 
 
 def test_hints_for_a_replaced_disk_are_dropped() -> None:
@@ -126,9 +138,11 @@ def test_hints_for_a_replaced_disk_are_dropped() -> None:
     add(core, (b"a", b"1"), node="m")
     add(core, (b"a", b"1"), node="o")
     core.keep({"n": "d", "m": "new"})
-    assert held(core) == [(b"a", b"1"), (b"b", b"1")] and dropped(core) == {"other_disk": 1, "no_member": 1}
+    assert held(core) == [(b"a", b"1"), (b"b", b"1")]
+    assert dropped(core) == {"other_disk": 1, "no_member": 1}
     add(core, (b"c", b"1"), disk="new")
-    assert held(core) == [(b"c", b"1")] and dropped(core) == {"other_disk": 3, "no_member": 1}
+    assert held(core) == [(b"c", b"1")]
+    assert dropped(core) == {"other_disk": 3, "no_member": 1}
 
 
 def test_hints_can_be_dropped_by_predicate() -> None:
@@ -136,7 +150,9 @@ def test_hints_can_be_dropped_by_predicate() -> None:
     add(core, (b"a", b"1"), (b"b", b"1"))
     add(core, (b"a", b"1"), node="m")
     assert core.drop(lambda hint: hint.key == b"a") == 2
-    assert held(core) == [(b"b", b"1")] and held(core, "m") == [] and dropped(core) == {"topology": 2}
+    assert held(core) == [(b"b", b"1")]
+    assert held(core, "m") == []
+    assert dropped(core) == {"topology": 2}
 
 
 # --- persistence
@@ -194,7 +210,8 @@ def test_the_backlog_for_a_failing_store_is_bounded() -> None:
         core.take_unsaved(1 << 40, MIB)
         core.not_saved()
     changes = core.take_unsaved(1 << 40, 1 << 40)
-    assert len(changes.hints) == len(core) <= 10 and changes.gone == []
+    assert len(changes.hints) == len(core) <= 10
+    assert changes.gone == []
 
 
 def test_reloaded_hints_keep_their_order_and_precede_new_ones() -> None:
@@ -204,14 +221,16 @@ def test_reloaded_hints_keep_their_order_and_precede_new_ones() -> None:
     kept = [unpack_hint(hint.name, pack_hint(hint)) for hint in first.batch("n", MIB, 10)]
     core = hints()
     core.restore(kept[::-1] + kept[:1])  # In any order, and one of them twice.
-    assert held(core) == [(b"b", b"1"), (b"a", b"2")] and core.pending()[0].bytes == 2 * COST
+    assert held(core) == [(b"b", b"1"), (b"a", b"2")]
+    assert core.pending()[0].bytes == 2 * COST
     add(core, (b"c", b"1"))
     assert [hint.number for hint in core.batch("n", MIB, 10)] == [2, 3, 4]
     core.delivered(core.batch("n", MIB, 10))
     assert saved(core) == ([], [b"a", b"b"])
     small = hints(bytes_max=COST)
     small.restore(kept)
-    assert held(small) == [(b"a", b"2")] and dropped(small) == {"full": 1}
+    assert held(small) == [(b"a", b"2")]
+    assert dropped(small) == {"full": 1}
 
 
 def test_lost_hints_are_counted_until_the_target_is_notified() -> None:
@@ -229,10 +248,12 @@ def test_lost_hints_are_counted_until_the_target_is_notified() -> None:
     core.drop(lambda hint: True)  # The target does not need them.
     add(core, (b"d", b"1"))
     core.keep({"n": "another disk"})  # The new disk receives all of its data by streaming.
-    assert core.lost == {} and dropped(core) == {"full": 1, "old": 1, "topology": 1, "other_disk": 1}
+    assert core.lost == {}
+    assert dropped(core) == {"full": 1, "old": 1, "topology": 1, "other_disk": 1}
     core.lose("n", 1, since_ms=7)
     core.keep({"m": "d"})
-    assert core.lost == {} and core.missing_since_ms is None
+    assert core.lost == {}
+    assert core.missing_since_ms is None
 
 
 def test_the_oldest_missing_write_is_known_with_or_without_its_hint() -> None:
@@ -240,7 +261,8 @@ def test_the_oldest_missing_write_is_known_with_or_without_its_hint() -> None:
     assert core.missing_since_ms is None
     core.add("n", "d", 1, [b"a"], [b"1"], now_ms=100)
     core.add("n", "d", 1, [b"b"], [b"1"], now_ms=200)  # The hint for `a` has no room any more.
-    assert dropped(core) == {"full": 1} and core.missing_since_ms == 100
+    assert dropped(core) == {"full": 1}
+    assert core.missing_since_ms == 100
     core.lost_reported("n", 1)
     assert core.missing_since_ms == 200
     core.delivered(core.batch("n", MIB, 10))
@@ -250,13 +272,15 @@ def test_the_oldest_missing_write_is_known_with_or_without_its_hint() -> None:
 def test_damaged_names_are_removed_and_counted() -> None:
     core = hints()
     core.forget([b"n" * 16 + b"k"])
-    assert saved(core) == ([], [b"k"]) and dropped(core) == {"damaged": 1}
+    assert saved(core) == ([], [b"k"])
+    assert dropped(core) == {"damaged": 1}
 
 
 def test_an_encoded_hint_is_intact_or_refused() -> None:
     hint = Hint("n", "d", 3, 4, 5, b"key", b"\x00record\xff")
     packed = pack_hint(hint)
-    assert hint.name == target_tag("n", "d") + b"key" and unpack_hint(hint.name, packed) == hint
+    assert hint.name == target_tag("n", "d") + b"key"
+    assert unpack_hint(hint.name, packed) == hint
     for at in range(len(packed)):
         damaged = packed[:at] + bytes([packed[at] ^ 1]) + packed[at + 1 :]
         with pytest.raises(StorageCorrupt, match="fails its checksum"):

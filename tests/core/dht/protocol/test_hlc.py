@@ -25,7 +25,8 @@ steps = st.lists(
 
 @given(steps)
 def test_every_version_exceeds_all_issued_and_observed_ones(events: list[tuple[str, int, int]]) -> None:
-    clock, greatest = HLC(), -1
+    clock = HLC()
+    greatest = -1
     for what, number, count in events:
         if what == "observe":
             clock.observe(number)
@@ -112,4 +113,5 @@ def test_writer_ids_fit_their_field() -> None:
 
 def test_doctest() -> None:
     result = doctest.testmod(hlc)
-    assert result.attempted > 0 and result.failed == 0
+    assert result.attempted > 0
+    assert result.failed == 0

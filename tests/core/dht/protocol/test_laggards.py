@@ -14,7 +14,8 @@ def run(laggards: Laggards, start: float, seconds: float, **latencies: float) ->
 
 def test_a_pause_or_a_slow_cluster_makes_no_laggard() -> None:
     laggards = Laggards()
-    assert not run(laggards, 0, 1, a=0.001, b=0.001, c=5) and not run(laggards, 1, 9, a=0.1, b=0.2, c=0.3)
+    assert not run(laggards, 0, 1, a=0.001, b=0.001, c=5)
+    assert not run(laggards, 1, 9, a=0.1, b=0.2, c=0.3)
 
 
 def test_only_the_slowest_of_three_is_avoided_until_it_has_recovered() -> None:

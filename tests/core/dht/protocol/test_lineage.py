@@ -15,13 +15,18 @@ from agi.core.dht.protocol.wire.messages import Op
 @pytest.mark.parametrize("seed", range(5))
 def test_an_outcome_is_that_of_the_records_own_ancestors(seed, loss):
     """Competing proposals give the same operation the same version here, so only ballots tell them apart."""
-    rng, known, ops = random.Random(seed), lineage.Lineage(), [Op(b"%16d" % n, b"k", ADD, delta=1) for n in range(200)]
+    rng = random.Random(seed)
+    known = lineage.Lineage()
+    ops = [Op(b"%16d" % n, b"k", ADD, delta=1) for n in range(200)]
     proposals = [(b"", State(), {})]
     for number in range(1, 30):
         base, base_state, results = rng.choice(proposals[-3:])
-        state, results, displaced = base_state, dict(results), []
+        state = base_state
+        results = dict(results)
+        displaced = []
         for op in [op for op in ops if op.name not in results and rng.random() < 0.7][: rng.choice((0, 1, 5, 20))]:
-            before, (state, results[op.name]) = state, apply(op, b"k", state, 0, lambda above: above + 1)
+            before = state
+            (state, results[op.name]) = apply(op, b"k", state, 0, lambda above: above + 1)
             displaced += lineage.displaced_by(before, state)
         if rng.random() >= loss:
             known.note([b"k"], [ballot(number, 1)], [lineage.origin_of(base, base_state, state, displaced, 0)])

@@ -44,7 +44,8 @@ def bound_s(members: int, pace: Pace) -> float:
 def test_a_death_is_known_to_all_within_the_bound(seed: int, count: int, links: bool) -> None:
     net = MemberNet(count, seed=seed, links=links, boot=1)
     net.run(10.0)
-    assert net.at_peace and net.reports == []
+    assert net.at_peace
+    assert net.reports == []
     net.kill(VICTIM)
     took_s = net.run_until(lambda: net.all_hold(VICTIM, DEAD), within_s=60)
     least_s, _ = bounds(count, net.pace.heartbeat_s, net.pace.suspicion_mult, net.pace.suspicion_max_mult)
@@ -86,7 +87,8 @@ def test_a_partitioned_pair_is_kept_alive_by_the_others() -> None:
     net.dropped = lambda src, dst, message: {src, dst} == {"m0001", "m0002"}
     net.run(120.0)
     assert net.reports == []
-    assert net.members["m0001"].probes > 100 and net.members["m0001"].failed_probes == 0
+    assert net.members["m0001"].probes > 100
+    assert net.members["m0001"].failed_probes == 0
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -180,7 +182,8 @@ def test_a_pause_of_all_members_causes_no_suspicion() -> None:
 def test_a_healed_partition_merges(seed: int, links: bool) -> None:
     net = MemberNet(10, seed=seed, links=links, boot=1)
     net.run(5.0)
-    ours, theirs = net.names[:5], net.names[5:]
+    ours = net.names[:5]
+    theirs = net.names[5:]
     net.partition(ours)
     net.run_until(
         lambda: all(
@@ -237,7 +240,8 @@ def test_restarted_member_is_alive_immediately_and_ignores_old_claims(seed: int)
     net.run(5.0)
     net.kill(VICTIM)
     net.run_until(lambda: net.all_hold(VICTIM, DEAD), within_s=30)
-    dead, old = old, []
+    dead = old
+    old = []
     net.restart(VICTIM)
     net.run_until(lambda: net.at_peace, within_s=1.0)
     net.run(5.0)
@@ -246,7 +250,8 @@ def test_restarted_member_is_alive_immediately_and_ignores_old_claims(seed: int)
         net._arrive(src, dst, message)
         assert net.members[dst].status(VICTIM) is ALIVE or dst == VICTIM
     net.run(30.0)
-    assert net.reports == [] and net.at_peace
+    assert net.reports == []
+    assert net.at_peace
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -285,7 +290,8 @@ def test_messages_are_bounded_whatever_happens() -> None:
     net.bytes = net.largest = 0
     net.kill(VICTIM)
     net.run_until(lambda: net.all_hold(VICTIM, DEAD), within_s=60)
-    assert 0 < max(carried) < 34 and net.largest < CLAIMS_BYTES_MAX + 100
+    assert 0 < max(carried) < 34
+    assert net.largest < CLAIMS_BYTES_MAX + 100
 
 
 def test_steady_state_traffic_does_not_grow_with_cluster_size() -> None:

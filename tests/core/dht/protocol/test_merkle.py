@@ -72,7 +72,8 @@ class Store:
         self.trees.fold(keys, [self.records.get(key) for key in keys], self.open.keys())
 
     def scanned(self, positions: list[int]) -> list[tuple[bytes, bytes]]:
-        first, last = self.trees.trees[positions[0]].first, self.trees.trees[positions[-1]].last
+        first = self.trees.trees[positions[0]].first
+        last = self.trees.trees[positions[-1]].last
         return sorted(
             ((key, held) for key, held in self.records.items() if first <= token(key) <= last),
             key=lambda item: token_of(item[0]),
@@ -161,11 +162,13 @@ def test_hashes_at_every_level_sum_to_their_parent(first: int, last: int) -> Non
     trees.finish([0])
     assert tree.span(tree.bits, 0) == (first, last)
     for shift in range(tree.sums.shift, tree.bits):
-        above, below = shift + 1, shift
+        above = shift + 1
+        below = shift
         sums = []
         for index in range(tree.width_in_nodes(above)):
             start, children = tree.children(above, index, below)
-            assert start == 2 * index and 1 <= len(children) <= 2
+            assert start == 2 * index
+            assert 1 <= len(children) <= 2
             assert tree.span(above, index)[0] == tree.span(below, start)[0]
             assert tree.span(above, index)[1] == tree.span(below, start + len(children) - 1)[1]
             sums.append(sum(children) & MASK)
@@ -184,7 +187,8 @@ def test_the_leaves_follow_the_number_of_keys() -> None:
         for i in range(count):
             store.write(key_of(i), record(key_of(i), 1))
         store.settle()
-        assert tree.sums.count == count and not tree.outgrown
+        assert tree.sums.count == count
+        assert not tree.outgrown
         assert count / len(tree.sums.leaves) <= merkle.LEAF_KEYS_MAX
     assert len(tree.sums.leaves) >= 256
     store.check()
@@ -216,7 +220,8 @@ def test_outgrown_tree_answers_from_its_old_leaves_until_rebuilt() -> None:
     store.fold()
     (tree,) = store.trees.trees
     shift = tree.sums.shift
-    assert tree.outgrown and store.trees.to_build(TOKENS) == [0]
+    assert tree.outgrown
+    assert store.trees.to_build(TOKENS) == [0]
     store.trees.begin([0], 0.0, ())
     items = store.scanned([0])
     store.trees.page(items[:500])
@@ -226,14 +231,17 @@ def test_outgrown_tree_answers_from_its_old_leaves_until_rebuilt() -> None:
     store.write(new, record(new, 1))
     store.fold()
     total = sum(contribution(*item) for item in store.records.items()) & MASK
-    assert tree.known and tree.sums.total == total and len(store.trees.pending) == 3
+    assert tree.known
+    assert tree.sums.total == total
+    assert len(store.trees.pending) == 3
     store.trees.page([(key, store.records[key]) for key, _ in items[500:]])
     store.trees.finish([0])
     assert tree.sums.shift < shift
     store.check()
     store.fold()
     store.check()
-    assert not store.trees.pending and tree.sums.count == 1001
+    assert not store.trees.pending
+    assert tree.sums.count == 1001
 
 
 @pytest.mark.parametrize("rewritten", [False, True])
@@ -259,7 +267,8 @@ def test_keys_that_are_purged_during_a_build_are_subtracted_only_if_the_scan_saw
 def test_equal_contents_have_equal_roots_whatever_happened_before() -> None:
     rng = random.Random(1)
     keys = [key_of(i) for i in range(300)]
-    one, two = Store(), Store()
+    one = Store()
+    two = Store()
     for key in keys:
         one.write(key, record(key, 9))
     one.settle()
@@ -393,9 +402,12 @@ def test_too_many_pending_changes_discard_the_trees_to_bound_memory(monkeypatch:
     store.trees.wake = lambda: woken.append(len(store.trees.pending))
     for i in range(20):
         store.write(key_of(i), record(key_of(i), 1), now=i != 5)
-    assert woken and store.trees.lost == 0 and store.trees.unknown == 0
+    assert woken
+    assert store.trees.lost == 0
+    assert store.trees.unknown == 0
     store.write(b"one more", record(b"one more", 1))
-    assert store.trees.lost == 1 and store.trees.unknown == len(RANGES)
+    assert store.trees.lost == 1
+    assert store.trees.unknown == len(RANGES)
     assert len(store.trees.pending) <= 1
     positions = store.trees.to_build(TOKENS)
     while positions:
@@ -412,13 +424,16 @@ def test_ranges_that_stay_keep_their_trees_and_others_are_unknown() -> None:
     for i in range(100):
         store.write(key_of(i), record(key_of(i), 1))
     store.settle()
-    kept, split = store.trees.trees[2], store.trees.trees[3]
+    kept = store.trees.trees[2]
+    split = store.trees.trees[3]
     middle = TOKENS - TOKENS // 4
     store.write(key_of(3), record(key_of(3), 2))
     store.trees.adopt([*RANGES[:3], (RANGES[3][0], middle), (middle + 1, TOKENS - 1)])
-    assert store.trees.trees[2] is kept and split not in store.trees.trees
+    assert store.trees.trees[2] is kept
+    assert split not in store.trees.trees
     assert [tree.known for tree in store.trees.trees] == [True, True, True, False, False]
-    assert store.trees.to_build(TOKENS) == [3, 4] and store.trees.to_build(1000) == [3]
+    assert store.trees.to_build(TOKENS) == [3, 4]
+    assert store.trees.to_build(1000) == [3]
     store.check()
     store.settle()
     store.check()
@@ -479,13 +494,15 @@ def test_any_interleaving_yields_the_hashes_of_the_stored_records(actions: list[
             case "write", number, hlc, now:
                 store.write(key_of(number), record(key_of(number), hlc), now=now)
             case "purge", number if store.records:
-                store.purge(key := sorted(store.records)[number % len(store.records)])
+                key = sorted(store.records)[number % len(store.records)]
+                store.purge(key)
                 left = [each for each in left if each != key or each in store.records]
             case "fold", count:
                 store.fold(count)
             case ("settle",):
                 trees.abort(building)
-                building, left = [], []
+                building = []
+                left = []
                 store.settle()
             case ("land",):
                 store.land()
@@ -505,18 +522,22 @@ def test_any_interleaving_yields_the_hashes_of_the_stored_records(actions: list[
                 page(count)
             case ("abort",):
                 trees.abort(building)
-                building, left = [], []
+                building = []
+                left = []
             case ("lose",):
                 trees.lose()
-                building, left = [], []
+                building = []
+                left = []
             case "split", halved:
                 middle = TOKENS // 8
                 trees.adopt([RANGES[0], (100, middle), (middle + 1, TOKENS // 4), *RANGES[2:]] if halved else RANGES)
-                building, left = [], []
+                building = []
+                left = []
         store.check()
     page(1 << 30)
     store.settle()
-    assert not trees.pending and trees.unknown == 0
+    assert not trees.pending
+    assert trees.unknown == 0
     store.check()
     built = Store([(tree.first, tree.last) for tree in trees.trees])
     built.records = store.records

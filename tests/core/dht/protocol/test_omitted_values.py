@@ -16,7 +16,8 @@ from agi.core.dht.protocol.formats.record import TOMBSTONE, is_sound, pack
 from agi.core.dht.protocol.registers.consensus import Intent, State, ballot, register_of, unchanged_parts, unvoted
 
 KEY = b"k"
-A, B = b"a" * LARGE_RECORD_BYTES, b"b" * LARGE_RECORD_BYTES
+A = b"a" * LARGE_RECORD_BYTES
+B = b"b" * LARGE_RECORD_BYTES
 REGISTER = register_of(KEY, ballot(5, 1), State(1, A))
 RECORDS = [
     None,
@@ -36,7 +37,8 @@ def test_a_read_finds_the_same_newest_record_or_asks_again():
     for source, other in itertools.product(RECORDS, repeat=2):
         result = completed([KEY], without_large_values([other]), [[source]])
         if result is None:
-            assert len(other) >= LARGE_RECORD_BYTES and other > (source or b""), "only a newer value is fetched"
+            assert len(other) >= LARGE_RECORD_BYTES, "only a newer value is fetched"
+            assert other > (source or b""), "only a newer value is fetched"
         else:
             assert max(source or b"", result[0] or b"") == max(source or b"", other or b"")
             assert (result[0] == source) == (other == source)

@@ -96,7 +96,8 @@ def test_a_worker_sweeps_for_delayed_jobs_when_the_first_is_due() -> None:
     assert first
     store.do(JobsDue(10_000))
     answer = store.do(NextJobs("b", [1]))
-    assert not answer.sweep and 15_000 <= answer.next_sweep_ms < 16_000, "a is sweeping, but may crash"
+    assert not answer.sweep, "a is sweeping, but may crash"
+    assert 15_000 <= answer.next_sweep_ms < 16_000, "a is sweeping, but may crash"
     store.now_ms = 1000
     assert store.do(NextJobs("b", [1])).sweep, "a clock that was ahead delays no sweep"
     store.now_ms += 6000
@@ -115,9 +116,13 @@ def test_coordinator_applies_queue_commands_idempotently() -> None:
         return Op(bytes(16), b"q", QUEUE, UNCONDITIONAL, command)
 
     state, result = apply(op(pack(AddJobs(b"1", [b"job"]))), b"q", State(), 5, lambda version: version + 1)
-    assert state.value is not None and answer_of(result.record or b"").ready == 1
+    assert state.value is not None
+    assert answer_of(result.record or b"").ready == 1
     again, result = apply(op(pack(AddJobs(b"1", [b"job"]))), b"q", state, 5, lambda version: version + 1)
-    assert again.value == state.value and answer_of(result.record or b"").ready == 1
+    assert again.value == state.value
+    assert answer_of(result.record or b"").ready == 1
     for value, command in ((b"other things", pack(NextJobs("w"))), (None, b"no command")):
         same, result = apply(op(command), b"q", State(1, value), 5, lambda version: version + 1)
-        assert same.value == value and result.error is not None and result.error[0] == InvalidRequest.code
+        assert same.value == value
+        assert result.error is not None
+        assert result.error[0] == InvalidRequest.code

@@ -61,7 +61,8 @@ def test_write_quorum_in_every_order(replicas: int) -> None:
             for place, event in enumerate(events):
                 _apply(quorum, place, event)
                 seen = "".join(events[: place + 1])
-                expected, outcome = _write_oracle(seen, needed, replicas), quorum.step()
+                expected = _write_oracle(seen, needed, replicas)
+                outcome = quorum.step()
                 if expected == "wait":
                     assert outcome is None, (seen, needed)
                 elif isinstance(expected, int):
@@ -72,7 +73,8 @@ def test_write_quorum_in_every_order(replicas: int) -> None:
                     assert isinstance(outcome, DHTError)
                     acks = seen.count(ACK) + seen.count(NEWER)
                     assert (outcome.needed, outcome.answered) == (needed, acks)
-            assert quorum.complete and quorum.step() is not None  # The write does not wait forever.
+            assert quorum.complete
+            assert quorum.step() is not None  # The write does not wait forever.
 
 
 @pytest.mark.parametrize("replicas", [1, 2, 3, 4, 5])
@@ -97,7 +99,8 @@ def test_possible_earlier_write_makes_the_outcome_unknown() -> None:
     assert type(quorum.unreachable(1)) is Unavailable
     quorum.unknown = 1
     error = quorum.unreachable(1)
-    assert type(error) is OutcomeUnknown and (error.needed, error.answered) == (2, 1)
+    assert type(error) is OutcomeUnknown
+    assert (error.needed, error.answered) == (2, 1)
 
 
 def test_an_error_names_its_last_reason() -> None:
@@ -136,7 +139,8 @@ def _check_read(events: list[object], needed: int, replicas: int, repair_to: int
         outcome = quorum.step()
         pending = replicas - place - 1
         if len(answered) + pending < needed:
-            assert type(outcome) is Unavailable and (outcome.needed, outcome.answered) == (needed, len(answered))
+            assert type(outcome) is Unavailable
+            assert (outcome.needed, outcome.answered) == (needed, len(answered))
             return
         if len(answered) < needed:
             assert outcome is None
@@ -152,7 +156,8 @@ def _check_read(events: list[object], needed: int, replicas: int, repair_to: int
             return
         holders = [{name for name, values in answered.items() if values[i] == newest[i]} for i in range(keys)]
         assert isinstance(outcome, Repair)
-        assert outcome.records == newest and dict(outcome.stale) == stale
+        assert outcome.records == newest
+        assert dict(outcome.stale) == stale
         # Only differing keys must be brought to a quorum, since the others are there already.
         differs = {i for behind in stale.values() for i in behind}
         short = {i for i in differs if len(holders[i]) < repair_to}
@@ -171,7 +176,8 @@ def _check_repairs(
     repair_to: int,
     newest: list[bytes | None],
 ) -> None:
-    assert quorum.repairing and quorum.step() is None
+    assert quorum.repairing
+    assert quorum.step() is None
     assert quorum.unrepaired() == (sorted(short), [newest[i] for i in sorted(short)])
     assert "could not be stored on a quorum" in str(quorum.shortfall("late"))
     for name, behind in stale.items():
@@ -287,7 +293,8 @@ def test_a_joint_write_needs_a_quorum_of_each_set_in_every_order(change: Change)
             for name, event in zip(order, events, strict=True):
                 _joint_event(quorum, name, event)
                 seen[name] = event
-                expected, outcome = _joint_write_oracle(seen, change), quorum.step()
+                expected = _joint_write_oracle(seen, change)
+                outcome = quorum.step()
                 if expected == "wait":
                     assert outcome is None, seen
                 elif isinstance(expected, int):
@@ -298,7 +305,8 @@ def test_a_joint_write_needs_a_quorum_of_each_set_in_every_order(change: Change)
                     acks = [sum(seen.get(name) in (ACK, NEWER) for name in names) for names, _ in change.halves]
                     short = [(n, a) for (_, n), a in zip(change.halves, acks, strict=True) if a < n]
                     assert (outcome.needed, outcome.answered) in short, seen
-            assert quorum.complete and quorum.step() is not None  # The write does not wait forever.
+            assert quorum.complete
+            assert quorum.step() is not None  # The write does not wait forever.
 
 
 def test_a_joint_write_is_unavailable_only_where_no_replica_of_either_set_can_hold_it() -> None:
@@ -321,7 +329,8 @@ def test_joint_write_reports_an_unreachable_new_replica_set() -> None:
         quorum.absent(name)
     assert quorum.cannot_succeed
     error = quorum.unreachable(3)
-    assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
+    assert type(error) is Unavailable
+    assert (error.needed, error.answered) == (2, 1)
     quorum.unknown = 1  # An earlier attempt may have stored it.
     assert type(quorum.unreachable(3)) is OutcomeUnknown
 
@@ -358,7 +367,8 @@ def _check_joint_read(events: dict[str, object], change: Change, repair: bool) -
         counts = [(sum(n in answered for n in names), sum(n in pending for n in names)) for names, _ in halves]
         if any(have + more < needed for (have, more), (_, needed) in zip(counts, halves, strict=True)):
             short = [(needed, have) for (have, _), (_, needed) in zip(counts, halves, strict=True) if have < needed]
-            assert type(outcome) is Unavailable and (outcome.needed, outcome.answered) in short, events
+            assert type(outcome) is Unavailable, events
+            assert (outcome.needed, outcome.answered) in short, events
             return
         if any(have < needed for (have, _), (_, needed) in zip(counts, halves, strict=True)):
             assert outcome is None, events
@@ -369,7 +379,8 @@ def _check_joint_read(events: dict[str, object], change: Change, repair: bool) -
             assert outcome == Agreed([newest]), events
             return
         holders = set(answered) - set(stale)
-        assert isinstance(outcome, Repair) and outcome.records == [newest], events
+        assert isinstance(outcome, Repair), events
+        assert outcome.records == [newest], events
         assert outcome.stale == [(n, [0]) for n in stale]
         assert outcome.blocking == (not _held_by_both(holders, halves)), events
         for n in stale if outcome.blocking else ():

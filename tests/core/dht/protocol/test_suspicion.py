@@ -69,7 +69,8 @@ def test_suspicion_counts_each_accuser_once_up_to_the_required_confirmations() -
     suspected = Suspicion("a", 100.0, 2, 2.0, 30.0)
     assert suspected.deadline == 130.0
     assert not suspected.confirm("a")
-    assert suspected.confirm("b") and not suspected.confirm("b")
+    assert suspected.confirm("b")
+    assert not suspected.confirm("b")
     between = suspected.deadline
     assert 102.0 < between < 130.0
     assert suspected.confirm("c")
@@ -79,13 +80,15 @@ def test_suspicion_counts_each_accuser_once_up_to_the_required_confirmations() -
 
 def test_an_unconfirmable_suspicion_has_the_minimum_timeout() -> None:
     suspected = Suspicion("a", 0.0, 0, 2.0, 30.0)
-    assert suspected.deadline == 2.0 and not suspected.confirm("b")
+    assert suspected.deadline == 2.0
+    assert not suspected.confirm("b")
 
 
 def test_awareness_stays_in_its_range_and_scales() -> None:
     aware = Awareness(3)
     aware.add(-1)
-    assert aware.score == 0 and aware.scale(0.5) == 0.5
+    assert aware.score == 0
+    assert aware.scale(0.5) == 0.5
     for score in (2, 3, 3):
         aware.add(score - aware.score + (score == 3))
         assert aware.score == score
@@ -100,4 +103,5 @@ def test_awareness_stays_in_its_range_and_scales() -> None:
 @pytest.mark.parametrize("module", [suspicion, awareness, broadcast])
 def test_doctest(module: object) -> None:
     result = doctest.testmod(module)  # type: ignore[arg-type]
-    assert result.attempted and not result.failed
+    assert result.attempted
+    assert not result.failed

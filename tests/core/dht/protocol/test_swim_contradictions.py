@@ -9,7 +9,7 @@ from typing import Any
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
-from test_swim_detector import ALIVE, DEAD, LEFT, SUSPECT, roster
+from protocol.swim_detector_support import ALIVE, DEAD, LEFT, SUSPECT, roster
 
 from agi.core.dht.protocol.swim.broadcast import CLAIMS_BYTES_MAX, CLAIMS_MAX, claim_bytes
 from agi.core.dht.protocol.swim.detector import Effect, Membership, Pace, StatusChange
@@ -49,7 +49,8 @@ class Contradictions(RuleBasedStateMachine):
         self.highest[name, self.boots[name]] = self.cores[name].incarnation
         for effect in effects:
             if isinstance(effect, StatusChange):
-                assert effect.status is not effect.was and effect.node != name
+                assert effect.status is not effect.was
+                assert effect.node != name
                 assert self.cores[name].status(effect.node) is not None
                 continue
             claims = getattr(effect.message, "gossip", None) or getattr(effect.message, "claims", [])
@@ -77,7 +78,8 @@ class Contradictions(RuleBasedStateMachine):
     @precondition(lambda self: self.wire)
     @rule()
     def deliver_all(self) -> None:
-        wire, self.wire = self.wire, []
+        wire = self.wire
+        self.wire = []
         for src, dst, message in wire:
             if dst in self.cores:
                 self.perform(dst, self.cores[dst].receive(src, message, self.now))
@@ -159,7 +161,8 @@ class Contradictions(RuleBasedStateMachine):
             self.now += 0.1
             for name, core in self.cores.items():
                 self.perform(name, core.advance(self.now))
-            wire, self.wire = self.wire, []
+            wire = self.wire
+            self.wire = []
             for src, dst, message in wire:
                 if dst in self.cores:
                     self.perform(dst, self.cores[dst].receive(src, message, self.now))

@@ -6,6 +6,7 @@ import random
 from typing import TypeVar
 
 import pytest
+from protocol.swim_detector_support import ALIVE, DEAD, LEFT, SUSPECT, roster
 
 from agi.core.dht.protocol.swim.detector import (
     RELAYS_MAX,
@@ -32,7 +33,6 @@ from agi.core.dht.protocol.wire.node_messages import (
 )
 from agi.core.dht.types import MemberStatus
 
-ALIVE, SUSPECT, DEAD, LEFT = MemberStatus
 PACE = Pace(gossip_nodes=0, sync_interval_s=1e9)
 """Only probes: no gossip, and no exchange of whole states."""
 
@@ -41,10 +41,6 @@ M = TypeVar("M", bound=Message)
 
 def claim(node: str, status: MemberStatus, incarnation: int = 0, boot: int = 1, by: str = "", disk: str = "") -> Claim:
     return Claim(node, disk_tag(disk or f"disk of {node}"), boot, incarnation, status, by)
-
-
-def roster(*names: str) -> Roster:
-    return Roster((name, f"disk of {name}") for name in names)
 
 
 class One:
@@ -132,7 +128,8 @@ def test_timely_ack_ends_the_probe_round() -> None:
     one = One("b", "c")
     one.next_probe()
     one.to(one.now + PACE.heartbeat_s * 0.99)
-    assert one.take(IndirectProbe) == [] and one.core.failed_probes == 0
+    assert one.take(IndirectProbe) == []
+    assert one.core.failed_probes == 0
 
 
 def test_an_answered_probe_cancels_its_timer() -> None:
@@ -154,7 +151,8 @@ def test_missing_ack_triggers_indirect_probes_and_one_success_suffices() -> None
     assert all(message.target == target != helper and message.seq == probe.seq for helper, message in asked)
     one.hear(asked[0][0], ProbeAck(probe.seq, 1, 0))
     one.to(one.now + 0.29)
-    assert one.core.failed_probes == 0 and one.core.status(target) is ALIVE
+    assert one.core.failed_probes == 0
+    assert one.core.status(target) is ALIVE
 
 
 def test_an_ack_from_an_unrelated_member_is_ignored() -> None:
@@ -291,7 +289,8 @@ def test_broken_link_triggers_indirect_probes_but_is_no_proof_of_failure() -> No
             one.hear(_, ProbeAck(message.seq, 1, 0))
         for target, probe in one.take(Probe):
             one.ack(target, probe)
-    assert one.core.status("b") is ALIVE and one.reports == []
+    assert one.core.status("b") is ALIVE
+    assert one.reports == []
 
 
 def test_member_unreachable_by_helpers_too_is_suspected_early_but_not_declared_dead() -> None:
@@ -321,17 +320,20 @@ def test_new_link_triggers_an_immediate_probe_and_view_sync() -> None:
     one.keep(one.core.link_up("b", 1, 0.0))
     one.to(0.0)
     ((target, probe),) = one.take(Probe)
-    assert target == "b" and probe.gossip[0] == claim("b", DEAD)
+    assert target == "b"
+    assert probe.gossip[0] == claim("b", DEAD)
     assert [to for to, _ in one.take(ViewDigest)] == ["b"]
     one.ack("b", probe)
-    assert one.core.status("b") is ALIVE and one.core.false_deaths == 1
+    assert one.core.status("b") is ALIVE
+    assert one.core.false_deaths == 1
 
 
 def test_a_restart_is_known_from_the_hello_of_its_link() -> None:
     one = One("b", "c", linked=False)
     one.hear("c", Gossip([claim("b", DEAD, 7)]))
     one.keep(one.core.link_up("b", 2, 0.0))
-    assert one.core.status("b") is ALIVE and one.core.false_deaths == 0
+    assert one.core.status("b") is ALIVE
+    assert one.core.false_deaths == 0
     assert one.reports[-1] == StatusChange("b", ALIVE, DEAD)
 
 
@@ -361,7 +363,8 @@ def test_the_accused_member_learns_of_it_with_the_probe_and_its_reply_clears_it(
     _, probe = one.next_probe(answer=False, to="b")
     assert probe.gossip[0] == claim("b", SUSPECT, by="a")
     one.ack("b", probe)
-    assert one.core.status("b") is ALIVE and one.core.view.get("b").incarnation == 1
+    assert one.core.status("b") is ALIVE
+    assert one.core.view.get("b").incarnation == 1
     assert one.reports == [StatusChange("b", SUSPECT, ALIVE), StatusChange("b", ALIVE, SUSPECT)]
 
 
@@ -390,10 +393,12 @@ def test_an_accused_node_refutes_with_a_higher_incarnation(status: MemberStatus)
     one.hear("b", Probe(5, 1, 0, [claim("a", status, 4, by="c")]))
     ((_, ack),) = one.take(ProbeAck)
     assert (ack.boot, ack.incarnation) == (1, 5)
-    assert one.core.refutations == 1 and one.core.awareness.score == 1
+    assert one.core.refutations == 1
+    assert one.core.awareness.score == 1
     assert claim("a", ALIVE, 5) in ack.gossip
     one.hear("b", Gossip([claim("a", status, 4, by="d"), claim("a", DEAD, 3), claim("a", DEAD, 9, boot=0)]))
-    assert one.core.incarnation == 5 and one.core.refutations == 1, "what is refuted already is no accusation"
+    assert one.core.incarnation == 5, "what is refuted already is no accusation"
+    assert one.core.refutations == 1, "what is refuted already is no accusation"
     assert one.reports == [], "a node does not report on itself"
 
 
@@ -412,7 +417,8 @@ def test_incarnation_ordering() -> None:
         one.hear("c", ViewState([old]))
         assert one.core.status("b") is DEAD
     one.hear("c", Gossip([claim("b", ALIVE, 6)]))
-    assert one.core.status("b") is ALIVE and one.core.false_deaths == 1
+    assert one.core.status("b") is ALIVE
+    assert one.core.false_deaths == 1
     for old in (claim("b", DEAD, 5), claim("b", SUSPECT, 5, by="c"), claim("b", LEFT, 5), claim("b", DEAD, 9, boot=0)):
         one.hear("c", Gossip([old]))
         one.hear("c", ViewState([old]))
@@ -426,10 +432,12 @@ def test_a_death_in_a_full_view_is_verified_by_a_probe() -> None:
     for answers in (True, False):
         one = One(*"bcd")
         one.hear("c", ViewState([claim("b", DEAD)]))
-        assert one.core.status("b") is ALIVE and one.reports == []
+        assert one.core.status("b") is ALIVE
+        assert one.reports == []
         one.to(one.now)
         ((target, probe),) = one.take(Probe)
-        assert target == "b" and probe.gossip[0] == claim("b", DEAD), "it should refute that"
+        assert target == "b", "it should refute that"
+        assert probe.gossip[0] == claim("b", DEAD), "it should refute that"
         if answers:
             one.ack("b", probe)
         one.to(one.now + PACE.heartbeat_s + 0.01)
@@ -467,7 +475,8 @@ def test_a_node_that_gets_no_replies_slows_down() -> None:
     one = One("b", "c", pace=Pace(gossip_nodes=0, awareness_max=8))
     one.to(60.0)
     assert one.core.awareness.score > 3
-    began, probes = one.now, one.core.probes
+    began = one.now
+    probes = one.core.probes
     one.to(began + 20)
     assert one.core.probes - probes < 20
 
@@ -479,7 +488,8 @@ def test_stalled_time_does_not_count() -> None:
     one.core.stalled(100.0)
     one.now += 100.0
     one.to(one.now)
-    assert one.core.status("d") is SUSPECT and one.core.failed_probes == 0
+    assert one.core.status("d") is SUSPECT
+    assert one.core.failed_probes == 0
     assert one.core.awareness.score == 1
     one.ack(target, probe)
     one.hear("c", Gossip([claim("d", ALIVE, 1)]))
@@ -497,7 +507,8 @@ def test_a_leaving_node_announces_it_and_stops_accusing_peers() -> None:
     assert sorted(to for to, _ in told) == list("bcde")
     assert all(message.claims == [claim("a", LEFT)] for _, message in told)
     one.to(one.now + 100)
-    assert one.take(Probe) == [] and one.reports == []
+    assert one.take(Probe) == []
+    assert one.reports == []
     for told in (claim("a", LEFT), claim("a", SUSPECT, 3), claim("a", DEAD, 3)):
         one.hear("b", Probe(3, 1, 0, [told]))
         assert [ack.incarnation for _, ack in one.take(ProbeAck)] == [0], "it does not refute that it goes"
@@ -531,7 +542,8 @@ def test_membership_change_keeps_known_statuses_but_resets_a_replaced_disk() -> 
     one.hear("d", Probe(1, 1, 0))
     assert one.take(ProbeAck) == [], "a former member is not heard"
     probed = {one.next_probe()[0] for _ in range(12)}
-    assert probed >= {"b", "e", "f"} and "d" not in probed
+    assert probed >= {"b", "e", "f"}
+    assert "d" not in probed
     one.to(one.now + 100)
     assert all(report.node != "d" for report in one.reports)
 
@@ -540,7 +552,8 @@ def test_a_non_member_suspects_no_peer() -> None:
     one = One(*"bcd")
     one.keep(one.core.set_members(roster(*"bcd"), one.now))
     one.to(one.now + 50)
-    assert one.take(Probe) == [] and one.reports == []
+    assert one.take(Probe) == []
+    assert one.reports == []
     one.keep(one.core.set_members(roster(*"abcd"), one.now))
     one.next_probe()
 
@@ -549,20 +562,24 @@ def test_claims_from_and_about_non_members_are_ignored() -> None:
     one = One("b")
     one.hear("z", Probe(1, 1, 0, [claim("b", DEAD)]))
     one.hear("b", Gossip([claim("z", DEAD), claim("b", SUSPECT, by="z")]))
-    assert one.sent == [] and one.core.status("b") is SUSPECT
+    assert one.sent == []
+    assert one.core.status("b") is SUSPECT
 
 
 # --- full view exchange
 
 
 def test_equal_views_exchange_only_a_digest_and_differing_views_their_state() -> None:
-    one, other = One(*"bcd"), One(*"bcd")
+    one = One(*"bcd")
+    other = One(*"bcd")
     one.hear("b", ViewDigest(other.core.view.digest))
     assert one.sent == []
     other.hear("c", Gossip([claim("c", SUSPECT, 3, by="d")]))
     one.hear("b", ViewDigest(other.core.view.digest), via="the link")
     (sent,) = one.sent
-    assert isinstance(sent.message, ViewState) and sent.message.answer and sent.via == "the link"
+    assert isinstance(sent.message, ViewState)
+    assert sent.message.answer
+    assert sent.via == "the link"
     assert {c.node for c in sent.message.claims} == set("abcd")
 
 
@@ -571,7 +588,8 @@ def test_large_view_state_is_sent_in_parts_and_requested_once() -> None:
     one = One(*names)
     one.hear(names[0], ViewDigest(0))
     states = [message for _, message in one.take(ViewState)]
-    assert len(states) == 4 and all(len(state.claims) <= STATE_CLAIMS_MAX for state in states)
+    assert len(states) == 4
+    assert all(len(state.claims) <= STATE_CLAIMS_MAX for state in states)
     assert [state.answer for state in states] == [False, False, False, True]
 
 
@@ -588,4 +606,5 @@ def test_a_view_is_a_maximum_whose_hash_is_order_independent() -> None:
         assert view.get("b") == told[-1]
         digests.add(view.digest)
         assert view.counts == {ALIVE: 2, SUSPECT: 0, DEAD: 0, LEFT: 1}
-    assert len(digests) == 1 and digests != {RosterView(roster("a", "b", "c")).digest}
+    assert len(digests) == 1
+    assert digests != {RosterView(roster("a", "b", "c")).digest}

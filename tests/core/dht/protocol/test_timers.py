@@ -34,7 +34,8 @@ def test_timers_fire_never_early_and_at_most_one_tick_late(
             wheel.add(now + timeout_s, number)
         assert len(wheel) == len(due)
     now += 10.0
-    assert sorted(wheel.advance(now)) == sorted(due) and len(wheel) == 0
+    assert sorted(wheel.advance(now)) == sorted(due)
+    assert len(wheel) == 0
 
 
 def test_a_long_pause_does_not_walk_the_empty_slots() -> None:

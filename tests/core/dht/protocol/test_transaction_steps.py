@@ -23,7 +23,8 @@ from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.registers.transactions import ABORTED, COMMITTED, PAST, blocking_intent
 from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 
-FIRST, SECOND = b"1" * 16, b"2" * 16
+FIRST = b"1" * 16
+SECOND = b"2" * 16
 START = State(10, b"old", 0, 1)
 
 
@@ -38,11 +39,14 @@ def step(
 def test_a_removed_intent_is_never_restored() -> None:
     """A heartbeat may arrive after the transaction was aborted, even if the key is otherwise unchanged (X8)."""
     held, result = step(START, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5), b"new")
-    assert result.error is None and held.intent is not None
+    assert result.error is None
+    assert held.intent is not None
     freed, _ = step(held, RESOLVE, TransactionStep(FIRST))
-    assert freed.intent is None and freed.value == b"old"
+    assert freed.intent is None
+    assert freed.value == b"old"
     late, result = step(freed, WRITE_INTENT, TransactionStep(FIRST, b"anchor", 5, beat=1), b"new")
-    assert result.error is not None and late.intent is None
+    assert result.error is not None
+    assert late.intent is None
 
 
 def test_a_transaction_with_intents_never_waits() -> None:
@@ -52,7 +56,8 @@ def test_a_transaction_with_intents_never_waits() -> None:
     greedy = Op(b"x" * 16, b"key", WRITE_INTENT, version=10, tx=TransactionStep(SECOND))
     assert blocking_intent(greedy, held, 0) is None
     after, result = apply(greedy, b"key", held, 1000, lambda least: least + 1)
-    assert result.error is not None and after.intent == held.intent
+    assert result.error is not None
+    assert after.intent == held.intent
     in_order = Op(b"y" * 16, b"key", WRITE_INTENT, tx=TransactionStep(SECOND, waits=True))
     assert blocking_intent(in_order, held, 0) == held.intent
 
@@ -61,18 +66,22 @@ def test_try_abort_decides_once() -> None:
     """TRY_ABORT before COMMIT makes the COMMIT fail. After COMMIT, it reports that the transaction committed."""
     part = TransactionStep(FIRST, b"key", 10, 10, keys=[b"other"])
     ended, result = step(START, TRY_ABORT, part)
-    assert result.number == ABORTED and ended.version == 10
+    assert result.number == ABORTED
+    assert ended.version == 10
     refused, result = step(ended, COMMIT, part, b"new")
-    assert result.error is not None and refused.value == b"old"
+    assert result.error is not None
+    assert refused.value == b"old"
     done, result = step(START, COMMIT, part, b"new")
-    assert result.error is None and done.value == b"new"
+    assert result.error is None
+    assert done.value == b"new"
     assert step(done, TRY_ABORT, part)[1].number == COMMITTED
     assert step(done, TRY_ABORT, TransactionStep(SECOND, b"key", 10, 10))[1].number == PAST
 
 
 def test_try_abort_blocks_a_late_commit_although_the_anchor_may_have_been_reclaimed() -> None:
     """TRY_ABORT cannot report an abort then (X6), but the late COMMIT may reach a coordinator with a lower floor."""
-    absent, part = State(0, None, 0, 0), TransactionStep(FIRST, b"key", 0, 10)
+    absent = State(0, None, 0, 0)
+    part = TransactionStep(FIRST, b"key", 0, 10)
     end = Op(b"e" * 16, b"key", TRY_ABORT, tx=part)
     assert apply(end, b"key", absent, 1000, lambda least: least + 1, floor=10)[1].number == ABORTED
     ended, result = apply(end, b"key", absent, 1000, lambda least: least + 1, floor=11)
@@ -89,7 +98,9 @@ def test_a_key_belongs_to_a_lock_only_if_the_intent_commits(before: KeyFence | N
         state, result = apply(op, b"key", state, 1000, lambda least: least + 1)
         return state_of(register_of(b"key", ballot(1, 1), state)), result
 
-    names, own, state = itertools.count(), TransactionStep(FIRST, b"key", 10), replace(START, fence=before)
+    names = itertools.count()
+    own = TransactionStep(FIRST, b"key", 10)
+    state = replace(START, fence=before)
     for _ in range(2):
         state, _ = run(state, WRITE_INTENT, own, b"lock")
     _, refusal = run(state, WRITE_INTENT, TransactionStep(SECOND), b"other")
@@ -99,4 +110,5 @@ def test_a_key_belongs_to_a_lock_only_if_the_intent_commits(before: KeyFence | N
     state, _ = run(state, kind, own, b"lock" if kind == COMMIT else None)
     is_owned = ending in ("commit", "resolve") or before == (b"lock", 6)
     assert (state.intent, state.fence_after_rollback, isinstance(state.fence, ReadFence)) == (None, None, not is_owned)
-    assert state.fence[:2] == (b"lock", 7) and (is_owned or len(state.fence.others) == (before is not None))
+    assert state.fence[:2] == (b"lock", 7)
+    assert is_owned or len(state.fence.others) == (before is not None)

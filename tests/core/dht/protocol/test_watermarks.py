@@ -28,7 +28,8 @@ steps = st.lists(st.tuples(st.sampled_from(["raise", "drop"]), apart(), any_heig
 
 
 def played(changes: list[tuple[str, list[tuple[int, int]], Watermark]]) -> tuple[Watermarks, list[Watermark]]:
-    watermarks, model = Watermarks(), [NONE] * TOKENS
+    watermarks = Watermarks()
+    model = [NONE] * TOKENS
     for what, spans, to in changes:
         watermarks = watermarks.raised(spans, to) if what == "raise" else watermarks.without(spans)
         for first, last in spans:
@@ -90,6 +91,8 @@ def test_deadness_depends_on_neither_a_clock_nor_shrinking() -> None:
     assert not is_dead_at(pack(b"k", b"v", version, 1), version)
     expiring = pack(b"k", b"v", from_ms(900), 1, expires_ms=1000)
     later = pack(b"k", b"v", from_ms(900), 1, expires_ms=1001)
-    assert is_dead_at(expiring, version) and is_dead_at(shrink(b"k", expiring), version)
-    assert not is_dead_at(later, version) and not is_dead_at(shrink(b"k", later), version)
+    assert is_dead_at(expiring, version)
+    assert is_dead_at(shrink(b"k", expiring), version)
+    assert not is_dead_at(later, version)
+    assert not is_dead_at(shrink(b"k", later), version)
     assert shrink(b"k", later)[16] & SHRUNK

@@ -21,7 +21,7 @@ import numpy as np
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import in_virtual_time
-from test_job_interface import Request, echo
+from queues.job_interface_support import Request, echo
 from waiting import HANG_S
 
 from agi.core.dht import InvalidValue, JobFailed, Json, MessagePack
@@ -90,9 +90,11 @@ def test_the_applications_code_may_block_call_the_client_and_fail(nodes: Threade
         handle = queue.submit(7)
         queue.take().fail(Talkative())
         queue.take().fail(Unprintable())
-        (job := queue.take()).done(job.body)
+        job = queue.take()
+        job.done(job.body)
         assert handle.result(HANG_S) == 7
-        (worker := threading.Thread(target=queue.work, args=(function,))).start()
+        worker = threading.Thread(target=queue.work, args=(function,))
+        worker.start()
         try:
             failing = queue.submit_many(map(blocking, range(-len(errors), 1)))
             for handle in queue.as_completed(map(blocking, failing), timeout=HANG_S):
@@ -125,7 +127,8 @@ async def test_every_failure_of_a_coroutine_keeps_its_traceback(cluster: Cluster
 async def test_a_result_that_loses_fields_to_the_codec_of_the_bodies_causes_a_warning(cluster: Cluster) -> None:
     client = await cluster.client()
     for codec in (Json(list[Request]), MessagePack(list[Request])):
-        whole, cut = await (queue := client.queue("jobs", codec=codec)).submit_many([[], []])
+        queue = client.queue("jobs", codec=codec)
+        whole, cut = await queue.submit_many([[], []])
         for result in (Request(1), {"size": 1, "score": 2}):
             await (await queue.take()).done([result])
         with pytest.warns(UserWarning, match=r"lost the fields \['score'\].*result_codec"):
@@ -144,7 +147,8 @@ def test_a_result_that_a_codec_rejects_fails_its_job_without_a_retry(error: type
 
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        handle = await (queue := (await cluster.client()).queue("jobs", result_codec=Codec())).submit(b"job")
+        queue = (await cluster.client()).queue("jobs", result_codec=Codec())
+        handle = await queue.submit(b"job")
         await queue.work(echo, idle=0)
         status = await handle.status()
         assert (status.state, status.attempts) == ("failed", 1)
@@ -155,14 +159,16 @@ def test_a_result_that_a_codec_rejects_fails_its_job_without_a_retry(error: type
 @in_virtual_time()
 async def test_a_job_is_retried_if_its_codec_lacks_a_resource(cluster: Cluster) -> None:
     codec = mock.Mock(encode=mock.Mock(side_effect=[*[OSError] * 4, *[MemoryError] * 4, b"result"]), decode=bytes)
-    handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
+    queue = (await cluster.client()).queue("jobs", result_codec=codec)
+    handle = await queue.submit(b"job")
     await queue.work(echo, idle=0)
     assert await handle.result() == b"result"
 
 
 @in_virtual_time()
 async def test_a_result_codec_that_returns_text_causes_a_warning(cluster: Cluster) -> None:
-    await (queue := (await cluster.client()).queue("jobs", result_codec=mock.Mock(encode=str))).submit(b"job")
+    queue = (await cluster.client()).queue("jobs", result_codec=mock.Mock(encode=str))
+    await queue.submit(b"job")
     with pytest.warns(UserWarning, match="must return bytes"):
         await queue.work(echo, idle=0)
 
@@ -170,7 +176,8 @@ async def test_a_result_codec_that_returns_text_causes_a_warning(cluster: Cluste
 @in_virtual_time()
 async def test_a_passing_error_of_a_codec_repeats_the_encoding_but_not_the_job(cluster: Cluster) -> None:
     codec = mock.Mock(encode=mock.Mock(side_effect=[RuntimeError, OSError, b"result"]), decode=bytes)
-    handle = await (queue := (await cluster.client()).queue("jobs", result_codec=codec)).submit(b"job")
+    queue = (await cluster.client()).queue("jobs", result_codec=codec)
+    handle = await queue.submit(b"job")
     await queue.work(echo, idle=0)
     assert (await handle.result(), (await handle.status()).attempts) == (b"result", 1)
 

@@ -46,8 +46,11 @@ def test_asyncio_transactions_discard_their_own_jobs_but_not_a_handlers(
     cluster: ThreadedCluster, new_loop: Callable[[], asyncio.AbstractEventLoop], installed: str
 ) -> None:
     async def run(client: DHTClient, blocking: SyncDHTClient, stack: contextlib.ExitStack) -> None:
-        loop, queue = asyncio.get_running_loop(), client.queue("jobs")
-        adds, all_running, may_go_on = list[asyncio.Task[None]](), asyncio.Barrier(3), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        queue = client.queue("jobs")
+        adds = list[asyncio.Task[None]]()
+        all_running = asyncio.Barrier(3)
+        may_go_on = asyncio.Event()
 
         def handler() -> None:
             blocking.queue("jobs").add(b"blocking")
@@ -104,7 +107,8 @@ def test_a_blocking_transaction_keeps_the_job_of_a_handler_that_it_installed(clu
 def test_only_a_stop_by_the_job_itself_uses_up_its_attempt(caller: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, loop = (await cluster.client()).queue("jobs", tries=1), asyncio.get_running_loop()
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        loop = asyncio.get_running_loop()
         await queue.add(b"job")
 
         async def function(_: bytes) -> None:

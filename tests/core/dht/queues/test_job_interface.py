@@ -10,13 +10,13 @@ import itertools
 import random
 import threading
 import zoneinfo
-from dataclasses import dataclass
 from unittest import mock
 
 import numpy as np
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import cut_off, in_virtual_time
+from queues.job_interface_support import Request, echo, now, working
 from waiting import until
 
 from agi.core.dht import (
@@ -46,32 +46,10 @@ from agi.core.dht.runtime.retry import TIMEOUT_S
 from agi.core.dht.runtime.tasks import cancel_all
 
 
-def now() -> float:
-    return asyncio.get_running_loop().time()
-
-
-async def echo(body):
-    return body
-
-
-@contextlib.asynccontextmanager
-async def working(queue, function=echo, **options):
-    task = asyncio.create_task(queue.work(function, **options))
-    try:
-        yield
-        assert not task.done(), task.exception()
-    finally:
-        await cancel_all([task])
-
-
-@dataclass
-class Request:
-    size: int
-
-
 @in_virtual_time()
 async def test_codecs_convert_bodies_and_results(cluster: Cluster) -> None:
-    client, seen = await cluster.client(), []
+    client = await cluster.client()
+    seen = []
     queue = client.queue("jobs", tries=1, codec=Json(Request), result_codec=Arrays())
 
     async def function(request):
@@ -86,7 +64,8 @@ async def test_codecs_convert_bodies_and_results(cluster: Cluster) -> None:
     foreign = await client.queue("jobs").submit(b"not JSON")
     await queue.work(function, idle=0)
     assert seen[:5] == [Request(size) for size in (1, 2, 4, 0, 3)]
-    assert (await array.result()).tolist() == [0, 1, 2, 3] and await nothing.result() is None
+    assert (await array.result()).tolist() == [0, 1, 2, 3]
+    assert await nothing.result() is None
     with pytest.raises(JobFailed, match="cannot be read as JSON"):
         await foreign.result()
     with pytest.raises(InvalidValue, match="pass `result_codec`"):
@@ -98,7 +77,8 @@ async def test_codecs_convert_bodies_and_results(cluster: Cluster) -> None:
 
 @in_virtual_time()
 async def test_map_keeps_the_order_and_few_jobs_outstanding(cluster: Cluster) -> None:
-    queue, pulled = (await cluster.client()).queue("jobs", tries=1, codec=Json()), itertools.count()
+    queue = (await cluster.client()).queue("jobs", tries=1, codec=Json())
+    pulled = itertools.count()
 
     async def function(number):
         await asyncio.sleep(number % 3)
@@ -109,7 +89,8 @@ async def test_map_keeps_the_order_and_few_jobs_outstanding(cluster: Cluster) ->
         with pytest.raises(JobFailed, match="ZeroDivisionError"):
             async for result in queue.map((next(pulled) for _ in itertools.count()), buffersize=8):
                 results.append(result)
-        assert results == [100 / (40 - number) for number in range(40)] and next(pulled) <= 48
+        assert results == [100 / (40 - number) for number in range(40)]
+        assert next(pulled) <= 48
         await queue.join(timeout=0.5)  # The others were cancelled.
         with pytest.raises(TimedOut, match=r"map\(\) did not finish within 2.5 s"):
             _ = [result async for result in queue.map([2] * 5, timeout=2.5)]
@@ -140,7 +121,9 @@ async def test_whenever_map_is_cancelled_or_its_client_closes_no_job_is_left_to_
 
 @in_virtual_time()
 async def test_a_cancelled_job_or_a_closed_client_holds_up_no_limited_queue(cluster: Cluster) -> None:
-    queue, leaver, starts = (await cluster.client()).queue("jobs"), await cluster.client(), []
+    queue = (await cluster.client()).queue("jobs")
+    leaver = await cluster.client()
+    starts = []
 
     async def function(_):
         starts.append(now())
@@ -168,15 +151,20 @@ def test_the_blocking_client_has_the_same_interface(nodes: ThreadedCluster) -> N
         queue = client.queue("interface", codec=Json())
         queue.pause()
         first, second = queue.submit_many([1, 2])
-        assert queue.is_paused() and queue.take(timeout=0) is None
-        assert {first, queue.handle(first.id), second} == {first, second} and first != second
-        assert queue.cancel_many([first, second.id, "0" * 24]) == 2 and first.retry() and not first.retry()
+        assert queue.is_paused()
+        assert queue.take(timeout=0) is None
+        assert {first, queue.handle(first.id), second} == {first, second}
+        assert first != second
+        assert queue.cancel_many([first, second.id, "0" * 24]) == 2
+        assert first.retry()
+        assert not first.retry()
         queue.resume()
         worker = threading.Thread(target=queue.work, args=(lambda number: 2 * number,))
         worker.start()
         try:
             bodies = (client.incr("interface") for _ in range(5))  # This runs in the calling thread.
-            assert list(queue.map(bodies, buffersize=2)) == [2, 4, 6, 8, 10] and first.result() == 2
+            assert list(queue.map(bodies, buffersize=2)) == [2, 4, 6, 8, 10]
+            assert first.result() == 2
         finally:
             queue.stop()
             worker.join()
@@ -196,14 +184,16 @@ async def test_a_failure_shows_the_workers_traceback(cluster: Cluster) -> None:
     assert "work_loop.py" not in str(caught.value)
     with pytest.raises(JobFailed) as caught:
         await long.result()
-    assert len(str(caught.value).encode()) < 4000 and "in function" in str(caught.value)
+    assert len(str(caught.value).encode()) < 4000
+    assert "in function" in str(caught.value)
 
 
 @pytest.mark.parametrize("where", ["head", "chunk", "delayed", "discarded", "running", "dead"])
 def test_a_job_can_be_retried_wherever_it_ended(where: str) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        queue, runs = (await cluster.client()).queue("jobs", tries=1), []
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        runs = []
         body = bytes(2000 if where == "chunk" else 10)
         handle = await queue.submit(body, delay=5 * (where == "delayed"))
         assert not await handle.retry()
@@ -224,7 +214,9 @@ def test_a_job_can_be_retried_wherever_it_ended(where: str) -> None:
             return body
 
         await queue.work(function, idle=6)
-        assert await handle.result(0) == body and runs == [body] and not await handle.retry()
+        assert await handle.result(0) == body
+        assert runs == [body]
+        assert not await handle.retry()
         assert not (await queue.status()).dead
 
     run()
@@ -262,7 +254,8 @@ async def test_cancelled_jobs_leave_a_queue_that_starts_none(cluster: Cluster) -
 
 @in_virtual_time()
 async def test_workers_that_choose_together_keep_the_order_of_added_and_submitted_jobs(cluster: Cluster) -> None:
-    client, order = await cluster.client(), []
+    client = await cluster.client()
+    order = []
     queue = client.queue("jobs")
 
     async def enqueue(_):
@@ -276,7 +269,8 @@ async def test_workers_that_choose_together_keep_the_order_of_added_and_submitte
     await queue.submit(b"first")
     await client.transact(enqueue)
     await queue.work(function, concurrency=3, idle=0)
-    assert order[0] == b"first" and order.index(b"summary") == 21
+    assert order[0] == b"first"
+    assert order.index(b"summary") == 21
 
 
 def test_the_order_of_added_and_submitted_jobs_needs_the_head_record() -> None:
@@ -287,7 +281,10 @@ def test_the_order_of_added_and_submitted_jobs_needs_the_head_record() -> None:
 
 @in_virtual_time()
 async def test_limits_hold_on_nodes_that_ignore_the_new_fields(cluster: Cluster) -> None:
-    queue, running, peaks, apply = (await cluster.client()).queue("jobs"), set(), [], queue_transitions._next_jobs
+    queue = (await cluster.client()).queue("jobs")
+    running = set()
+    peaks = []
+    apply = queue_transitions._next_jobs
 
     def older(state, command, *rest):
         command.within = command.discard = None
@@ -319,8 +316,11 @@ def test_many_jobs_are_followed_with_few_subscriptions_and_reads(kind: str, monk
 
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        client, other = await cluster.client(), await cluster.client()
-        queue, reads, read = client.queue("jobs"), [], follower.JobRecords.get
+        client = await cluster.client()
+        other = await cluster.client()
+        queue = client.queue("jobs")
+        reads = []
+        read = follower.JobRecords.get
         submitted = await (queue if kind == "own" else other.queue("jobs")).submit_many([b""] * 300, delay=1000)
         completed = queue.as_completed([queue.handle(each.id) for each in submitted], timeout=100)
 
@@ -331,7 +331,8 @@ def test_many_jobs_are_followed_with_few_subscriptions_and_reads(kind: str, monk
         with mock.patch.object(follower.JobRecords, "get", counted):
             waiting = asyncio.ensure_future(anext(completed))
             await asyncio.sleep(5)
-            assert len(client._core.subscriptions()) <= 5 and len(reads) < 4 * 300
+            assert len(client._core.subscriptions()) <= 5
+            assert len(reads) < 4 * 300
             for handle in random.Random(1).sample(submitted, 20):
                 await other.queue("jobs").handle(handle.id).cancel()
                 assert await asyncio.wait_for(waiting, 0.1) == handle
@@ -375,7 +376,8 @@ async def test_large_results_stay_neither_in_memory_nor_in_the_store(cluster: Cl
         async for handle in queue.as_completed(submitted):
             kept.append(handle._done is not None)
             assert len(await handle.result()) >= 1000
-    assert 0 < sum(kept) <= 6 and not any(each._done and each._done.result.value for each in submitted)
+    assert 0 < sum(kept) <= 6
+    assert not any(each._done and each._done.result.value for each in submitted)
     cluster.pass_time(62_000)
     assert [key async for key in client.iterate_keys("queue:jobs:~") if not key.endswith(":head")] == []
 
@@ -385,7 +387,9 @@ async def test_large_results_stay_neither_in_memory_nor_in_the_store(cluster: Cl
 
 @in_virtual_time()
 async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
-    queue, runs, tick_after = (await cluster.client()).queue("jobs"), [], Schedule.tick_after
+    queue = (await cluster.client()).queue("jobs")
+    runs = []
+    tick_after = Schedule.tick_after
     await queue.schedule("broken", cron="* * * * * *")
     await queue.schedule("often", every=0.5)
 
@@ -416,7 +420,8 @@ def test_time_zones_need_no_database_on_the_host() -> None:
 
 @in_virtual_time()
 async def test_no_tick_overlaps_a_cancelled_run_that_is_still_ending(cluster: Cluster) -> None:
-    queue, spans = (await cluster.client()).queue("jobs"), []
+    queue = (await cluster.client()).queue("jobs")
+    spans = []
 
     async def function(_):
         spans.append(now())
@@ -436,7 +441,9 @@ async def test_no_tick_overlaps_a_cancelled_run_that_is_still_ending(cluster: Cl
 
 @in_virtual_time()
 async def test_a_worker_survives_overload_on_every_path(cluster: Cluster) -> None:
-    client, producer, rng = await cluster.client(), (await cluster.client()).queue("jobs"), random.Random(1)
+    client = await cluster.client()
+    producer = (await cluster.client()).queue("jobs")
+    rng = random.Random(1)
     queue = client.queue("jobs", tries=2)
 
     async def function(body):
@@ -478,7 +485,8 @@ def test_a_job_that_always_stops_its_worker_is_dead_lettered_only_if_it_raises(
 ) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, started = await cluster.client(), []
+        client = await cluster.client()
+        started = []
         await client.queue("jobs").add(b"bad")
 
         async def function(body):
@@ -491,8 +499,10 @@ def test_a_job_that_always_stops_its_worker_is_dead_lettered_only_if_it_raises(
             raise ValueError
 
         for _ in range(EXCUSED_FAILURES_MAX + 4):
-            await (queue := client.queue("jobs", tries=2)).work(function, idle=0, grace=1)
-        assert len(started) == runs and (await queue.status()).dead == (ending == "raises")
+            queue = client.queue("jobs", tries=2)
+            await queue.work(function, idle=0, grace=1)
+        assert len(started) == runs
+        assert (await queue.status()).dead == (ending == "raises")
 
     run()
 
@@ -501,7 +511,8 @@ def test_a_job_that_always_stops_its_worker_is_dead_lettered_only_if_it_raises(
 def test_jobs_start_promptly_beside_many_schedules(count: int, every: float, size: int) -> None:
     @in_virtual_time()
     async def scenario(cluster: Cluster) -> None:
-        queue, ran = (await cluster.client()).queue("jobs"), set()
+        queue = (await cluster.client()).queue("jobs")
+        ran = set()
 
         async def note(body):
             ran.add(body.strip())
@@ -522,7 +533,8 @@ def test_jobs_start_promptly_beside_many_schedules(count: int, every: float, siz
 
 @in_virtual_time()
 async def test_ticks_are_punctual_when_several_workers_share_many_schedules(cluster: Cluster) -> None:
-    queue, delays = (await cluster.client()).queue("jobs"), []
+    queue = (await cluster.client()).queue("jobs")
+    delays = []
     cluster.rule(lambda *_: [0.001])
 
     async def note(worker, _):
@@ -542,7 +554,9 @@ async def test_ticks_are_punctual_when_several_workers_share_many_schedules(clus
 def test_an_idle_worker_is_woken_although_the_reply_to_an_addition_is_lost(call: str) -> None:
     @in_virtual_time()
     async def scenario(cluster: Cluster) -> None:
-        queue, change, added = (await cluster.client()).queue("jobs"), ClientQueueStore._change, []
+        queue = (await cluster.client()).queue("jobs")
+        change = ClientQueueStore._change
+        added = []
         await queue.cancel_many([await queue.submit(b"")])  # This creates the lane.
 
         async def lose_first_reply(store, key, command, timeout):
@@ -556,14 +570,17 @@ def test_an_idle_worker_is_woken_although_the_reply_to_an_addition_is_lost(call:
         await asyncio.sleep(2)
         with mock.patch.object(ClientQueueStore, "_change", lose_first_reply):
             await getattr(queue, call)(b"job")
-        assert (await taking).body == b"job" and now() - added[0] < 0.5
+        assert (await taking).body == b"job"
+        assert now() - added[0] < 0.5
 
     scenario()
 
 
 @in_virtual_time()
 async def test_a_recovered_job_that_waits_to_run_alone_obeys_a_pause(cluster: Cluster) -> None:
-    queue, started, release = (await cluster.client()).queue("jobs", lease=3), [], asyncio.Event()
+    queue = (await cluster.client()).queue("jobs", lease=3)
+    started = []
+    release = asyncio.Event()
     await queue.add_many([b"recovered", b"slow"])
     await queue._working.take("crashes", 0)
     await queue.repair()
@@ -596,7 +613,8 @@ async def test_concurrent_calls_on_new_queues_all_succeed(cluster: Cluster) -> N
 
 @in_virtual_time()
 async def test_calls_that_wait_for_one_lane_to_open_time_out_together(cluster: Cluster) -> None:
-    handles = await (first := (await cluster.client()).queue("jobs")).submit_many([b"job"] * 20)
+    first = (await cluster.client()).queue("jobs")
+    handles = await first.submit_many([b"job"] * 20)
     await first.cancel_many(handles)
     queue = (await cluster.client(host="other")).queue("jobs")
 

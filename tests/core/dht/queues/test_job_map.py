@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 from cluster import Cluster, ThreadedCluster
 from queue_crashes import cut_off, in_virtual_time
-from test_job_interface import echo, now, working
+from queues.job_interface_support import echo, now, working
 from waiting import HANG_S
 
 from agi.core.dht import InvalidValue, Json, SyncDHTClient, TimedOut
@@ -28,7 +28,8 @@ async def test_map_encodes_each_input_when_it_takes_it_and_leaves_no_result(clus
             for reused[0] in range(40):
                 yield reused
 
-        async with working(queue := client.queue("jobs", codec=codec)):
+        queue = client.queue("jobs", codec=codec)
+        async with working(queue):
             assert [result[0] async for result in queue.map(bodies())] == list(range(40))
             await queue.join()
     assert [key async for key in client.iterate_keys("queue:jobs:~")] == ["queue:jobs:~normal:head"]
@@ -36,7 +37,8 @@ async def test_map_encodes_each_input_when_it_takes_it_and_leaves_no_result(clus
 
 @in_virtual_time()
 async def test_an_async_input_may_wait_for_the_results_and_may_fail(cluster: Cluster) -> None:
-    queue, results = (await cluster.client()).queue("jobs"), asyncio.Queue()
+    queue = (await cluster.client()).queue("jobs")
+    results = asyncio.Queue()
 
     async def bodies():
         for body in (b"1", b"2"):
@@ -57,8 +59,10 @@ def test_a_blocking_map_starts_each_job_before_its_next_input(nodes: ThreadedClu
             queue.take(timeout=HANG_S).done(reused[0])
 
     with nodes.client() as client:
-        queue, reused = client.queue("slow input"), bytearray(1)
-        assert list(queue.map(bodies())) == [0, 1, 2] and list(queue.map([])) == list(queue.jobs()) == []
+        queue = client.queue("slow input")
+        reused = bytearray(1)
+        assert list(queue.map(bodies())) == [0, 1, 2]
+        assert list(queue.map([])) == list(queue.jobs()) == []
 
 
 @pytest.mark.parametrize("timeout", [None, 20])
@@ -66,7 +70,9 @@ def test_a_blocking_map_starts_each_job_before_its_next_input(nodes: ThreadedClu
 def test_map_waits_out_an_outage_until_its_timeout(buffersize: int, timeout: float | None) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, results, began = (await cluster.client(host="cut")).queue("jobs"), [], now()
+        queue = (await cluster.client(host="cut")).queue("jobs")
+        results = []
+        began = now()
         async with working((await cluster.client()).queue("jobs")):
             try:
                 async for result in queue.map([bytes(100_000)] * 3, buffersize=buffersize, timeout=timeout):
@@ -146,7 +152,8 @@ async def in_asyncio(kept):
 def test_a_process_that_exits_cancels_the_jobs_of_its_map(main: str, tmp_path: Path) -> None:
     with SyncDHTClient.open(tmp_path) as client:
         queue = client.queue("jobs")
-        (worker := threading.Thread(target=lambda: queue.take(timeout=HANG_S).done())).start()
+        worker = threading.Thread(target=lambda: queue.take(timeout=HANG_S).done())
+        worker.start()
         ended = subprocess.run([sys.executable, "-c", SCRIPT + main, tmp_path], capture_output=True, timeout=HANG_S)
         worker.join()
         assert (ended.returncode, ended.stderr.decode()) == (0, "")
@@ -155,7 +162,8 @@ def test_a_process_that_exits_cancels_the_jobs_of_its_map(main: str, tmp_path: P
 
 @in_virtual_time()
 async def test_the_loop_may_change_the_container_that_map_was_given(cluster: Cluster) -> None:
-    async with working(queue := (await cluster.client()).queue("jobs", codec=Json())):
+    queue = (await cluster.client()).queue("jobs", codec=Json())
+    async with working(queue):
         for todo in (list(range(20)), set(range(20))):
             async for result in queue.map(todo, buffersize=4):
                 todo.remove(result)
@@ -165,7 +173,8 @@ async def test_the_loop_may_change_the_container_that_map_was_given(cluster: Clu
 @in_virtual_time()
 async def test_a_full_window_takes_its_next_input_after_the_loop_has_handled_a_result(cluster: Cluster) -> None:
     state = b""
-    async with working(queue := (await cluster.client()).queue("jobs")):
+    queue = (await cluster.client()).queue("jobs")
+    async with working(queue):
         async for result in queue.map((state for _ in range(4)), buffersize=1):
             await asyncio.sleep(0.1)
             state = result + b"x"
@@ -174,8 +183,10 @@ async def test_a_full_window_takes_its_next_input_after_the_loop_has_handled_a_r
 
 @in_virtual_time()
 async def test_a_map_that_ends_early_keeps_the_results_that_it_has_not_yielded(cluster: Cluster) -> None:
-    async with working(queue := (await cluster.client()).queue("jobs")):
-        await anext(results := queue.map([b"read", b"unread", b"unread"]))
+    queue = (await cluster.client()).queue("jobs")
+    async with working(queue):
+        results = queue.map([b"read", b"unread", b"unread"])
+        await anext(results)
         await queue.join()
         await results.aclose()
     assert [await queue.handle(job.id).result() async for job in queue.jobs("done")] == [b"unread"] * 2
@@ -188,7 +199,8 @@ def test_a_blocking_map_keeps_a_result_that_it_cannot_decode(nodes: ThreadedClus
             raw.take(timeout=HANG_S).done(result)
 
     with nodes.client() as client:
-        raw, results = client.queue("undecodable"), client.queue("undecodable", result_codec=Json()).map(bodies())
+        raw = client.queue("undecodable")
+        results = client.queue("undecodable", result_codec=Json()).map(bodies())
         assert next(results) == 1
         with pytest.raises(InvalidValue):
             next(results)
@@ -197,7 +209,8 @@ def test_a_blocking_map_keeps_a_result_that_it_cannot_decode(nodes: ThreadedClus
 
 @in_virtual_time()
 async def test_a_map_that_has_yielded_every_result_does_not_time_out(cluster: Cluster) -> None:
-    async with working(queue := (await cluster.client()).queue("jobs")):
+    queue = (await cluster.client()).queue("jobs")
+    async with working(queue):
         assert [await asyncio.sleep(2, each) async for each in queue.map([b"a"], buffersize=1, timeout=1)] == [b"a"]
         with pytest.raises(TimedOut):
             async for _ in queue.map([b"a", b"b"], buffersize=1, timeout=1):

@@ -21,7 +21,8 @@ def test_a_skipped_suspect_leaves_the_order_of_the_other_jobs(suspects: int) -> 
     """J6, Q13."""
 
     async def run(cluster: Cluster) -> None:
-        queue, order = (await cluster.client()).queue("jobs"), list[int]()
+        queue = (await cluster.client()).queue("jobs")
+        order = list[int]()
         await queue.add_many([b"suspect"] * suspects)
         for _ in range(SPARED_CRASHES):
             await queue._adding.change(NextJobs("crashing", [*range(suspects)]))
@@ -46,7 +47,8 @@ def test_cancelling_all_jobs_drains_a_queue_without_workers(was_running: bool, b
     """J7."""
 
     async def run(cluster: Cluster) -> None:
-        client, worker = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        worker = await cluster.client()
         queue = client.queue("jobs")
         handles = await queue.submit_many([body] * 5)
         for _ in range(2 * was_running):
@@ -56,7 +58,8 @@ def test_cancelling_all_jobs_drains_a_queue_without_workers(was_running: bool, b
         await queue.join(timeout=15)
         await asyncio.sleep(1)
         assert not [key async for key in client.iterate_keys("queue:") if ":piece:" in key]
-        assert await handles[0].retry() and (await queue.take()).body == body
+        assert await handles[0].retry()
+        assert (await queue.take()).body == body
 
     in_virtual_time()(run)()
 
@@ -80,7 +83,8 @@ def test_join_and_status_follow_the_clocks_of_the_nodes(skew_s: int) -> None:
 @pytest.mark.parametrize("delay", [0, 60])
 def test_an_addition_whose_reply_was_lost_is_not_reported_as_refused(delay: int) -> None:
     async def run(cluster: Cluster) -> None:
-        queue, is_sent = (await cluster.client(host="producer")).queue("jobs"), False
+        queue = (await cluster.client(host="producer")).queue("jobs")
+        is_sent = False
 
         def fails_after_the_job(source: str, target: str, message: object) -> object:
             nonlocal is_sent
@@ -104,8 +108,10 @@ def test_a_dumped_dead_letter_has_a_failed_record(event: str) -> None:
 
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        queue, entries = client.queue("jobs", tries=1), QueueDump.entries
-        handle, job = await queue.submit(b"job"), await queue.take()
+        queue = client.queue("jobs", tries=1)
+        entries = QueueDump.entries
+        handle = await queue.submit(b"job")
+        job = await queue.take()
         if event != "fail":
             await job.fail("why")
             # The scan then reads the record after the lane, rather than before it.

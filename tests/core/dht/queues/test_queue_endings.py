@@ -15,7 +15,7 @@ import pytest
 from cluster import WAIT_S, Cluster, ThreadedCluster
 from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import run_all
-from test_queue_races import slowly
+from queues.queue_races_support import slowly
 
 from agi.core.dht import ClientClosed, InvalidRequest, JobCancelled, JobLost, Transaction
 from agi.core.dht.protocol.registers.queues import head_of
@@ -28,7 +28,8 @@ def test_a_task_that_outlives_a_run_acts_only_if_that_run_commits(call: str, end
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        queue, tasks = client.queue("jobs"), list[asyncio.Task[None]]()
+        queue = client.queue("jobs")
+        tasks = list[asyncio.Task[None]]()
         await queue.add(b"first")
         job = await queue.take()
         calls: dict[str, Any] = {
@@ -62,7 +63,8 @@ def test_a_job_is_not_both_committed_and_dead_lettered(late: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        queue, commits = client.queue("jobs", tries=1), list[asyncio.Task[None]]()
+        queue = client.queue("jobs", tries=1)
+        commits = list[asyncio.Task[None]]()
         await queue.add(b"job")
 
         async def book(tx: Transaction) -> None:
@@ -112,7 +114,8 @@ def test_a_shutdown_does_not_excuse_the_job_that_began_it(caller: str) -> None:
 def test_a_job_that_stops_its_workers_from_elsewhere_is_dead_lettered_in_the_end() -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, runs = await cluster.client(), list[bytes]()
+        client = await cluster.client()
+        runs = list[bytes]()
         await client.queue("jobs").add_many([b"bad", b"good"])
 
         async def function(body: bytes) -> None:
@@ -122,7 +125,8 @@ def test_a_job_that_stops_its_workers_from_elsewhere_is_dead_lettered_in_the_end
                 raise LookupError
 
         for _ in range(EXCUSED_FAILURES_MAX + 2):
-            await (queue := client.queue("jobs", tries=1)).work(function, idle=0)
+            queue = client.queue("jobs", tries=1)
+            await queue.work(function, idle=0)
         assert runs == [b"bad"] * (EXCUSED_FAILURES_MAX + 1) + [b"good"]
         assert (await queue.status()).dead == 1
         await queue.delete()
@@ -151,7 +155,8 @@ def test_a_job_that_stops_its_worker_excuses_no_earlier_failure() -> None:
 def test_a_signal_handler_can_ask_for_the_job_that_it_interrupts() -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, seen = (await cluster.client()).queue("jobs", tries=1), []
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        seen = []
         await queue.add(b"job")
 
         async def function(_: bytes) -> None:
@@ -159,7 +164,8 @@ def test_a_signal_handler_can_ask_for_the_job_that_it_interrupts() -> None:
 
         before = signal.signal(signal.SIGINT, lambda *_: seen.append(queue.current_job().body))
         try:
-            assert await queue.work(function, idle=0) == 1 and seen == [b"job"]
+            assert await queue.work(function, idle=0) == 1
+            assert seen == [b"job"]
         finally:
             signal.signal(signal.SIGINT, before)
 
@@ -170,7 +176,8 @@ def test_a_signal_handler_can_ask_for_the_job_that_it_interrupts() -> None:
 def test_idle_tasks_register_again_after_a_command_that_meets_the_read_of_a_renewal(turns: int) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, ran = (await cluster.client()).queue("jobs"), asyncio.Queue[bytes]()
+        queue = (await cluster.client()).queue("jobs")
+        ran = asyncio.Queue[bytes]()
         working = asyncio.create_task(queue.work(ran.put, concurrency=4))
         await asyncio.sleep(1)
         consumer = queue._consumer
@@ -195,7 +202,8 @@ def test_idle_tasks_register_again_after_a_command_that_meets_the_read_of_a_rene
 def test_failing_jobs_do_not_pause_their_worker() -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, starts = (await cluster.client()).queue("jobs", tries=1), list[float]()
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        starts = list[float]()
         await queue.add_many([b"job"] * 20)
 
         async def function(_: bytes) -> None:
@@ -214,7 +222,8 @@ def test_failing_jobs_do_not_pause_their_worker() -> None:
 def test_a_job_that_fails_early_in_a_shutdown_keeps_its_place(has_successor: bool) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, other = (await cluster.client()).queue("jobs"), (await cluster.client()).queue("jobs")
+        queue = (await cluster.client()).queue("jobs")
+        other = (await cluster.client()).queue("jobs")
         await queue.add_many([b"1", b"2"])
 
         async def function(body: bytes) -> None:
@@ -226,7 +235,8 @@ def test_a_job_that_fails_early_in_a_shutdown_keeps_its_place(has_successor: boo
         queue.stop()
         if has_successor:
             job = await other.take(timeout=3)
-            assert job.body == b"1" and not working.done()
+            assert job.body == b"1"
+            assert not working.done()
             await job.done()
         await working
         assert await run_all(other) == [b"1", b"2"][has_successor:]
@@ -266,10 +276,13 @@ def test_blocking_clients() -> None:
             finally:
                 assert signal.signal(signal.SIGINT, before) is handler
             job = other.queue("jobs").take(timeout=0)
-            assert job.body == b"by the handler" and not queue.status().waiting
+            assert job.body == b"by the handler"
+            assert not queue.status().waiting
             job.done()
 
-            queue, release, shared = other.queue("strays", tries=1), threading.Event(), list[bool]()
+            queue = other.queue("strays", tries=1)
+            release = threading.Event()
+            shared = list[bool]()
             queue.add_many([b"hangs", b"next"])
 
             def hang(body: bytes) -> None:
@@ -279,7 +292,8 @@ def test_blocking_clients() -> None:
                 release.wait(WAIT_S)
 
             queue.work(hang, idle=0, time_limit=0.3)
-            assert release.wait(WAIT_S) and all(shared)
+            assert release.wait(WAIT_S)
+            assert all(shared)
 
             def generator(tx: Any) -> Iterator[None]:
                 yield tx.put("key", b"")
@@ -296,7 +310,8 @@ def test_a_taken_job_that_no_transaction_can_complete_frees_its_place(ending: st
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        handle = await (queue := client.queue("jobs")).submit(b"job")
+        queue = client.queue("jobs")
+        handle = await queue.submit(b"job")
         job = await queue.take()
         await (queue.delete() if ending == "deleted" else handle.cancel())
         if ending == "retried":
@@ -328,7 +343,8 @@ def test_closing_a_client_during_a_take_uses_up_no_attempt(call: str) -> None:
         cluster.rule(lambda *_: (0.002,))
         for step in range(14):
             await getattr(queue, call)(b"job")
-            taking = asyncio.create_task((client := await cluster.client()).queue("jobs").take())
+            client = await cluster.client()
+            taking = asyncio.create_task(client.queue("jobs").take())
             await asyncio.sleep(0.002 * step)
             await client.close()
             await asyncio.gather(taking, return_exceptions=True)
@@ -341,7 +357,8 @@ def test_closing_a_client_during_a_take_uses_up_no_attempt(call: str) -> None:
 
 @in_virtual_time()
 async def test_closing_a_client_ends_the_jobs_that_it_requeues(cluster: Cluster) -> None:
-    queue = (client := await cluster.client()).queue("jobs", tries=1)
+    client = await cluster.client()
+    queue = client.queue("jobs", tries=1)
     await queue.add_many([b"taken", b"running"])
     await queue.submit(b"running")
     job = await queue.take()
@@ -360,7 +377,8 @@ async def test_closing_a_client_ends_the_jobs_that_it_requeues(cluster: Cluster)
 def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str, concurrency: int) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        other, ran = await cluster.client(), asyncio.Queue[bytes]()
+        other = await cluster.client()
+        ran = asyncio.Queue[bytes]()
         cluster.rule(lambda *_: (0.002,))
 
         async def function(body: bytes) -> None:
@@ -368,7 +386,8 @@ def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str
             ran.put_nowait(body)
 
         for step in range(6):
-            queue = (client := await cluster.client()).queue(f"jobs {step}")
+            client = await cluster.client()
+            queue = client.queue(f"jobs {step}")
             handle = await getattr(other.queue(queue.name), call)(b"job")
             working = asyncio.create_task(queue.work(function, concurrency=concurrency))
             await ran.get()
@@ -388,7 +407,8 @@ def test_a_job_that_has_just_succeeded_does_not_run_again(call: str, ending: str
 def test_a_job_that_swallows_its_cancellation_runs_again(call: str, ending: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, client = (await cluster.client()).queue("jobs"), await cluster.client(host="worker")
+        queue = (await cluster.client()).queue("jobs")
+        client = await cluster.client(host="worker")
         await getattr(queue, call)(b"job")
 
         async def function(_: bytes) -> None:
@@ -413,7 +433,9 @@ def test_a_job_that_swallows_its_cancellation_runs_again(call: str, ending: str)
 def test_closing_a_client_lets_its_jobs_clean_up(ending: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, cleaned = (client := await cluster.client()).queue("jobs"), asyncio.Event()
+        client = await cluster.client()
+        queue = client.queue("jobs")
+        cleaned = asyncio.Event()
         await queue.add(b"job")
 
         async def function(_: bytes) -> None:
@@ -442,7 +464,8 @@ async def test_a_worker_that_starts_while_its_client_closes_takes_no_job(cluster
     cluster.rule(lambda *_: (0.002,))
     for step in range(8):
         await queue.add(b"job")
-        await (client := await cluster.client()).queue("other").take(timeout=0)  # Its worker prolongs the closing.
+        client = await cluster.client()
+        await client.queue("other").take(timeout=0)  # Its worker prolongs the closing.
         taking = asyncio.create_task(client.queue("jobs").take())
         await asyncio.sleep(0.002 * step)
         await client.close()

@@ -43,7 +43,8 @@ def test_the_slot_table_is_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPa
 
 @in_virtual_time()
 async def test_a_node_that_retries_an_addition_on_a_busy_queue_adds_it_once(cluster: Cluster) -> None:
-    queue, store = (await cluster.client()).queue("jobs"), NodeQueueStore(cluster.node(0), 5)
+    queue = (await cluster.client()).queue("jobs")
+    store = NodeQueueStore(cluster.node(0), 5)
     operate = store._operate
 
     async def twice(*arguments: Any) -> Any:
@@ -59,7 +60,8 @@ async def test_a_node_that_retries_an_addition_on_a_busy_queue_adds_it_once(clus
 
 @in_virtual_time()
 async def test_additions_wait_for_a_slot_in_order_and_within_their_timeout(cluster: Cluster) -> None:
-    queue, bodies = (await cluster.client(host="p")).queue("jobs"), [b"%d" % number for number in range(20)]
+    queue = (await cluster.client(host="p")).queue("jobs")
+    bodies = [b"%d" % number for number in range(20)]
     with mock.patch.object(slots, "SLOTS_MAX", 2):
         await asyncio.gather(*map(queue.add, bodies))
         assert len((await queue._adding.head()).slots) == 2 * 20
@@ -76,7 +78,8 @@ async def test_additions_wait_for_a_slot_in_order_and_within_their_timeout(clust
 def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, other = await cluster.client(), (await cluster.client()).queue("jobs")
+        client = await cluster.client()
+        other = (await cluster.client()).queue("jobs")
         queue = client.queue("jobs")
         remove = queue._adding.store.remove
         admission = (
@@ -106,7 +109,9 @@ def test_overload_does_not_stop_a_relay_halfway(overloaded: str) -> None:
 @in_virtual_time()
 async def test_transactions_wait_for_their_turn_to_relay(cluster: Cluster) -> None:
     with mock.patch.object(workers, "CONCURRENT_RELAYS", 2):
-        client, running, most = await cluster.client(), set[str](), 0
+        client = await cluster.client()
+        running = set[str]()
+        most = 0
         queue = client.queue("jobs")
         relay = queue._adding.relay
 
@@ -127,7 +132,8 @@ async def test_transactions_wait_for_their_turn_to_relay(cluster: Cluster) -> No
 
 
 async def test_a_forked_process_does_not_use_its_parents_slots() -> None:
-    pool, send = slots.SlotPool(iter([b"parent..", b"child..."]).__next__), mock.AsyncMock()
+    pool = slots.SlotPool(iter([b"parent..", b"child..."]).__next__)
+    send = mock.AsyncMock()
     for pid in (1, 1, 2):
         with mock.patch.object(slots.os, "getpid", return_value=pid):
             await pool.send("head", AddJobs(bytes(8)), 1, send)
@@ -139,8 +145,11 @@ async def test_a_forked_process_does_not_use_its_parents_slots() -> None:
 def test_a_worker_loads_large_jobs_over_a_slow_link(jobs: int, transfer_s: float, most_s: float) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, loop, busy_until = await cluster.client(), asyncio.get_running_loop(), 0.0
-        queue, get_many = client.queue("jobs"), client.get_many
+        client = await cluster.client()
+        loop = asyncio.get_running_loop()
+        busy_until = 0.0
+        queue = client.queue("jobs")
+        get_many = client.get_many
         for _ in range(jobs):
             await queue.add(bytes(1000))
 
@@ -148,7 +157,8 @@ def test_a_worker_loads_large_jobs_over_a_slow_link(jobs: int, transfer_s: float
             nonlocal busy_until
             if ":piece:" in keys[0]:  # A reply occupies the link even if it comes too late.
                 busy_until = max(busy_until, loop.time()) + transfer_s
-                await asyncio.sleep(min(wait_s := busy_until - loop.time(), timeout))
+                wait_s = busy_until - loop.time()
+                await asyncio.sleep(min(wait_s, timeout))
                 if wait_s > timeout:
                     raise Unavailable("the read timed out")
             return await get_many(keys, timeout=timeout, **options)
@@ -180,7 +190,9 @@ async def test_status_counts_the_attempts_before_a_delay(cluster: Cluster) -> No
 
 
 def test_a_thread_whose_job_was_lost_is_replaced() -> None:
-    cluster, release, started = ThreadedCluster(1), threading.Event(), list[bytes]()
+    cluster = ThreadedCluster(1)
+    release = threading.Event()
+    started = list[bytes]()
     try:
         with cluster.client() as client:
             queue = client.queue("jobs")

@@ -109,8 +109,10 @@ def test_a_full_store_refuses_even_a_small_job(runner: asyncio.Runner, kind: typ
 def test_cancelled_jobs_keep_their_bodies_only_in_a_store_with_room(runner: asyncio.Runner, filler: str) -> None:
     async def run() -> None:
         async with Cluster(1, factor=1, store=lambda _: MemoryStore(token_bytes("xxh3"), max_mb=24)) as cluster:
-            client, body = await cluster.client(), bytes(1 << 20)
-            handles = await (queue := client.queue("jobs")).submit_many([body] * 12)
+            client = await cluster.client()
+            body = bytes(1 << 20)
+            queue = client.queue("jobs")
+            handles = await queue.submit_many([body] * 12)
 
             async def submit(_: int) -> None:
                 handles.append(await queue.submit(body))
@@ -125,7 +127,8 @@ def test_cancelled_jobs_keep_their_bodies_only_in_a_store_with_room(runner: asyn
             if filler == "nothing":
                 assert kept >> 20 == 12
             else:  # Bodies are dropped until there is room again.
-                assert kept >> 20 < len(handles) and await queue.submit_many([body] * 2)
+                assert kept >> 20 < len(handles)
+                assert await queue.submit_many([body] * 2)
             with contextlib.nullcontext() if filler == "nothing" else pytest.raises(NotFound, match="body was dropped"):
                 assert await handles[0].retry()
 

@@ -58,16 +58,19 @@ async def test_a_delayed_job_waits_until_it_is_due_and_then_joins_the_back(clust
 
 @in_virtual_time()
 async def test_running_job_keeps_its_lease_through_many_renewals(cluster: Cluster) -> None:
-    queue, other = (await cluster.client()).queue("jobs", lease=1), (await cluster.client()).queue("jobs", lease=1)
+    queue = (await cluster.client()).queue("jobs", lease=1)
+    other = (await cluster.client()).queue("jobs", lease=1)
     await queue.add(b"job")
     working = asyncio.create_task(queue.work(lambda _: asyncio.sleep(20), idle=0))
     await asyncio.sleep(0.1)
-    assert await other.take(timeout=21) is None and await working == 1
+    assert await other.take(timeout=21) is None
+    assert await working == 1
 
 
 @in_virtual_time()
 async def test_idle_workers_do_not_poll_and_outlast_an_outage(cluster: Cluster) -> None:
-    queue, ran = (await cluster.client(host="worker")).queue("jobs"), asyncio.Queue[bytes]()
+    queue = (await cluster.client(host="worker")).queue("jobs")
+    ran = asyncio.Queue[bytes]()
     working = asyncio.create_task(queue.work(ran.put))
     await asyncio.sleep(1)
     with mock.patch.object(queue._patient, "_retry", wraps=queue._patient._retry) as requests:
@@ -106,9 +109,11 @@ async def test_job_of_a_dead_worker_is_redelivered_after_one_lease(cluster: Clus
         cut_off(cluster, f"dying {number}")
         await asyncio.sleep(1.1)
         if asking is None:  # A new process finds the job although others are waiting.
-            await (asking := (await cluster.client()).queue("jobs")).add(b"fresh")
+            asking = (await cluster.client()).queue("jobs")
+            await asking.add(b"fresh")
         job = await asking.take(timeout=0)
-        assert job is not None and (job.body, job.tries, job.attempt) == (b"interrupted", 1, 2)
+        assert job is not None
+        assert (job.body, job.tries, job.attempt) == (b"interrupted", 1, 2)
         await job.done()
 
 
@@ -123,8 +128,10 @@ def test_only_the_job_that_crashes_workers_is_dead_lettered(seed: int) -> None:
 def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: bytes) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        client, started = await cluster.client(), dict[bytes, float]()
-        queue, other = client.queue("jobs"), client.queue("other")
+        client = await cluster.client()
+        started = dict[bytes, float]()
+        queue = client.queue("jobs")
+        other = client.queue("other")
 
         async def function(body: bytes) -> None:
             started[body] = now()
@@ -133,7 +140,8 @@ def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: byte
         await other.add(b"other")
         await queue.add_many([b"suspect", b"second suspect", b"fresh"])
         await crash_with(queue, 2, crashes)
-        began, calls = now(), [asyncio.create_task(other.work(function))]
+        began = now()
+        calls = [asyncio.create_task(other.work(function))]
         await asyncio.sleep(0.5)
         calls.append(asyncio.create_task(queue.work(function, concurrency=4)))
         await asyncio.sleep(ISOLATION_MAX_S + 1)
@@ -143,7 +151,9 @@ def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: byte
             assert started[b"suspect"] > began + ISOLATION_MAX_S - 0.1, "it waits for the jobs of other queues too"
         if (crashes, long) == (3, b"suspect"):  # They could not both be excused, so another process must run one.
             job = await (await cluster.client()).queue("jobs").take(timeout=0)
-            assert job is not None and job.body == b"second suspect" and b"second suspect" not in started
+            assert job is not None
+            assert job.body == b"second suspect"
+            assert b"second suspect" not in started
             started[job.body] = now()
         assert started.keys() == {b"other", b"suspect", b"second suspect", b"fresh"}
         for call in calls:
@@ -156,7 +166,8 @@ def test_isolating_a_suspect_job_delays_no_job_for_long(crashes: int, long: byte
 def test_jobs_are_requeued_in_order_without_using_an_attempt(end: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, signal = (await cluster.client()).queue("jobs", tries=1), asyncio.Event()
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        signal = asyncio.Event()
         bodies = [b"%d" % number + b" " * 600 * (number % 2) for number in range(6)]
         for body in bodies:
             await queue.add(body)
@@ -184,7 +195,8 @@ def test_jobs_are_requeued_in_order_without_using_an_attempt(end: str) -> None:
 
 @in_virtual_time()
 async def test_a_job_over_its_time_limit_has_the_grace_period_to_clean_up(cluster: Cluster) -> None:
-    queue, cleaned = (await cluster.client()).queue("jobs", tries=1), list[bytes]()
+    queue = (await cluster.client()).queue("jobs", tries=1)
+    cleaned = list[bytes]()
     await queue.add_many([b"3", b"1000"])
 
     async def function(body: bytes) -> None:
@@ -200,8 +212,10 @@ async def test_a_job_over_its_time_limit_has_the_grace_period_to_clean_up(cluste
 
 @in_virtual_time()
 async def test_the_jobs_of_a_slow_transaction_are_left_to_its_client(cluster: Cluster) -> None:
-    client, other = await cluster.client(), (await cluster.client()).queue("jobs")
-    queue, relay = client.queue("jobs"), other._adding.relay
+    client = await cluster.client()
+    other = (await cluster.client()).queue("jobs")
+    queue = client.queue("jobs")
+    relay = other._adding.relay
 
     async def change(tx: Transaction) -> None:
         await queue.add(b"job", delay=1)
@@ -230,7 +244,8 @@ def test_calls_return_by_their_timeout_in_an_outage(fault: str, late_s: float, c
             await cluster.down(number)
         for _ in range(2):
             began = now()
-            assert await queue.take(timeout=1) is None and now() < began + 1 + late_s
+            assert await queue.take(timeout=1) is None
+            assert now() < began + 1 + late_s
         for call, errors in (
             (lambda: queue.join(timeout=1), TimedOut),
             (lambda: queue.add(b"lost", key="key", delay=100, timeout=1), (Unavailable, OutcomeUnknown)),
@@ -243,7 +258,8 @@ def test_calls_return_by_their_timeout_in_an_outage(fault: str, late_s: float, c
         for number in down:
             await cluster.up(number, wait=False)
         job = await queue.take(timeout=30)
-        assert job is not None and (job.body, job.tries) == (b"job", 0)
+        assert job is not None
+        assert (job.body, job.tries) == (b"job", 0)
 
     run()
     assert caplog.text.count("while the cluster is unavailable") == 1
@@ -275,7 +291,8 @@ def test_deleting_the_directory_fails_waiting_calls(tmp_path: Path) -> None:
 
 @in_virtual_time(3)
 async def test_a_job_is_done_if_and_only_if_its_transaction_commits(cluster: Cluster) -> None:
-    client, seen = await cluster.client(), list[tuple[str, int]]()
+    client = await cluster.client()
+    seen = list[tuple[str, int]]()
     queue = client.queue("jobs")
     await queue.add(b"job", key="key")
 
@@ -284,17 +301,20 @@ async def test_a_job_is_done_if_and_only_if_its_transaction_commits(cluster: Clu
         raise LookupError
 
     async def function(_: bytes) -> None:
-        seen.append(((job := queue.current_job()).id, job.attempt))
+        job = queue.current_job()
+        seen.append((job.id, job.attempt))
         with pytest.raises(InvalidRequest, match="current_job"):
             client.queue("other").current_job()
         await (client.transact(rolled_back) if job.attempt == 1 else order(queue, client))
         raise LookupError  # This no longer fails the job.
 
     assert await queue.work(function, idle=0) == 1
-    assert seen == [(seen[0][0], 1), (seen[0][0], 2)] and await client.get("orders") == b"x"
+    assert seen == [(seen[0][0], 1), (seen[0][0], 2)]
+    assert await client.get("orders") == b"x"
     assert (await queue.status()).done == 1
     [mark] = [entry async for entry in client.iterate_entries("queue:jobs:job-done:")]
-    assert mark.expires_at is not None and mark.expires_at - mark.updated_at < 86_500_000
+    assert mark.expires_at is not None
+    assert mark.expires_at - mark.updated_at < 86_500_000
 
 
 @in_virtual_time()
@@ -315,7 +335,8 @@ async def test_a_job_whose_commit_was_not_confirmed_is_not_dead_lettered(cluster
 
 @in_virtual_time()
 async def test_a_transaction_cannot_complete_a_job_that_is_lost_or_not_its_clients(cluster: Cluster) -> None:
-    client, other = await cluster.client(host="worker"), await cluster.client()
+    client = await cluster.client(host="worker")
+    other = await cluster.client()
     queue = client.queue("jobs", lease=1)
     await queue.add(b"job")
     job = await queue.take()
@@ -330,7 +351,8 @@ async def test_a_transaction_cannot_complete_a_job_that_is_lost_or_not_its_clien
 
 
 def test_worker_threads_can_access_and_finish_their_current_job() -> None:
-    cluster, ids = ThreadedCluster(1), Counter[str]()
+    cluster = ThreadedCluster(1)
+    ids = Counter[str]()
     try:
         with cluster.client() as client:
             queue = client.queue("jobs", tries=2)
@@ -341,7 +363,8 @@ def test_worker_threads_can_access_and_finish_their_current_job() -> None:
                 queue.current_job().done(tx=tx)
 
             def function(body: bytes) -> None:
-                ids[(job := client.queue("jobs").current_job()).id] += 1
+                job = client.queue("jobs").current_job()
+                ids[job.id] += 1
                 assert (job.body, job.attempt) == (body, ids[job.id])
                 if body == b"commit":
                     client.transact(complete, timeout=WAIT_S)
@@ -349,7 +372,8 @@ def test_worker_threads_can_access_and_finish_their_current_job() -> None:
                     job.done() if body == b"done" else job.fail("why")
 
             assert queue.work(function, concurrency=3, idle=0) == 2
-            assert sorted(ids.values()) == [1, 1, 2] and client.get("result") == b"commit"
+            assert sorted(ids.values()) == [1, 1, 2]
+            assert client.get("result") == b"commit"
             assert [(job.body, job.error) for job in queue.dead()] == [(b"fail", "why")]
             with pytest.raises(InvalidRequest, match="current_job"):
                 queue.current_job()

@@ -25,7 +25,9 @@ CALLS = {
 
 
 async def is_interrupted(client, call, requests: int) -> bool:
-    stopped, count, send = asyncio.Event(), itertools.count(), ClientQueueStore._retry
+    stopped = asyncio.Event()
+    count = itertools.count()
+    send = ClientQueueStore._retry
 
     async def stopping(store, *given, **options):
         if store._client is client and next(count) >= requests:
@@ -47,7 +49,8 @@ async def test_no_job_waits_forever_or_escapes_its_limits(name: str) -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for requests in itertools.count():
-            queue, job = client.queue(f"q{requests}", tries=1), mock.AsyncMock(return_value=b"")
+            queue = client.queue(f"q{requests}", tries=1)
+            job = mock.AsyncMock(return_value=b"")
             handles = await queue.submit_many([b"a", b"b"])
             await queue.work(mock.AsyncMock(side_effect=ValueError), idle=0)
             handles.append(await queue.submit(b"c"))
@@ -69,7 +72,8 @@ async def test_no_job_waits_forever_or_escapes_its_limits(name: str) -> None:
 
 @in_virtual_time()
 async def test_a_job_that_is_retried_after_a_failed_drop_does_not_expire(cluster: Cluster) -> None:
-    await (queue := (await cluster.client()).queue("jobs", tries=1)).submit(b"job", result_ttl=30)
+    queue = (await cluster.client()).queue("jobs", tries=1)
+    await queue.submit(b"job", result_ttl=30)
     await (await queue.take()).fail()
     with mock.patch.object(ClientQueueStore, "delete", side_effect=Unavailable("down")), pytest.raises(Unavailable):
         await queue.drop_dead()

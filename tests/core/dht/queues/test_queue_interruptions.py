@@ -23,7 +23,9 @@ async def client() -> AsyncIterator[DHTClient]:
 
 def stall(queue: Queue, step: str) -> tuple[asyncio.Event, asyncio.Event]:
     """Returns an event for when the worker reaches this step, and one that lets it continue."""
-    stalled, resume, run = asyncio.Event(), asyncio.Event(), getattr(queue._working, step)
+    stalled = asyncio.Event()
+    resume = asyncio.Event()
+    run = getattr(queue._working, step)
 
     async def slow(*arguments: Any) -> Any:
         stalled.set()
@@ -38,7 +40,8 @@ def stall(queue: Queue, step: str) -> tuple[asyncio.Event, asyncio.Event]:
 @pytest.mark.parametrize(("call", "step"), [("done", "change"), ("fail", "_add"), ("fail", "_remove_job")])
 async def test_a_cancelled_call_still_finishes_its_job(call: str, step: str, then: str) -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, observer = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        observer = await cluster.client()
         queue = client.queue("jobs")
         await queue.add(b"job")
         job = await queue.take()
@@ -104,7 +107,8 @@ async def test_dump_includes_or_reports_a_job_that_keeps_moving(client: DHTClien
     queue = client.queue("jobs", tries=100 if via == "retry" else 1)
     await queue.add(b"elusive")
     await fail_next(queue, delay=1000)
-    outside, left = backup.QueueDump._outside, moves
+    outside = backup.QueueDump._outside
+    left = moves
 
     async def evaded(dump: backup.QueueDump) -> AsyncIterator[Any]:
         """The job is in the head record while the other keys are read, and outside it at all other times."""
@@ -127,7 +131,8 @@ async def test_dump_includes_or_reports_a_job_that_keeps_moving(client: DHTClien
 
 @pytest.mark.parametrize("slow", [False, True])
 async def test_a_dump_of_a_busy_queue_is_complete_unless_its_marks_expire(client: DHTClient, slow: bool) -> None:
-    queue, outside = client.queue("jobs", tries=2), backup.QueueDump._outside
+    queue = client.queue("jobs", tries=2)
+    outside = backup.QueueDump._outside
     await queue.add(b"first")
     await run_all(queue)
 

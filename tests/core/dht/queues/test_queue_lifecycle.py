@@ -12,6 +12,7 @@ from certificates import Certificates
 from cluster import Cluster
 from queue_crashes import in_virtual_time
 from queue_scenarios import fail_next, run_all
+from queues.queue_lifecycle_support import poll
 
 from agi.core.dht import AccessDenied, DHTClient, InvalidRequest
 from agi.core.dht.node import queue_stats
@@ -21,15 +22,6 @@ from agi.core.dht.protocol.registers.queues import JobsDue
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.keys import QueueKeys
-
-
-async def poll(cluster: Cluster) -> dict[str, tuple[int, int, int]]:
-    """Returns the reported numbers of waiting, delayed and dead-lettered jobs."""
-    await asyncio.sleep(0.05)  # Every replica gets the latest writes.
-    for node in cluster.living():
-        await node.queue_stats.poll()
-    rows = [row for node in cluster.living() for row in node.queue_stats.found]
-    return {row.name: (row.waiting, row.delayed, row.dead) for row in rows}
 
 
 async def keys(client: DHTClient, prefix: str = "queue:") -> list[str]:
@@ -42,7 +34,8 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
 
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        client, names = await cluster.client(), [f"run {number}" for number in range(6)]
+        client = await cluster.client()
+        names = [f"run {number}" for number in range(6)]
         for name in names:
             await client.queue(name).add(b"job" * 300)
             await run_all(client.queue(name))
@@ -57,10 +50,12 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
         await cluster.connected()
         with mock.patch.object(NodeQueueStore, "_known") as request:
             assert await poll(cluster) == dict.fromkeys(names, (0, 0, 0))
-        assert not request.called and (await client.queue(names[2]).status()).done == 1
+        assert not request.called
+        assert (await client.queue(names[2]).status()).done == 1
         await client.queue(names[3]).add(b"job")
         await client.queue(names[4]).add(b"job", delay=1000)
-        await (dead := client.queue(names[5], tries=1)).add(b"job")
+        dead = client.queue(names[5], tries=1)
+        await dead.add(b"job")
         await fail_next(dead)
         with (
             mock.patch.object(admin, "OLD_S", 0),
@@ -76,17 +71,20 @@ def test_finished_queues_cost_no_requests_and_are_then_removed(page_keys: int, m
 @in_virtual_time()
 async def test_nodes_delete_the_old_orphaned_chunks_of_a_queue_in_use(cluster: Cluster) -> None:
     client = await cluster.client()
-    queue, bodies = client.queue("jobs"), [b"%d" % number + b" " * 600 for number in range(60)]
+    queue = client.queue("jobs")
+    bodies = [b"%d" % number + b" " * 600 for number in range(60)]
     for body in bodies:  # Each gets its own chunk, and there are enough for an index chunk.
         await queue.add(body)
-    await client.put(old := queue._keys.chunk_key(b"old"), b"")
+    old = queue._keys.chunk_key(b"old")
+    await client.put(old, b"")
     await client.put(queue._keys.chunk_key(b"expanded index"), b"", ttl_seconds=3600)
     await asyncio.sleep(2)
     await client.put(queue._keys.chunk_key(b"about to be referenced"), b"")
     before = set(await keys(client))
     with mock.patch.object(admin, "OLD_S", 1):
         await cluster.node(0).chores.run_now("queue_chunks")
-    assert set(await keys(client)) == before - {old} and await run_all(queue) == bodies
+    assert set(await keys(client)) == before - {old}
+    assert await run_all(queue) == bodies
 
 
 @pytest.mark.parametrize("page_keys", [1, 3, queue_stats.PAGE_KEYS])
@@ -96,12 +94,14 @@ def test_nodes_delete_old_chunks_of_queues_without_a_head(page_keys: int, monkey
 
     @in_virtual_time(5)
     async def run(cluster: Cluster) -> None:
-        client, queues = await cluster.client(), [QueueKeys(name) for name in ("a", "a:b", "b")]
+        client = await cluster.client()
+        queues = [QueueKeys(name) for name in ("a", "a:b", "b")]
         await client.put_many({each.chunk_key(bytes([number])): b"" for each in queues for number in range(4)})
         others = ["queue:", "queue:a:job-key:x:piece:1", "queue:a:notes", "queue:x:y:piece:1"]
         await client.put_many(dict.fromkeys(others, b""))
         await asyncio.sleep(2)
-        await client.put(young := queues[1].chunk_key(b"about to be referenced"), b"")
+        young = queues[1].chunk_key(b"about to be referenced")
+        await client.put(young, b"")
         for node in cluster.living():
             await node.chores.run_now("queue_chunks")
         assert await keys(client) == sorted([*others, young])
@@ -111,7 +111,8 @@ def test_nodes_delete_old_chunks_of_queues_without_a_head(page_keys: int, monkey
 
 @in_virtual_time(5)
 async def test_nodes_relay_outbox_entries_of_queues_that_are_finished_or_new(cluster: Cluster) -> None:
-    client, names = await cluster.client(), [f"queue {number}" for number in range(8)]
+    client = await cluster.client()
+    names = [f"queue {number}" for number in range(8)]
     for name in names[:4]:
         await client.queue(name)._adding.now_ms()
     await poll(cluster)
@@ -143,7 +144,8 @@ async def test_the_poll_resumes_soon_after_an_outage(cluster: Cluster) -> None:
 
 @in_virtual_time()
 async def test_delete_removes_all_of_one_queue_and_leaves_its_workers_running(cluster: Cluster) -> None:
-    client, ran = await cluster.client(), asyncio.Queue[bytes]()
+    client = await cluster.client()
+    ran = asyncio.Queue[bytes]()
     queue = client.queue("jobs", tries=1)
     await client.queue("jobs:more").add(b"job")
     await client.put("queue:jobs:notes", b"an application's own key")
@@ -178,7 +180,8 @@ async def test_a_refused_call_leaves_nothing_behind(user: str, tmp_path: Path) -
     certificates = Certificates(tmp_path)
     certificates.make("ann", "worker")
     async with Cluster(1, factor=1, certificates=certificates) as cluster:
-        client, role = await cluster.client(), Role(() if "write" in user else ("queue:",), ("queue:",), ())
+        client = await cluster.client()
+        role = Role(() if "write" in user else ("queue:",), ("queue:",), ())
         await client._core.live().query("n0", "access", pack(RoleCommand("set", "worker", role)))
         await (client.queue("jobs").add(b"job") if "write" in user else client.put("queue:jobs:head", b"foreign"))
         async with DHTClient.open(cluster.addresses[0], identity=str(tmp_path / "ann.pem")) as ann:
@@ -202,18 +205,21 @@ def test_no_queue_has_a_key_of_another() -> None:
     assert not [pair for pair in itertools.pairwise(prefixes) if pair[1].startswith(pair[0])]
     for name in names:
         found, _ = QueueKeys.of(QueueKeys(name).key("b:head"))
-        assert found is not None and found.name == name
+        assert found is not None
+        assert found.name == name
 
 
 @pytest.mark.parametrize("dead_lettered", [False, True])
 async def test_the_sweep_keeps_the_chunks_below_a_missing_index(dead_lettered: bool) -> None:
     async with Cluster(1) as cluster:
-        client, done = await cluster.client(), []
+        client = await cluster.client()
+        done = []
         queue = client.queue("q")
         for number in range(300):
             await queue.add(b"%04d" % number + bytes(600))
         index = next(run for run in (await queue._adding.head()).runs if run.level > PIECE)
-        saved = await client.get(key := queue._keys.chunk_key(index.id))
+        key = queue._keys.chunk_key(index.id)
+        saved = await client.get(key)
         await client.delete(key)
 
         async def work(body: bytes) -> None:

@@ -11,7 +11,7 @@ import pytest
 from cluster import Cluster
 from queue_crashes import in_virtual_time
 from queue_scenarios import fail_next, run_all
-from test_queue_races import now, slowly
+from queues.queue_races_support import now, slowly
 
 from agi.core.dht import InvalidKey, OutcomeUnknown, Transaction, Unavailable
 from agi.core.dht.client.queues.queue import restore_head
@@ -29,14 +29,16 @@ def test_overlapping_calls_get_each_dead_job_once(second: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        slow, fast = client.queue("jobs", tries=1), client.queue("jobs")
+        slow = client.queue("jobs", tries=1)
+        fast = client.queue("jobs")
         await slow.add_many(numbers(10))
         for _ in range(10):
             await fail_next(slow)
         with mock.patch.object(admin, "READ_JOBS", 3), slowly(slow._adding.store, "scan", 0.5, late_reply=True):
             retrying = asyncio.create_task(slow.retry_dead())
             await asyncio.sleep(0.1)
-            others, retried = await getattr(fast, second)(), await retrying
+            others = await getattr(fast, second)()
+            retried = await retrying
         ran = await run_all(fast)
         assert others + retried == 10
         assert len(ran) == len(set(ran)) == (10 if second == "retry_dead" else retried)
@@ -46,7 +48,8 @@ def test_overlapping_calls_get_each_dead_job_once(second: str) -> None:
 
 @in_virtual_time()
 async def test_a_closing_client_ends_its_sweep_after_the_current_batch(cluster: Cluster) -> None:
-    client, other = await cluster.client(), (await cluster.client()).queue("jobs")
+    client = await cluster.client()
+    other = (await cluster.client()).queue("jobs")
     queue = client.queue("jobs")
     await queue.add_many(numbers(20), delay=0.01)
     await asyncio.sleep(0.1)
@@ -54,7 +57,8 @@ async def test_a_closing_client_ends_its_sweep_after_the_current_batch(cluster: 
         await (await queue.take()).done()
         await client.close()
     began = now()
-    assert await run_all(other) == numbers(20)[1:] and now() < began + 3
+    assert await run_all(other) == numbers(20)[1:]
+    assert now() < began + 3
 
 
 @in_virtual_time()
@@ -62,7 +66,8 @@ async def test_a_dump_that_is_loaded_again_restores_its_delayed_jobs(cluster: Cl
     client = await cluster.client()
     queue = client.queue("jobs")
     await queue.add(b"job", delay=0.01)
-    delayed, head = await client.scan(queue._keys.later), await client.get(queue._keys.head)
+    delayed = await client.scan(queue._keys.later)
+    head = await client.get(queue._keys.head)
     await asyncio.sleep(0.1)
     for _ in range(3):
         assert await run_all(queue) == [b"job"]
@@ -83,7 +88,8 @@ def test_a_node_schedules_the_job_of_an_interrupted_add(other_delay: float) -> N
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        queue, taking = client.queue("jobs"), asyncio.create_task(client.queue("jobs").take())
+        queue = client.queue("jobs")
+        taking = asyncio.create_task(client.queue("jobs").take())
         if other_delay:
             await queue.add(b"other", delay=other_delay)
         with mock.patch.object(queue._adding, "head", side_effect=Unavailable("down")), pytest.raises(OutcomeUnknown):
@@ -97,8 +103,10 @@ def test_a_node_schedules_the_job_of_an_interrupted_add(other_delay: float) -> N
 def test_a_transactions_delayed_jobs_start_in_order_after_its_commit(kind: str) -> None:
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
-        client, bodies = await cluster.client(), numbers(6)
-        queue, created_ms = client.queue("jobs"), NodeQueueStore.created_ms
+        client = await cluster.client()
+        bodies = numbers(6)
+        queue = client.queue("jobs")
+        created_ms = NodeQueueStore.created_ms
 
         async def order(_: Transaction) -> None:
             for body in bodies:
@@ -142,7 +150,8 @@ def test_the_keys_of_delayed_jobs_sort_by_place() -> None:
 def test_an_idle_task_is_woken_whatever_the_others_of_its_worker_do(first: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, producer = (await cluster.client()).queue("jobs", tries=1), (await cluster.client()).queue("jobs")
+        queue = (await cluster.client()).queue("jobs", tries=1)
+        producer = (await cluster.client()).queue("jobs")
         takes = [asyncio.create_task(queue.take()) for _ in range(3)]
         for count in range(1, 4):
             await asyncio.sleep(0.5)
@@ -150,7 +159,8 @@ def test_an_idle_task_is_woken_whatever_the_others_of_its_worker_do(first: str) 
             await producer.add(b"job")
             done, pending = await asyncio.wait(takes, timeout=0.2)
             assert len(done) == 1, count
-            job, takes = done.pop().result(), list(pending)
+            job = done.pop().result()
+            takes = list(pending)
             if first != "runs":
                 await (job.done() if first == "succeeds" else job.fail())
 

@@ -117,7 +117,8 @@ def worker_with_a_job(program: str, patch: str = "") -> Iterator[tuple[subproces
         with cluster.client() as client, subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as worker:
             try:
                 client.queue("jobs").add(b"job")
-                assert worker.stdout is not None and worker.stdout.readline() == "begun\n"
+                assert worker.stdout is not None
+                assert worker.stdout.readline() == "begun\n"
                 yield worker, client
             finally:
                 worker.kill()
@@ -142,7 +143,8 @@ def test_sigterm_requeues_jobs_without_using_an_attempt(patch: str, program: str
         worker.terminate()
         assert (worker.communicate(timeout=WAIT_S)[0], worker.returncode) == (printed, code)
         job = client.queue("jobs").take(timeout=0)
-        assert job is not None and job.tries == 0
+        assert job is not None
+        assert job.tries == 0
 
 
 @pytest.mark.heavy
@@ -151,7 +153,8 @@ def test_a_blocking_worker_wakes_for_a_sigterm_that_another_thread_receives() ->
     with worker_with_a_job(SIGNALS_ITS_THREAD) as (worker, client):
         assert worker.wait(WAIT_S) == -signal.SIGTERM
         job = client.queue("jobs").take(timeout=0)
-        assert job is not None and job.tries == 0
+        assert job is not None
+        assert job.tries == 0
 
 
 @pytest.mark.long
@@ -162,13 +165,15 @@ def test_lease_keeper_stops_renewing_for_a_killed_frozen_or_timed_out_worker(fat
         if "limit" not in fate:
             worker.send_signal(signal.SIGSTOP if fate == "frozen" else signal.SIGKILL)
         job = client.queue("jobs", lease=1).take(timeout=WAIT_S)
-        assert job is not None and job.tries == 1
+        assert job is not None
+        assert job.tries == 1
 
 
 @pytest.mark.long
 def test_a_replaced_lease_keeper_protects_the_worker_and_its_relay() -> None:
     with worker_with_a_job(RELAYS) as (worker, client):
-        following, count = client.queue("next"), 0
+        following = client.queue("next")
+        count = 0
         while worker.poll() is None:
             following._call(following._inner._adding.relay_abandoned())
             if job := following.take(timeout=0.2):
@@ -191,7 +196,8 @@ def test_a_coroutine_that_exits_its_process_uses_up_an_attempt() -> None:
 def test_under_gevent_jobs_are_greenlets_of_the_calling_thread() -> None:
     with worker_with_a_job(GREENLETS, GEVENT) as (worker, _):
         assert worker.wait(WAIT_S) == 0
-        assert worker.stdout is not None and worker.stdout.read() == "begun\n2\n"
+        assert worker.stdout is not None
+        assert worker.stdout.read() == "begun\n2\n"
 
 
 @pytest.mark.long

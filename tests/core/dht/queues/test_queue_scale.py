@@ -14,8 +14,8 @@ import pytest
 from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 from queue_scenarios import fail_next
-from test_job_interface import echo, now, working
-from test_queue_lifecycle import poll
+from queues.job_interface_support import echo, now, working
+from queues.queue_lifecycle_support import poll
 
 from agi.core.dht import OutcomeUnknown, Unavailable
 from agi.core.dht.client.api.queue_store import ClientQueueStore
@@ -40,11 +40,13 @@ def failing_scans():
 
 @in_virtual_time()
 async def test_a_first_submission_reaches_a_worker_at_any_moment_without_a_scan(cluster: Cluster) -> None:
-    producer, worker = await cluster.client(), await cluster.client(host="slow")
+    producer = await cluster.client()
+    worker = await cluster.client(host="slow")
     cluster.rule(lambda source, *_: [latency_s] if source == "slow" else None)
     with failing_scans():
         for latency_s, step in itertools.product((0.01, 0.15), range(12)):
-            async with working(worker.queue(name := f"{latency_s} {step}")):
+            name = f"{latency_s} {step}"
+            async with working(worker.queue(name)):
                 await asyncio.sleep(step * latency_s)
                 assert await (await producer.queue(name).submit(b"job")).result(4) == b"job"
 
@@ -53,7 +55,8 @@ async def test_a_first_submission_reaches_a_worker_at_any_moment_without_a_scan(
 def test_a_change_reaches_a_worker_at_any_moment_without_a_scan(change: str) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        operator, worker = await cluster.client(), await cluster.client(host="slow")
+        operator = await cluster.client()
+        worker = await cluster.client(host="slow")
         cluster.rule(lambda source, *_: [latency_s] if source == "slow" else None)
         for latency_s, step in itertools.product((0.01, 0.12), range(16)):
             queue = operator.queue(f"{latency_s} {step}")
@@ -88,11 +91,14 @@ async def test_a_pause_stops_a_worker_that_no_head_record_lists(cluster: Cluster
 
 @in_virtual_time()
 async def test_retry_finds_a_dead_letter_that_an_older_worker_has_written(cluster: Cluster) -> None:
-    queue, failed = (await cluster.client()).queue("jobs", tries=1), JobRecord.failed
+    queue = (await cluster.client()).queue("jobs", tries=1)
+    failed = JobRecord.failed
     handle = await queue.submit(b"job")
     with mock.patch.object(JobRecord, "failed", lambda record, error, *_: failed(record, error)):
         await fail_next(queue)
-    assert await handle.retry() and (await queue.take()).body == b"job" and not (await queue.status()).dead
+    assert await handle.retry()
+    assert (await queue.take()).body == b"job"
+    assert not (await queue.status()).dead
 
 
 @in_virtual_time()
@@ -133,12 +139,14 @@ async def test_nodes_scan_only_the_queues_that_have_changed(cluster: Cluster) ->
 
 @pytest.mark.parametrize("older", ["", "client", "node"])
 def test_a_sweep_runs_although_the_reply_that_assigned_it_is_lost(older: str) -> None:
-    change, lost = ClientQueueStore._change, []
+    change = ClientQueueStore._change
+    lost = []
 
     async def lose_reply(store, key, command, timeout):
         if older == "client" and isinstance(command, head.NextJobs):
             command.request = b""
-        if (answer := await change(store, key, command, timeout)).sweep and not lost:
+        answer = await change(store, key, command, timeout)
+        if answer.sweep and not lost:
             lost.append(now())
             raise OutcomeUnknown("no reply")
         return answer
@@ -175,8 +183,11 @@ def test_only_the_request_that_started_a_sweep_is_told_of_it() -> None:
 
 @pytest.mark.parametrize("deaths", [0, 1, 5, 999])
 async def test_a_thousand_workers_find_all_dead_ones_with_few_reads(deaths: int) -> None:
-    names, keys, reads = [f"{number:03}" for number in range(1000)], QueueKeys("jobs"), []
-    dead, found = set(random.Random(1).sample(names, deaths)), set()
+    names = [f"{number:03}" for number in range(1000)]
+    keys = QueueKeys("jobs")
+    reads = []
+    dead = set(random.Random(1).sample(names, deaths))
+    found = set()
     leases = {keys.worker(name): new_lease("", 30, b"") for name in names if name not in dead}
 
     async def get(wanted):
@@ -186,14 +197,16 @@ async def test_a_thousand_workers_find_all_dead_ones_with_few_reads(deaths: int)
     store = mock.Mock(get=get, boottime=float)
     for name in sorted({*names} - dead):
         found.update(await LeaseObserver(store, keys).find_dead_peers(name, {*names} - found))
-    assert found == dead and len(reads) <= (NEIGHBOURS + 1) * len(names)
+    assert found == dead
+    assert len(reads) <= (NEIGHBOURS + 1) * len(names)
 
 
 @pytest.mark.parametrize("deaths", [1, NEIGHBOURS + 2])
 def test_many_workers_recover_the_jobs_of_crashed_ones(deaths: int) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        living, dying = await cluster.client(), await cluster.client(host="dying")
+        living = await cluster.client()
+        dying = await cluster.client(host="dying")
         await living.queue("jobs").add_many([b"job"] * 24)
         for number in range(24):
             await (dying if number < deaths else living).queue("jobs", lease=2).take()
@@ -219,7 +232,9 @@ async def test_a_worker_keeps_its_lease_while_it_cannot_read_the_head_record(clu
 async def test_idle_workers_leave_a_slow_cluster_to_the_last_jobs(cluster: Cluster) -> None:
     queue, idle = [(await cluster.client()).queue("jobs") for _ in range(2)]
     await queue.add(b"job")
-    job, is_drained, checks = await queue.take(), Consumer.is_drained, []
+    job = await queue.take()
+    is_drained = Consumer.is_drained
+    checks = []
 
     async def slow_check(consumer):
         checks.append(await asyncio.sleep(0.5))
@@ -228,17 +243,22 @@ async def test_idle_workers_leave_a_slow_cluster_to_the_last_jobs(cluster: Clust
     with mock.patch.object(Consumer, "is_drained", slow_check):
         waiting = asyncio.create_task(idle.work(echo, idle=0))
         await asyncio.sleep(40)
-        assert 5 <= len(checks) <= 11 and not waiting.done()
+        assert 5 <= len(checks) <= 11
+        assert not waiting.done()
         await job.done()
         assert await asyncio.wait_for(waiting, 6) == 0
 
 
 @pytest.mark.parametrize(("stalls_at", "connects_at"), [(1, 13.5), (15, 17), (math.inf, 21.5)])
 def test_a_lease_keeper_connects_late_unless_its_worker_is_blocked(stalls_at: float, connects_at: float) -> None:
-    table, clock = mock.Mock(fields=lambda _: fields), mock.Mock()
+    table = mock.Mock(fields=lambda _: fields)
+    clock = mock.Mock()
     fields = [0.0] * 8
-    fields[keeping.SERIAL], fields[keeping.LEASE_S], fields[keeping.DEADLINE] = 1, 30, math.inf
-    keeper, lease = keeping.Keeper(table, {"valid": 7 / 8, "parent": os.getpid()}), KeptLease(table, 1)
+    fields[keeping.SERIAL] = 1
+    fields[keeping.LEASE_S] = 30
+    fields[keeping.DEADLINE] = math.inf
+    keeper = keeping.Keeper(table, {"valid": 7 / 8, "parent": os.getpid()})
+    lease = KeptLease(table, 1)
     with mock.patch.object(keeping, "boottime", clock), mock.patch.object(keeper, "_connect", return_value=False):
         for tick in range(60):
             clock.return_value = tick / 2
@@ -254,7 +274,8 @@ async def test_retry_needs_no_scan_after_a_result_could_not_be_encoded(cluster: 
     async def unencodable(body):
         return object()
 
-    async with working(queue := (await cluster.client()).queue("jobs"), unencodable):
+    queue = (await cluster.client()).queue("jobs")
+    async with working(queue, unencodable):
         handle = await queue.submit(b"job")
         await queue.join()
     with failing_scans():

@@ -24,5 +24,8 @@ async def test_the_head_stays_small_if_producers_exit_without_closing() -> None:
 
 def test_a_moved_chunk_decodes_like_any_other() -> None:
     for count in (1, 15, 16, 512):
-        chunk = encode_chunk(members := [b"%d" % number for number in range(count)])
-        assert not is_moved(chunk) and is_moved(mark_as_moved(chunk)) and members_of(mark_as_moved(chunk)) == members
+        members = [b"%d" % number for number in range(count)]
+        chunk = encode_chunk(members)
+        assert not is_moved(chunk)
+        assert is_moved(mark_as_moved(chunk))
+        assert members_of(mark_as_moved(chunk)) == members

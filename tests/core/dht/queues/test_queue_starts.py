@@ -12,7 +12,7 @@ from functools import partial
 import pytest
 from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
-from test_job_interface import now, working
+from queues.job_interface_support import now, working
 
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.starts import Conditions, Place, StartGate
@@ -21,13 +21,17 @@ from agi.core.dht.queues.tickets import CANDIDATES, OFFER_MS, Tickets
 
 @pytest.mark.parametrize("seed", range(10))
 def test_any_order_of_events_keeps_the_limits_and_leaks_no_place(seed: int) -> None:
-    rng, gates, starts = random.Random(seed), [StartGate(f"w{number}") for number in range(12)], {}
+    rng = random.Random(seed)
+    gates = [StartGate(f"w{number}") for number in range(12)]
+    starts = {}
     known = Conditions(QueueLimits(rng.choice((1, 5)), rng.choice((None, 4))), False, Tickets(), {}, 10_000)
     for _ in range(500):
-        gate, wanted = rng.choice(gates), [Place() for _ in range(rng.randrange(3))]
+        gate = rng.choice(gates)
+        wanted = [Place() for _ in range(rng.randrange(3))]
         gate.is_candidate = rng.random() < 0.7
         for place in [each for each in starts if each in gate.places]:
-            if (event := rng.choice(("runs", "ends", "is delayed"))) == "ends":
+            event = rng.choice(("runs", "ends", "is delayed"))
+            if event == "ends":
                 gate.release(place, is_used=True)
             elif event == "is delayed":
                 gate.return_start(place)
@@ -51,7 +55,8 @@ def test_any_order_of_events_keeps_the_limits_and_leaks_no_place(seed: int) -> N
 def test_workers_share_the_places_and_leave_none_idle(running: int, workers: int, rate: float | None) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, counts = (await cluster.client()).queue("jobs"), Counter()
+        queue = (await cluster.client()).queue("jobs")
+        counts = Counter()
 
         async def function(number, _):
             counts[number] += 1
@@ -67,7 +72,8 @@ def test_workers_share_the_places_and_leave_none_idle(running: int, workers: int
                 await asyncio.sleep(0.1)
             await queue.join()
         assert len(counts) >= min(workers, running + CANDIDATES)
-        assert max(counts.values()) <= 2 * counts.total() / workers and now() - began < 33
+        assert max(counts.values()) <= 2 * counts.total() / workers
+        assert now() - began < 33
 
     run()
 
@@ -76,7 +82,8 @@ def test_workers_share_the_places_and_leave_none_idle(running: int, workers: int
 def test_a_recovered_job_obeys_the_rate_limit_and_is_not_starved(workers: int, interval: float) -> None:
     @in_virtual_time()
     async def run(cluster: Cluster) -> None:
-        queue, starts = (await cluster.client()).queue("jobs"), {}
+        queue = (await cluster.client()).queue("jobs")
+        starts = {}
 
         async def function(body):
             starts[body] = now()
@@ -100,7 +107,8 @@ async def test_pausing_a_queue_that_does_not_exist_says_so(caplog: pytest.LogCap
         await client.queue("jobs").submit(b"")
         for name in ("jobs", "typo"):
             await client.queue(name).pause()
-            assert await client.queue(name).is_paused() and ("does not exist" in caplog.text) == (name == "typo")
+            assert await client.queue(name).is_paused()
+            assert ("does not exist" in caplog.text) == (name == "typo")
 
 
 @in_virtual_time()

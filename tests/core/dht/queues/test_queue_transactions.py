@@ -22,7 +22,8 @@ from agi.core.dht.transactions.attempt import KEYS_MAX, Attempt
 async def test_a_job_added_inside_a_transaction_joins_it(key: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        queue, runs = client.queue("jobs"), list[None]()
+        queue = client.queue("jobs")
+        runs = list[None]()
 
         async def order(tx: Transaction) -> None:
             runs.append(None)
@@ -41,7 +42,8 @@ async def test_a_job_added_inside_a_transaction_joins_it(key: str) -> None:
 
 async def test_another_clients_queue_needs_tx_or_a_key_inside_a_transaction() -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, queue = await cluster.client(), (await cluster.client()).queue("jobs")
+        client = await cluster.client()
+        queue = (await cluster.client()).queue("jobs")
         with pytest.raises(InvalidRequest, match="tx=tx"):
             await client.transact(lambda _: queue.add(b"once per run"))
         await client.transact(lambda _: queue.add(b"keyed", key="once"))
@@ -58,7 +60,8 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
     monkeypatch.setattr(effects, "RELAY_WAIT_S", HANG_S)
     async with Cluster(nodes, factor=nodes) as cluster:
         client = await cluster.client()
-        queue, count = client.queue("jobs"), 2 * KEYS_MAX
+        queue = client.queue("jobs")
+        count = 2 * KEYS_MAX
 
         async def order(number: int, tx: Transaction) -> None:
             tx.put("orders", b"%d" % (int(await tx.get("orders") or 0) + 1))
@@ -83,8 +86,10 @@ async def test_transactions_that_share_a_commit_add_only_their_own_jobs(
 @pytest.mark.parametrize("reader", ["scan", "reverse scan", "dump", "join", "repair"])
 async def test_a_committed_job_is_found_while_its_intent_is_unresolved(nodes: int, reader: str) -> None:
     async with Cluster(nodes) as cluster:
-        producer, client = await cluster.client(), await cluster.client()
-        crashing, queue = producer.queue("jobs"), client.queue("jobs")
+        producer = await cluster.client()
+        client = await cluster.client()
+        crashing = producer.queue("jobs")
+        queue = client.queue("jobs")
 
         async def order(tx: Transaction) -> None:
             tx.put("order", b"paid")  # The smallest key is the anchor, so the outbox entry gets an intent.

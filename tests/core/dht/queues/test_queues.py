@@ -80,7 +80,8 @@ async def test_idempotency_key_deduplicates_additions(client: DHTClient) -> None
 
     assert await queue.work(charge, concurrency=2, idle=0.1) == 1
     await queue.add(b"charge", key="order 7")
-    assert await queue.take(timeout=0) is None and done == [b"charge"]
+    assert await queue.take(timeout=0) is None
+    assert done == [b"charge"]
 
 
 async def test_failing_job_is_retried_and_stops_no_worker(client: DHTClient, caplog: pytest.LogCaptureFixture) -> None:
@@ -97,7 +98,8 @@ async def test_failing_job_is_retried_and_stops_no_worker(client: DHTClient, cap
     assert job is not None
     await job.fail("not yet")
     job = await queue.take()
-    assert job is not None and (job.body, job.tries) == (b"bad", 1)
+    assert job is not None
+    assert (job.body, job.tries) == (b"bad", 1)
     await job.fail("not yet", delay=0.01)
     assert await queue.work(function, idle=0.2) == 1
     assert tries == [b"good", b"bad"]
@@ -124,14 +126,16 @@ async def test_jobs_added_during_a_long_job_run_concurrently(client: DHTClient) 
 
 
 async def test_jobs_of_a_dead_worker_go_to_others(client: DHTClient) -> None:
-    dead, living = client.queue("jobs", lease=1), client.queue("jobs", lease=1)
+    dead = client.queue("jobs", lease=1)
+    living = client.queue("jobs", lease=1)
     await dead.add_many([b"job"])
     job = await dead.take()
     assert job is not None
     job._delivery.worker._lease._steps = None  # type: ignore[assignment]  # It cannot renew its lease any more.
     taking = asyncio.create_task(living.take())
     again = await taking
-    assert again is not None and (again.body, again.tries) == (b"job", 1)
+    assert again is not None
+    assert (again.body, again.tries) == (b"job", 1)
     assert job._delivery.worker.lost, "a worker stops its jobs before others get them"
     with pytest.raises(JobLost, match="may have been redelivered"):
         await job.done()
@@ -142,7 +146,8 @@ async def test_outage_longer_than_lease_and_idle_stops_no_worker(client: DHTClie
     queue = client.queue("jobs", lease=1)
     await queue.add_many([b"1", b"2", b"3"])
     store: Any = queue._working.store
-    known, reached = store._retry, asyncio.Event()
+    known = store._retry
+    reached = asyncio.Event()
 
     async def once_reached(*arguments: object, **options: object) -> object:
         await reached.wait()
@@ -174,7 +179,8 @@ async def test_a_job_that_kills_its_workers_is_dead_lettered(client: DHTClient) 
     await queue.add_many([b"poison", b"good"])
     for number in range(3):
         job, _ = await queue._working.take(f"dies{number}", 1)
-        assert job is not None and (job.stored.body, job.tries) == (b"poison", number)
+        assert job is not None
+        assert (job.stored.body, job.tries) == (b"poison", number)
         await queue.repair()  # It has no lease.
     assert await bodies(queue, 1) == [b"good"]
     assert [(job.body, job.tries, job.error) async for job in queue.dead()] == [(b"poison", 3, "its workers died")]
@@ -227,17 +233,20 @@ async def test_cancelled_work_releases_its_jobs(client: DHTClient) -> None:
         await asyncio.wait((working,))
     await queue.work(function, idle=0.1)
     assert set(done) == {b"%d" % number for number in range(40)}
-    assert (await queue.status()).running == () and not any(w.held for w in client._queues.workers.values())
+    assert (await queue.status()).running == ()
+    assert not any(w.held for w in client._queues.workers.values())
 
 
 async def test_closing_a_client_requeues_its_jobs() -> None:
     async with Cluster(3) as cluster:
-        first, second = await cluster.client(), await cluster.client()
+        first = await cluster.client()
+        second = await cluster.client()
         await first.queue("jobs").add(b"job")
         assert await first.queue("jobs").take() is not None
         await first.close()
         job = await second.queue("jobs").take(timeout=WAIT_S)
-        assert job is not None and job.tries == 0
+        assert job is not None
+        assert job.tries == 0
 
 
 async def test_a_copy_of_a_long_queue_has_all_jobs(client: DHTClient) -> None:
@@ -267,14 +276,18 @@ async def test_operators_inspect_and_repair_a_queue(client: DHTClient) -> None:
     queue = client.queue("jobs", tries=1)
     await queue.add_many([b"1", b"2", b"3"])
     await queue.add(b"late", delay=100)
-    first, second = await queue.take(), await queue.take()
-    assert first is not None and second is not None
+    first = await queue.take()
+    second = await queue.take()
+    assert first is not None
+    assert second is not None
     await first.fail(KeyError("why"))
     status = await queue.status()
     assert (status.waiting, status.delayed, status.dead, status.done) == (1, 1, 1, 0)
-    assert [(job.tries, job.seconds < 5) for job in status.running] == [(0, True)] and 0 <= status.oldest_s < 5
+    assert [(job.tries, job.seconds < 5) for job in status.running] == [(0, True)]
+    assert 0 <= status.oldest_s < 5
     assert [(job.body, job.error) async for job in queue.dead()] == [(b"1", "'why'")]
-    assert await queue.retry_dead() == 1 and await queue.drop_dead() == 0
+    assert await queue.retry_dead() == 1
+    assert await queue.drop_dead() == 0
     await second.done()
     assert await bodies(queue, 2) == [b"3", b"1"]
     for name in ("00", "11"):
@@ -321,7 +334,8 @@ def test_blocking_client_supports_the_same_queue_operations() -> None:
             queue.add_many(b"%d" % number for number in range(200))
             queue.add(b"200")
             job = queue.take()
-            assert job is not None and job.body == b"0"
+            assert job is not None
+            assert job.body == b"0"
             job.done()
             assert queue.work(done.append, concurrency=4, idle=0) == 200
             queue = client.queue("empty", tries=1)
@@ -346,7 +360,9 @@ def test_blocking_client_supports_the_same_queue_operations() -> None:
 async def test_job_added_as_the_last_task_goes_idle_is_still_run(
     client: DHTClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, started, done = client.queue("jobs"), asyncio.Event(), list[bytes]()
+    queue = client.queue("jobs")
+    started = asyncio.Event()
+    done = list[bytes]()
 
     async def is_drained() -> bool:
         if not started.is_set():  # The job arrives while the answer is on its way.
@@ -365,7 +381,8 @@ async def test_job_added_as_the_last_task_goes_idle_is_still_run(
 
 
 async def test_a_job_is_added_if_and_only_if_its_transaction_commits(client: DHTClient) -> None:
-    queue, runs = client.queue("jobs"), list[None]()
+    queue = client.queue("jobs")
+    runs = list[None]()
 
     async def order(tx: Transaction) -> None:
         runs.append(None)
@@ -398,7 +415,9 @@ async def test_a_dead_letter_record_of_an_earlier_version_is_retried_once(client
 
 def test_threads_have_time_limits_transactions_and_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(effects, "RELAY_WAIT_S", WAIT_S)
-    cluster, hung, seen = ThreadedCluster(1), threading.Event(), list[tuple[int, threading.Thread]]()
+    cluster = ThreadedCluster(1)
+    hung = threading.Event()
+    seen = list[tuple[int, threading.Thread]]()
     try:
         with cluster.client() as client:
             queue = client.queue("jobs", tries=1)

@@ -17,7 +17,8 @@ from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
 @pytest.mark.parametrize("here", [True, False])
 async def test_push_unblocks_a_blocking_pop(here: bool) -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
         if here:
             other = Caller.beside(ask)
         for pop, push, reply in (
@@ -39,7 +40,8 @@ async def test_push_unblocks_a_blocking_pop(here: bool) -> None:
 @pytest.mark.parametrize("timeout", [1, 25])
 async def test_a_watch_times_out_on_time_and_loses_no_event(proxy: str, timeout: int) -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, loop = await cluster.client(), asyncio.get_running_loop()
+        client = await cluster.client()
+        loop = asyncio.get_running_loop()
         async with watching(client, proxy, key="k") as watch:
             assert (await watch.next()).complete
             began = loop.time()
@@ -55,7 +57,8 @@ async def test_a_watch_times_out_on_time_and_loses_no_event(proxy: str, timeout:
 async def test_watch_reports_pushes_at_other_nodes(secured: bool) -> None:
     """With certificates, the node watches on behalf of its port."""
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client(), secured=secured), Caller(await cluster.client(host="other"))
+        ask = Caller(await cluster.client(), secured=secured)
+        other = Caller(await cluster.client(host="other"))
         waiters = ask.session.port.waiters
         for turn in range(5):
             waiting = asyncio.create_task(ask("BLPOP none l 0"))
@@ -81,7 +84,8 @@ async def test_each_element_goes_to_exactly_one_blocked_client() -> None:
 async def test_the_client_that_waits_longest_is_served_first(pop: str, push: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        waiters, waiting = ask.session.port.waiters, []
+        waiters = ask.session.port.waiters
+        waiting = []
         for number in range(1, 9):
             waiting.append(asyncio.create_task(Caller.beside(ask)(pop)))
             await until(lambda number=number: len(waiters) == number)
@@ -152,12 +156,14 @@ async def test_disconnected_client_pops_nothing() -> None:
         await asyncio.sleep(0.01)
         ask.session.gone = True
         await Caller.beside(ask)("RPUSH l a")
-        assert await waiting is NO_LIST and await ask("LLEN l") == 1
+        assert await waiting is NO_LIST
+        assert await ask("LLEN l") == 1
 
 
 async def test_a_delete_at_another_node_unblocks_a_consumer() -> None:
     async with Cluster(1, factor=1) as cluster, asyncio.timeout(20):
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client())
         await ask("XGROUP CREATE s g $ MKSTREAM")
         waiters = ask.session.port.waiters
         await until(lambda: waiters.watch(["s"]))

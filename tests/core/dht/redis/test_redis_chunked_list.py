@@ -33,7 +33,9 @@ async def test_long_list_behaves_like_a_short_one() -> None:
         await ports[0]("RPUSH l " + " ".join(map(str, range(1000))))
         await ports[0]("EXPIRE l 1000")
         for turn in range(250):
-            ask, at, word = rng.choice(ports), rng.randrange(len(model)), b"x%d" % turn
+            ask = rng.choice(ports)
+            at = rng.randrange(len(model))
+            word = b"x%d" % turn
             empty_cache()
             match rng.randrange(9):
                 case 0 | 1:
@@ -64,11 +66,14 @@ async def test_long_list_behaves_like_a_short_one() -> None:
         assert await ports[0]("TTL l") > 900
         stored = await (await ports[0].session.store()).client.get("l")
         named = parts_of("l", stored or b"")
-        assert len(stored or b"") < 20_000 and named
+        assert len(stored or b"") < 20_000
+        assert named
         assert sorted(named) == [name async for name in client.iterate_keys(CHUNK_PREFIX)], "no chunk is orphaned"
-        assert await ports[0]("RENAME l m") and await ports[1]("LRANGE m 0 -1") == model
+        assert await ports[0]("RENAME l m")
+        assert await ports[1]("LRANGE m 0 -1") == model
         await ports[0]("LTRIM m 0 0")
-        assert await ports[1]("LPOP m 5") == model[:1] and await ports[1]("EXISTS m") == 0
+        assert await ports[1]("LPOP m 5") == model[:1]
+        assert await ports[1]("EXISTS m") == 0
         await quiet(*ports)
         assert [name async for name in client.iterate_keys(CHUNK_PREFIX)] == []
 
@@ -95,14 +100,15 @@ async def test_consumers_of_a_long_stream_share_it_while_others_add() -> None:
         CHUNK_CACHE.__init__()  # type: ignore[misc]
         entries = await ports[2]("XRANGE s - +")
         assert [entry for entry, _ in entries] == sorted(taken, key=lambda word: [*map(int, word.split(b"-"))])
-        assert len(taken) == 300 and await ports[0]("XPENDING s g") == [0, None, None, NO_LIST]
+        assert len(taken) == 300
+        assert await ports[0]("XPENDING s g") == [0, None, None, NO_LIST]
         assert len(await ports[0].client.get("s") or b"") < 20_000
         middle = entries[150][0].decode()
         assert await ports[0](f"XRANGE s {middle} + COUNT 2") == entries[150:152]
-        assert await ports[0](f"XDEL s {middle}") == 1 and await ports[0](f"XREVRANGE s {middle} - COUNT 1") == [
-            entries[149]
-        ]
-        assert await ports[0]("XTRIM s MAXLEN 5") == 294 and await ports[1]("XRANGE s - +") == entries[-5:]
+        assert await ports[0](f"XDEL s {middle}") == 1
+        assert await ports[0](f"XREVRANGE s {middle} - COUNT 1") == [entries[149]]
+        assert await ports[0]("XTRIM s MAXLEN 5") == 294
+        assert await ports[1]("XRANGE s - +") == entries[-5:]
 
 
 def test_manifest_of_a_long_sequence_stays_small() -> None:
@@ -114,7 +120,9 @@ def test_manifest_of_a_long_sequence_stays_small() -> None:
             new = NewChunks(old, 0)
             CHUNK_CACHE.add(new.packed)
             assert new.put_in([held.runs])
-    assert len(held.runs) < 70 and held[29_999:] == [b"29999" + b"x" * 100] and len(held[:]) == 30_000
+    assert len(held.runs) < 70
+    assert held[29_999:] == [b"29999" + b"x" * 100]
+    assert len(held[:]) == 30_000
 
 
 def test_chunk_replaces_its_members_despite_concurrent_writes() -> None:
@@ -127,7 +135,8 @@ def test_chunk_replaces_its_members_despite_concurrent_writes() -> None:
             at = rng.randrange(len(held))
             held[at : at + rng.choice((0, 1, 5))] = [b"%d" % rng.randrange(kinds) for _ in range(rng.choice((0, 1, 3)))]
         expected = held[:]
-        assert new.put_in([held.runs]) and held[:] == expected
+        assert new.put_in([held.runs])
+        assert held[:] == expected
         assert sum(run.count for run in held.runs if run.level == MEMBERS) < 100 or kinds == 3
 
 
@@ -144,16 +153,19 @@ def test_placing_a_chunk_formats_no_member(end: int) -> None:
     held = Sequence.of([b"%d" % number for number in range(200)])
     new = NewChunks(held.runs, 0)
     held[end:end] = [Member(b"new")]
-    assert new.put_in([held.runs]) and sorted(run.count for run in held.runs) == [1, 200]
+    assert new.put_in([held.runs])
+    assert sorted(run.count for run in held.runs) == [1, 200]
     assert not formatted
 
 
 @pytest.mark.parametrize("edit", ["remove", "replace", "insert"])
 def test_many_edits_in_one_transaction_leave_few_segments(edit: str) -> None:
     """Every command passes over all segments, so a segment per edit would make the transaction quadratic."""
-    rng, model = random.Random(4), [b"%d" % number for number in range(20_000)]
+    rng = random.Random(4)
+    model = [b"%d" % number for number in range(20_000)]
     held = Sequence.of(model[:])
-    CHUNK_CACHE.add((new := NewChunks(held.runs, 0)).packed)
+    new = NewChunks(held.runs, 0)
+    CHUNK_CACHE.add(new.packed)
     new.put_in([held.runs])
     for _ in range(1000):
         at = rng.randrange(len(model))
@@ -171,7 +183,8 @@ async def test_a_transaction_delivers_claims_and_deletes_many_entries(monkeypatc
     monkeypatch.setattr(chunked_list, "FRAGMENTS_MAX", 16)
     monkeypatch.setattr(stream_pending, "LAST_SEGMENT_ENTRIES_MAX", 50)
     async with Cluster(1, factor=1) as cluster:
-        ask, ids = Caller(await cluster.client(timeout=60)), range(1, 401)
+        ask = Caller(await cluster.client(timeout=60))
+        ids = range(1, 401)
 
         async def transact(*commands: str) -> list[object]:
             for command in ("MULTI", *commands):
@@ -185,7 +198,9 @@ async def test_a_transaction_delivers_claims_and_deletes_many_entries(monkeypatc
             await transact(f"XGROUP CREATE {key} g 0 MKSTREAM", *(f"XADD {key} {each} f v" for each in ids))
         await transact(*["XREADGROUP GROUP g ann COUNT 1 STREAMS s t > >"] * len(ids))
         some = random.Random(1).sample(ids, 300)
-        deleted, acknowledged, claimed = some[:100], some[100:200], some[200:]
+        deleted = some[:100]
+        acknowledged = some[100:200]
+        claimed = some[200:]
         await transact(*(f"XCLAIM s g bob 0 {each}" for each in claimed))
         assert await transact(*(f"XACK s g {each}" for each in acknowledged)) == [1] * 100
         await transact(*(f"XDEL s {each}" for each in deleted), "RENAME s u", "RENAME u s")
@@ -208,14 +223,16 @@ async def test_deleting_a_list_removes_only_its_own_chunks() -> None:
         for _ in range(2):
             await collector.sweep()
         CHUNK_CACHE.__init__()  # type: ignore[misc]
-        assert collector.deleted == 1 and await ask("LRANGE jobs:1% 0 -1") == words.encode().split()
+        assert collector.deleted == 1
+        assert await ask("LRANGE jobs:1% 0 -1") == words.encode().split()
 
 
 @pytest.mark.parametrize("push", [[b"RPUSH", b"k"], [b"XADD", b"k", b"*", b"f"]], ids=["list", "stream"])
 async def test_pushes_do_not_depend_on_the_background_move(monkeypatch: pytest.MonkeyPatch, push: list[bytes]) -> None:
     monkeypatch.setattr(ChunkStore, "needs_spill", lambda *_: False)
     async with Cluster(1, factor=1) as cluster:
-        ask, title = Caller(await cluster.client()), push[0].decode()
+        ask = Caller(await cluster.client())
+        title = push[0].decode()
         members = [bytes([number]) * size for number, size in enumerate((3 << 20, 5 << 20, 3 << 20, 5 << 20))]
         for member in members:
             await run(ask.session, title, [*push, member])
@@ -228,7 +245,8 @@ async def test_pushes_do_not_depend_on_the_background_move(monkeypatch: pytest.M
 
 async def test_a_transaction_fills_a_new_list_beyond_the_size_of_a_value() -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, members = Caller(await cluster.client()), [f"{number:0100000}" for number in range(90)]
+        ask = Caller(await cluster.client())
+        members = [f"{number:0100000}" for number in range(90)]
         for command in ("MULTI", *(f"RPUSH k {member}" for member in members)):
             await ask(command)
         assert await ask("EXEC") == [*range(1, 91)]
@@ -238,8 +256,10 @@ async def test_a_transaction_fills_a_new_list_beyond_the_size_of_a_value() -> No
 
 async def test_chunks_of_a_rejected_write_are_deleted(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
-        pushes, shrink = ["RPUSH k first"], ChunkStore.shrink
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
+        pushes = ["RPUSH k first"]
+        shrink = ChunkStore.shrink
 
         async def overtaken(*args: Any) -> None:
             await shrink(*args)
@@ -266,7 +286,8 @@ async def test_rename_counts_a_list_exactly_and_gets_the_time_to_copy_it(monkeyp
         await run(ask.session, "RPUSH", [b"RPUSH", b"a", *[bytes(1 << 16)] * 79])
         with monkeypatch.context() as patch:
             patch.setattr(chunks, "put_parts", slow)
-            assert await ask("RENAME a b") and await ask("LLEN b") == 79
+            assert await ask("RENAME a b")
+            assert await ask("LLEN b") == 79
         await run(ask.session, "RPUSH", [b"RPUSH", b"b", *[bytes(1 << 16)] * 2])
         await quiet(ask)
         with pytest.raises(RedisError, match="cannot be renamed"):

@@ -71,7 +71,8 @@ def contents(value: Any) -> Any:
 
 @pytest.mark.parametrize("text", [LISTS, STREAMS], ids=["lists", "streams"])
 def test_chunked_values_with_a_cold_cache_behave_like_inline_ones(text: str) -> None:
-    rng, forms = random.Random(1), [form for line in text.splitlines() for form in line.split("|") if form.strip()]
+    rng = random.Random(1)
+    forms = [form for line in text.splitlines() for form in line.split("|") if form.strip()]
     inline, chunked = (LoadedKeys(0, "", {name: Item() for name in "ab"}) for _ in range(2))
     chunks: dict[bytes, bytes] = {}
     reruns: Counter[bytes] = Counter()
@@ -105,7 +106,8 @@ async def test_a_command_may_need_more_chunks_than_the_cache_holds(monkeypatch: 
         add(CHUNK_CACHE, *args)
 
     loads: list[Any] = []
-    add, ids = type(CHUNK_CACHE).add, [f"{number}-0" for number in range(1, 13)]
+    add = type(CHUNK_CACHE).add
+    ids = [f"{number}-0" for number in range(1, 13)]
     monkeypatch.setattr(type(CHUNK_CACHE), "add", staticmethod(add_briefly))
     monkeypatch.setattr(chunked_list, "CHUNK_BYTES", 1)
     async with Cluster(1, factor=1) as cluster:
@@ -124,7 +126,8 @@ async def test_a_command_may_need_more_chunks_than_the_cache_holds(monkeypatch: 
         empty_cache()
         assert len((await ask("XREADGROUP GROUP g d STREAMS s 0"))[0][1]) == len(ids)
         empty_cache()
-        text, copies = b"return redis.call('xdel', 's', unpack(ARGV))", {"s": worker.KeyCopy(stored)}
+        text = b"return redis.call('xdel', 's', unpack(ARGV))"
+        copies = {"s": worker.KeyCopy(stored)}
         work = worker.ScriptRequest(text, [], [each.encode() for each in ids], copies, "", 0, 2, False)
         assert worker.run(work, lambda names: {name: chunks[name] for name in names}).reply == b":12\r\n"
 
@@ -132,4 +135,5 @@ async def test_a_command_may_need_more_chunks_than_the_cache_holds(monkeypatch: 
         monkeypatch.setattr(chunked_list, "PINNED_BYTES_MAX", 300_000)
         with pytest.raises(RedisError, match="may search at most"):
             await ask(f"XDEL s {' '.join(ids)}")
-        assert await ask("XLEN s") == len(ids) and not CHUNK_CACHE.pins
+        assert await ask("XLEN s") == len(ids)
+        assert not CHUNK_CACHE.pins

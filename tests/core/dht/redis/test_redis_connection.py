@@ -26,7 +26,8 @@ from agi.core.dht.redis.model.item import ONE_KEY
 from agi.core.dht.redis.resp.replies import NO_LIST, RedisError
 from agi.core.dht.runtime.tasks import cancel_all
 
-VALUE, COUNT = b"x" * 10_000, 500
+VALUE = b"x" * 10_000
+COUNT = 500
 PAIR = b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\n%b\r\n*2\r\n$3\r\nGET\r\n$1\r\nk\r\n" % (len(VALUE), VALUE)
 REPLY = b"+OK\r\n$%d\r\n%b\r\n" % (len(VALUE), VALUE)
 
@@ -69,8 +70,11 @@ async def test_replies_are_buffered_until_the_whole_pipeline_is_sent() -> None:
 async def test_reading_pauses_only_while_there_is_no_room() -> None:
     """A client whose write stays blocked would time out, and send its pipeline again."""
     async with Cluster(1, factor=1) as cluster:
-        ask, transport, before = Caller(await cluster.client()), Mock(get_extra_info=lambda _: None), Connection.waiting
-        port, served = ask.session.port, Connection(ask.session.port)
+        ask = Caller(await cluster.client())
+        transport = Mock(get_extra_info=lambda _: None)
+        before = Connection.waiting
+        port = ask.session.port
+        served = Connection(ask.session.port)
         served.connection_made(transport)
         sent = 0
         while not transport.pause_reading.called:
@@ -78,17 +82,20 @@ async def test_reading_pauses_only_while_there_is_no_room() -> None:
             sent += 1
         assert Connection.waiting > connection.SHARED_WAITING_BYTES_MAX
         await until(lambda: len(port.waiters) == 1)
-        assert transport.resume_reading.call_count == 1 and port.counts["SET"] == 30
+        assert transport.resume_reading.call_count == 1
+        assert port.counts["SET"] == 30
         await Caller.beside(ask)("RPUSH l a")
         served.eof_received()
         await until(lambda: transport.close.called)
-        assert port.counts["SET"] == sent - 1 and Connection.waiting == before
+        assert port.counts["SET"] == sent - 1
+        assert Connection.waiting == before
         served.connection_lost(None)
 
 
 async def test_a_client_that_has_not_logged_in_gets_no_shared_room() -> None:
     async with Cluster(1, factor=1) as cluster:
-        transport, before = Mock(get_extra_info=lambda _: None), Connection.waiting
+        transport = Mock(get_extra_info=lambda _: None)
+        before = Connection.waiting
         served = Connection(Caller(await cluster.client(), secured=True).session.port)
         served.connection_made(transport)
         served.data_received(b"PING\r\n" * 100_000)
@@ -104,9 +111,12 @@ async def test_replies_above_the_limit_close_the_connection_with_a_reason(monkey
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         replies, error, rest = (await replies_to(ask, PAIR * COUNT)).partition(b"-ERR too many unread replies")
-        assert error and rest.endswith(b"\r\n")
-        assert len(replies) > 1_000_000 and (REPLY * COUNT).startswith(replies)
-        assert await ask("PING") == "PONG" and not Connection.unread
+        assert error
+        assert rest.endswith(b"\r\n")
+        assert len(replies) > 1_000_000
+        assert (REPLY * COUNT).startswith(replies)
+        assert await ask("PING") == "PONG"
+        assert not Connection.unread
 
 
 @pytest.mark.real_time
@@ -157,11 +167,13 @@ async def test_a_users_client_outlives_its_connections_until_its_lists_are_chunk
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, client = Caller(await cluster.client()), await cluster.client()
+        ask = Caller(await cluster.client())
+        client = await cluster.client()
         monkeypatch.setattr(client, "connect", lambda *_, **__: asyncio.sleep(0))
         monkeypatch.setattr(Users, "_new", lambda *_: client)
         monkeypatch.setattr(Users, "own", lambda _: asyncio.sleep(0, ask.client))
-        users, ann = Users("", "", None), Principal("dht", USER, "ann")
+        users = Users("", "", None)
+        ann = Principal("dht", USER, "ann")
         for _ in range(2):
             await (await users.enter(ann)).change("k", ONE_KEY["RPUSH"], [b"x"] * 500)
             users.leave(ann)
@@ -176,7 +188,8 @@ async def test_reset_undoes_auth(certified: Principal | None) -> None:
         ask.session = Session(ask.session.port, "", certified)
         ask.session.log_in(Principal("dht", USER, "ann"))
         await ask.together("GET k", "RESET")
-        assert ask.session.who == certified and ask.session.keys is None
+        assert ask.session.who == certified
+        assert ask.session.keys is None
 
 
 @pytest.mark.real_time
@@ -210,7 +223,8 @@ async def test_client_kill_with_an_invalid_filter_closes_nothing() -> None:
 @pytest.mark.real_time
 async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch: pytest.MonkeyPatch) -> None:
     """The client hears from the port while EXEC runs, and gets the usual replies."""
-    started, resumed = asyncio.Event(), asyncio.Event()
+    started = asyncio.Event()
+    resumed = asyncio.Event()
 
     async def slow(*args: Any, usual: Any = transactions.run_together) -> Any:
         started.set()
@@ -228,7 +242,8 @@ async def test_slow_transaction_sends_keepalive_output_to_its_client(monkeypatch
             assert await reader.readexactly(5 + len(queued)) == b"+OK\r\n" + queued
             writer.write(b"GET k\r\n" * 100 + b"EXEC\r\nQUIT\r\n")
             await started.wait()
-            heard = b"".join(parts := [await reader.read(len(queued)) for _ in range(4)])
+            parts = [await reader.read(len(queued)) for _ in range(4)]
+            heard = b"".join(parts)
             assert len(parts[-1]) >= 9 or len(heard) > len(queued) - 64, "redis.asyncio times each whole reply"
             resumed.set()
             assert heard + await reader.read() == queued + b"*200\r\n" + b"$-1\r\n" * 200 + b"+OK\r\n"

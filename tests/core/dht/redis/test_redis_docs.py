@@ -54,7 +54,8 @@ async def test_documented_differences_of_single_commands() -> None:
         assert encode(await ask("ZSCORE z m")) == b"$3\r\n0.1\r\n"
         assert await ask("WAIT 1 0") == 0
         await asyncio.sleep(5)
-        assert await ask("GET f") and await ask("OBJECT IDLETIME f") >= 4
+        assert await ask("GET f")
+        assert await ask("OBJECT IDLETIME f") >= 4
         for years, kept in ((99, 99), (200, 100)):
             await ask(f"EXPIRE far {years * YEAR_S}")
             assert await ask("TTL far") == pytest.approx(kept * YEAR_S, abs=5)
@@ -79,7 +80,8 @@ async def test_watch_detects_a_native_delete_of_an_absent_key() -> None:
 
 async def test_watch_ignores_writes_that_change_nothing() -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client())
         await ask.together("SET k v", "SADD s a", "ZADD z 1 a", "HSET h f v", "RPUSH l a")
         for commands in (
             "SET k w NX", "SETNX k w", "PERSIST k", "EXPIRE absent 100", "INCR k", "SET absent v XX", "LPOP absent",
@@ -103,7 +105,8 @@ async def test_scan_cursors_last_ten_minutes_and_pages_are_large() -> None:
         assert entry.expires_at - (await ask.session.store()).now_ms() == pytest.approx(600_000, abs=2000)
         await ask(f"SADD s {pairs(range(2500))}")
         cursor, members = await ask("SSCAN s 0 COUNT 1")
-        assert cursor != b"0" and len(members) >= 100
+        assert cursor != b"0"
+        assert len(members) >= 100
 
 
 async def test_scan_continues_after_a_slow_page(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -128,7 +131,8 @@ async def test_scan_continues_when_the_disks_are_full(monkeypatch: pytest.Monkey
         await ask("MSET a 1 b 1 c 1")
         monkeypatch.setattr(ask.client, "put", refuse)
         cursor, first = await ask("SCAN 0 COUNT 1")
-        assert first == [b"a", b"b"] and await ask(f"SCAN {cursor.decode()} COUNT 1") == [b"0", [b"c"]]
+        assert first == [b"a", b"b"]
+        assert await ask(f"SCAN {cursor.decode()} COUNT 1") == [b"0", [b"c"]]
 
 
 async def test_documented_size_limits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,7 +165,8 @@ async def test_no_write_is_acknowledged_without_a_quorum() -> None:
 
 async def test_command_that_keeps_conflicting_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, now = Caller(await cluster.client()), asyncio.get_running_loop().time
+        ask = Caller(await cluster.client())
+        now = asyncio.get_running_loop().time
 
         async def lose(*_: object) -> None:
             await asyncio.sleep(0.1)
@@ -169,8 +174,10 @@ async def test_command_that_keeps_conflicting_times_out(monkeypatch: pytest.Monk
 
         monkeypatch.setattr(executor, "time", SimpleNamespace(monotonic=now))
         monkeypatch.setattr(executor.Executor, "write", lose)
-        began, (reply,) = now(), await ask.together("GETSET k v")
-        assert str(reply).startswith("LOADING") and 4.5 < now() - began < 5
+        began = now()
+        (reply,) = await ask.together("GETSET k v")
+        assert str(reply).startswith("LOADING")
+        assert 4.5 < now() - began < 5
 
 
 @pytest.mark.parametrize(
@@ -210,7 +217,8 @@ async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
         role = Role(("resp:db1:", "resp:channel:in", "resp:shard:in"), ("resp:db1:own", "resp:channel:out"))
         await core_of(admin).live().query("n0", "access", pack(RoleCommand("set", "own", role)))
         ann = Caller(admin)
-        ann.session.keys, ann.session.who = Executor(client, ann.session.port.logins.own), Principal("dht", USER, "ann")
+        ann.session.keys = Executor(client, ann.session.port.logins.own)
+        ann.session.who = Principal("dht", USER, "ann")
         await ann("SELECT 1")
         for allowed, denied in (
             ("SET own 1", "SET other 1"),
@@ -222,7 +230,8 @@ async def test_roles_need_the_documented_prefixes(tmp_path: Path) -> None:
             with pytest.raises(AccessDenied):
                 await ann(denied)
         *counts, error = await ann.together(*["INCR own"] * 7, "INCR other")
-        assert counts == [*range(2, 9)] and str(error).startswith("NOPERM")
+        assert counts == [*range(2, 9)]
+        assert str(error).startswith("NOPERM")
         await ann("SELECT 2")
         assert all(str(reply).startswith("NOPERM") for reply in await ann.together("GET a", "GET b", "GET c"))
 

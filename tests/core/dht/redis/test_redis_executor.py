@@ -57,7 +57,8 @@ async def test_changes_keep_the_expiry() -> None:
         for command in ("HSET h g w", "HDEL h f", "HINCRBY h n 1"):
             await ask(command)
         assert await ask("PEXPIRETIME h") == before > 0
-        assert await ask("PERSIST h") == 1 and await ask("TTL h") == -1
+        assert await ask("PERSIST h") == 1
+        assert await ask("TTL h") == -1
         await ask("SET s 1 PX 100000")
         before = await ask("PEXPIRETIME s")
         await ask("SET s 2 KEEPTTL")
@@ -114,7 +115,8 @@ async def test_versions_that_are_ahead_delete_nothing_early() -> None:
         cluster.see_ahead(0, 7_200_000)
         ask = Caller(await cluster.client())
         await ask("HSET h g w")
-        assert await ask("HLEN h") == 2 and 500 < await ask("TTL h") <= 600
+        assert await ask("HLEN h") == 2
+        assert 500 < await ask("TTL h") <= 600
 
 
 async def test_no_change_is_lost_between_several_ports() -> None:
@@ -123,12 +125,14 @@ async def test_no_change_is_lost_between_several_ports() -> None:
         await asyncio.gather(*(ask(f"RPUSH l {i}-{n}") for i, ask in enumerate(ports) for n in range(20)))
         assert sorted(await ports[0]("LRANGE l 0 -1")) == sorted(b"%d-%d" % (i, n) for i in range(3) for n in range(20))
         popped = await asyncio.gather(*(ask("LPOP l") for ask in ports for _ in range(30)))
-        assert len({word for word in popped if word}) == 60 and popped.count(None) == 30
+        assert len({word for word in popped if word}) == 60
+        assert popped.count(None) == 30
 
 
 async def test_single_key_transaction_is_atomic() -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
 
         async def add(caller: Caller) -> int:
             """Increments a key with a WATCH retry loop. Returns the number of attempts."""
@@ -151,13 +155,15 @@ async def test_single_key_transaction_is_atomic() -> None:
         for command in ("HSET h f v", "EXPIRE h 100", "HGETALL h", "HSET h g w", "LPUSH h x"):
             await ask(command)
         *replies, wrong = await ask("EXEC")
-        assert replies == [1, 1, {b"f": b"v"}, 1] and isinstance(wrong, WRONG_TYPE)
+        assert replies == [1, 1, {b"f": b"v"}, 1]
+        assert isinstance(wrong, WRONG_TYPE)
         assert 0 < await ask("TTL h") <= 100
 
 
 async def test_multi_key_commands_are_part_of_the_transaction() -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
         await ask("RPUSH l a b")
         seen = []
 
@@ -226,7 +232,8 @@ async def test_pipeline_gives_the_same_replies_as_single_commands() -> None:
             "GET a",
         ]
         replies = await ask.together(*commands)
-        assert isinstance(replies.pop(6), WRONG_TYPE) and replies == [OK, OK, b"1", 2, b"2", 1, OK, b"9"]
+        assert isinstance(replies.pop(6), WRONG_TYPE)
+        assert replies == [OK, OK, b"1", 2, b"2", 1, OK, b"9"]
         (wrong,) = await ask.together("GET a b")
         assert "wrong number of arguments" in str(wrong)
 
@@ -236,13 +243,16 @@ async def test_scan_continues_at_any_port_and_misses_no_key() -> None:
         client = await cluster.client()
         ports = [Caller(client), Caller(await cluster.client(host="other"))]
         await client.put_many({f"k{i}": b"v" for i in range(2500)} | {"other": b"v"})
-        cursor, found, pages = b"0", [], 0
+        cursor = b"0"
+        found = []
+        pages = 0
         while pages == 0 or cursor != b"0":
             assert float(cursor) == int(cursor), "JavaScript clients can represent it exactly"
             cursor, keys = await ports[pages % 2](f"SCAN {cursor.decode()} MATCH k* COUNT 5")
             found += keys
             pages += 1
-        assert sorted(found) == sorted(b"k%d" % i for i in range(2500)) and pages == 3
+        assert sorted(found) == sorted(b"k%d" % i for i in range(2500))
+        assert pages == 3
         assert await ports[0]("DBSIZE") == 2501, "saved cursors do not count as keys of database 0"
 
 
@@ -250,28 +260,34 @@ async def test_keys_are_listed_whatever_their_prefix() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         for key in ("large:1", "large:piece:1", "resp:1", "resp:db1:1", "r"):
-            assert await ask(f"SET {key} v") is OK and await ask(f"GET {key}") == b"v"
+            assert await ask(f"SET {key} v") is OK
+            assert await ask(f"GET {key}") == b"v"
         assert sorted(await ask("KEYS large:*")) == [b"large:1", b"large:piece:1"]
         assert sorted(await ask("KEYS r*")) == [b"r", b"resp:1", b"resp:db1:1"]
-        assert await ask("KEYS resp:db1:*") == [b"resp:db1:1"] and await ask("DBSIZE") == 5
+        assert await ask("KEYS resp:db1:*") == [b"resp:db1:1"]
+        assert await ask("DBSIZE") == 5
         assert await ask.client.get("large:1") == b"v", "native clients see the same key"
 
 
 async def test_a_flush_spares_the_keys_of_native_clients() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, free = Caller(client), Caller(client, flush=True)
+        ask = Caller(client)
+        free = Caller(client, flush=True)
         await client.put("native", b"v")
         await ask("SELECT 1")
         await ask("SET k v")
-        assert await client.get("resp:db1:k") == b"v" and await ask("KEYS *") == [b"k"]
-        assert await ask("FLUSHDB") is OK and await ask("DBSIZE") == 0
+        assert await client.get("resp:db1:k") == b"v"
+        assert await ask("KEYS *") == [b"k"]
+        assert await ask("FLUSHDB") is OK
+        assert await ask("DBSIZE") == 0
         await ask("SELECT 0")
         for command in ("FLUSHDB", "FLUSHALL"):
             with pytest.raises(RedisError, match="native clients"):
                 await ask(command)
         assert await client.get("native") == b"v"
-        assert await free("FLUSHDB") is OK and await client.get("native") is None
+        assert await free("FLUSHDB") is OK
+        assert await client.get("native") is None
 
 
 @pytest.mark.parametrize("command", ["FLUSHDB", "FLUSHALL"])
@@ -283,7 +299,8 @@ async def test_a_flush_with_invalid_arguments_deletes_nothing(command: str) -> N
             with pytest.raises(RedisError, match="syntax error"):
                 await ask(f"{command} {arguments}")
         assert await ask("DBSIZE") == 1
-        assert await ask(f"{command} async") is OK and await ask("DBSIZE") == 0
+        assert await ask(f"{command} async") is OK
+        assert await ask("DBSIZE") == 0
 
 
 async def test_flush_completes_despite_node_failures(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -302,7 +319,9 @@ async def test_flush_completes_despite_node_failures(monkeypatch: pytest.MonkeyP
 
         monkeypatch.setattr(ask.client, "delete_many", fail)
         monkeypatch.setattr(keyspace, "PAUSE_S", 0)
-        assert await ask("FLUSHDB") is OK and await ask("DBSIZE") == 0 and not errors
+        assert await ask("FLUSHDB") is OK
+        assert await ask("DBSIZE") == 0
+        assert not errors
         monkeypatch.setattr(keyspace, "FLUSH_S", -1)
         await ask("SET a v")
         errors.append(NotReady("n0 starts"))
@@ -348,15 +367,19 @@ async def test_strings_above_the_value_limit_are_read_in_full() -> None:
         ask = Caller(client)
         large = b"x" * 9_000_000
         assert await run(ask.session, "SET", [b"SET", b"k", large]) is OK
-        assert await ask("GET k") == large and await ask("STRLEN k") == len(large)
+        assert await ask("GET k") == large
+        assert await ask("STRLEN k") == len(large)
         assert await ask.together("GET k", "GET none") == [large, None]
-        assert await ask("GETBIT k 70000001") == 1 and await ask("BITFIELD_RO k GET u8 70000000") == [ord("x")]
-        assert await ask("EXPIRE k 2000000000") == 1 and await ask("TTL k") > 1_900_000_000
+        assert await ask("GETBIT k 70000001") == 1
+        assert await ask("BITFIELD_RO k GET u8 70000000") == [ord("x")]
+        assert await ask("EXPIRE k 2000000000") == 1
+        assert await ask("TTL k") > 1_900_000_000
         assert await run(ask.session, "SET", [b"SET", b"k", large, b"PX", b"%d" % 10**18]) is OK
         assert await ask("PTTL k") == pytest.approx(TTL_MS_MAX, abs=60_000)
         with pytest.raises(RedisError, match="exceeds maximum"):
             await ask("APPEND k y")
-        assert await ask("DEL k") == 1 and await ask("GET k") is None
+        assert await ask("DEL k") == 1
+        assert await ask("GET k") is None
 
 
 @pytest.mark.parametrize("command", ["SWAPDB 0 1", "LCS a b", "FCALL x 0", "MONITOR", "GEOADD k 1 1 x"])

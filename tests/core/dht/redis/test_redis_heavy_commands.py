@@ -45,7 +45,8 @@ async def test_a_heavy_operation_gets_more_time(
         await ask(f"ZADD z {pairs(range(100))}")
         await ask(f"ZADD most {pairs(range(99))}")
         owner, name = (ChunkStore, "read") if slow == "read" else (trees.TreeStore, "_store")
-        usual, calls = getattr(owner, name), []
+        usual = getattr(owner, name)
+        calls = []
 
         async def late_once(*args: Any) -> None:
             calls.append(args)
@@ -66,7 +67,9 @@ async def test_a_heavy_transaction_runs_its_commands_in_order_and_in_few_threads
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client(timeout=60))
         await ask(f"ZADD z {pairs(range(100))}")
-        store, to_thread, calls = (await ask.session.store()).trees, asyncio.to_thread, []
+        store = (await ask.session.store()).trees
+        to_thread = asyncio.to_thread
+        calls = []
 
         async def late_once(*_: object, usual: Any = store._store) -> None:
             monkeypatch.setattr(store, "_store", usual)
@@ -102,9 +105,11 @@ async def test_a_heavy_command_locks_its_keys_after_one_conflict(
 ) -> None:
     """It then computes in threads, because the other writers would abort it if its heartbeats stopped."""
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client(timeout=60)), Caller(await cluster.client(timeout=60))
+        ask = Caller(await cluster.client(timeout=60))
+        other = Caller(await cluster.client(timeout=60))
         await ask(f"ZADD z {pairs(range(100))}")
-        store, steps = (await ask.session.store()).trees, []
+        store = (await ask.session.store()).trees
+        steps = []
 
         def record(owner: Any, name: str) -> None:
             usual = getattr(owner, name)
@@ -130,9 +135,11 @@ async def test_a_heavy_command_locks_its_keys_after_one_conflict(
 async def test_a_heavy_command_gives_up_if_it_cannot_lock_a_busy_key(monkeypatch: pytest.MonkeyPatch) -> None:
     """A user who may only read a key cannot lock it."""
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client(timeout=60)), Caller(await cluster.client(timeout=60))
+        ask = Caller(await cluster.client(timeout=60))
+        other = Caller(await cluster.client(timeout=60))
         await ask(f"ZADD z {pairs(range(100))}")
-        store, runs = (await ask.session.store()).trees, []
+        store = (await ask.session.store()).trees
+        runs = []
 
         async def overtaken(*given: Any, usual: Any = store._store) -> Any:
             runs.append(await other("ZINCRBY z 1 0"))
@@ -148,9 +155,11 @@ async def test_a_heavy_command_gives_up_if_it_cannot_lock_a_busy_key(monkeypatch
 
 async def test_a_writer_waits_for_a_lock_beyond_the_clients_timeout() -> None:
     async with Cluster(1, factor=1) as cluster:
-        holder, ask = await cluster.client(timeout=60), Caller(await cluster.client(timeout=60))
+        holder = await cluster.client(timeout=60)
+        ask = Caller(await cluster.client(timeout=60))
         await ask("HSET h a 1")
-        core_of(ask.client).timeout_s, writes = 0.05, []
+        core_of(ask.client).timeout_s = 0.05
+        writes = []
 
         async def hold(tx: Transaction) -> None:
             await begin_bulk(tx, ["h"])

@@ -15,7 +15,8 @@ from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.engine.large_strings import Uploads
 from agi.core.dht.redis.resp.replies import NO_LIST, OK
 
-LARGE, CHUNKS = bytes(range(256)) * 33_000, 9
+LARGE = bytes(range(256)) * 33_000
+CHUNKS = 9
 
 
 async def parts(client: DHTClient) -> dict[str, int | None]:
@@ -36,10 +37,12 @@ async def test_ttl_changes_copy_the_chunks_only_if_they_would_expire() -> None:
         assert await ask("PERSIST k") == 1
         before = await parts(ask.client)
         assert list(before.values()).count(None) == CHUNKS
-        assert await ask("PEXPIRE k 500000") == 1 and await ask("GETEX k EX 900") == LARGE
+        assert await ask("PEXPIRE k 500000") == 1
+        assert await ask("GETEX k EX 900") == LARGE
         assert await transact(ask, [b"EXPIRE", b"k", b"1000", b"GT"], [b"INCR", b"n"]) == [1, 1]
         assert await parts(ask.client) == before
-        assert await ask("TTL k") > 900 and await (await cluster.client()).get("k") == LARGE
+        assert await ask("TTL k") > 900
+        assert await (await cluster.client()).get("k") == LARGE
 
 
 @pytest.mark.parametrize("is_watched", [False, True])
@@ -47,7 +50,8 @@ async def test_a_write_that_loses_a_conflict_leaves_no_chunks(
     monkeypatch: pytest.MonkeyPatch, is_watched: bool
 ) -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client()), await cluster.client()
+        ask = Caller(await cluster.client())
+        other = await cluster.client()
 
         async def interfere(self: Uploads, changed: Any) -> None:
             monkeypatch.undo()
@@ -82,5 +86,6 @@ async def test_a_transaction_stores_only_the_final_value() -> None:
     async with Cluster(3) as cluster:
         ask = Caller(await cluster.client())
         replies = await transact(ask, [b"SET", b"a", LARGE], [b"RENAME", b"a", b"b"], [b"STRLEN", b"b"])
-        assert replies == [OK, OK, len(LARGE)] and await ask("MGET a b") == [None, LARGE]
+        assert replies == [OK, OK, len(LARGE)]
+        assert await ask("MGET a b") == [None, LARGE]
         assert list((await parts(ask.client)).values()) == [None] * CHUNKS

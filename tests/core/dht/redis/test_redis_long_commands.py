@@ -42,7 +42,9 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_long_command_is_restarted_in_a_thread(monkeypatch: pytest.MonkeyPatch, commands: str) -> None:
     """It must give the same results as on the loop, although its first run was interrupted."""
     async with Cluster(1, factor=1) as cluster:
-        ask, results, on_loop = Caller(await cluster.client(timeout=60)), [], []
+        ask = Caller(await cluster.client(timeout=60))
+        results = []
+        on_loop = []
 
         def leaves(self: tree.BTree, keys: list[bytes], usual: Any = tree.BTree._leaves) -> Any:
             on_loop.append(len(keys) * (threading.current_thread() is threading.main_thread()))
@@ -80,7 +82,9 @@ async def test_a_command_on_many_uncached_trees_runs_once_per_level(
     monkeypatch: pytest.MonkeyPatch, command: str
 ) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, keys, runs = Caller(await cluster.client()), [f"s{n}" for n in range(12)], []
+        ask = Caller(await cluster.client())
+        keys = [f"s{n}" for n in range(12)]
+        runs = []
         for key in keys:
             await ask(f"SADD {key} {pairs(range(60))}")
         cached = await ask(f"{command} {' '.join(keys)}")
@@ -99,7 +103,8 @@ def test_removing_scattered_members_leaves_few_segments(count: int) -> None:
     places = set(random.Random(count).sample(range(1000), count))
     sequence.remove(sorted(places))
     assert sequence[:] == [member for place, member in enumerate(members) if place not in places]
-    assert len(sequence.runs) <= chunked_list.CHUNK_SPLITS_MAX + 1 and all(run.count for run in sequence.runs)
+    assert len(sequence.runs) <= chunked_list.CHUNK_SPLITS_MAX + 1
+    assert all(run.count for run in sequence.runs)
 
 
 async def test_scattered_changes_keep_the_manifest_small(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -114,7 +119,8 @@ async def test_scattered_changes_keep_the_manifest_small(monkeypatch: pytest.Mon
         await ask("MULTI")
         await ask("LREM l 0 gone")
         await ask("LLEN l")
-        assert await ask("EXEC") == [300, 300] and await ask("MEMORY USAGE l") < 1000
+        assert await ask("EXEC") == [300, 300]
+        assert await ask("MEMORY USAGE l") < 1000
         assert await ask("LRANGE l 0 -1") == [b"x" * 20] * 300
 
         await ask.together(*(f"XADD x {number} f v" for number in range(1, 301)))

@@ -40,7 +40,8 @@ def tiny(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def filled(cluster: Cluster) -> tuple[Caller, DHTClient]:
     """Stores EXPECTED through a Redis port. Returns a client of that port, and a native one."""
-    ask, words = Caller(await cluster.client()), b" ".join(WORDS).decode()
+    ask = Caller(await cluster.client())
+    words = b" ".join(WORDS).decode()
     for command in (
         f"HSET c:hash {pairs(range(200))}", f"RPUSH c:list {words}", f"SADD c:set {words}", "SET c:string text",
         f"ZADD c:zset {pairs(range(200))}",
@@ -63,8 +64,10 @@ async def test_native_calls_return_whole_collections(monkeypatch: pytest.MonkeyP
         assert entries == {key: await client.get_entry(key) for key in EXPECTED}
         assert list(entries.values()) == [entry async for entry in client.iterate_entries("c:")]
         assert decoded({key: entry.value for key, entry in entries.items() if entry}) == EXPECTED
-        assert decoded(found := await client.scan("c:")) == EXPECTED
-        assert await client.scan("c:", reverse=True) == found[::-1] and await client.scan("c:", 2) == found[:2]
+        found = await client.scan("c:")
+        assert decoded(found) == EXPECTED
+        assert await client.scan("c:", reverse=True) == found[::-1]
+        assert await client.scan("c:", 2) == found[:2]
         assert decoded(await client.transact(lambda tx: tx.get_many(EXPECTED))) == EXPECTED
         async with client.cache("c:") as cache, client.copy("c:") as copy:
             assert decoded(await cache.get_many(EXPECTED)) == decoded(await cache.get_many(EXPECTED)) == EXPECTED
@@ -84,7 +87,8 @@ async def test_a_collection_that_was_read_can_be_replaced_conditionally() -> Non
         await ask("HDEL c:hash 0")
         with pytest.raises(VersionConflict):
             await client.compare_and_set("c:hash", stale, None)
-        await client.put("copy", value := await client.get("c:hash"))
+        value = await client.get("c:hash")
+        await client.put("copy", value)
         await client.compare_and_set("c:hash", value, None)
         assert [await ask(f"HLEN {key}") for key in ("c:hash", "copy")] == [0, 199]
 
@@ -101,7 +105,9 @@ async def test_large_value_calls_replace_a_collection_without_reading_it(monkeyp
 async def test_reads_follow_a_collection_whose_nodes_are_replaced_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
-        read_parts, commands, sizes = values._read, [], iter(range(200, 2000, 50))
+        read_parts = values._read
+        commands = []
+        sizes = iter(range(200, 2000, 50))
 
         async def late(*args: Any) -> Any:
             while commands:
@@ -110,32 +116,39 @@ async def test_reads_follow_a_collection_whose_nodes_are_replaced_meanwhile(monk
             return await read_parts(*args)
 
         def grow() -> int:
-            commands.append(f"HSET c:hash {pairs(range(size := next(sizes) + 50))}")
+            size = next(sizes) + 50
+            commands.append(f"HSET c:hash {pairs(range(size))}")
             return size
 
         async def length(tx: Transaction) -> int:
             return len(read(await tx.get("c:hash")))
 
         monkeypatch.setattr(values, "_read", late)
-        size, entry = grow(), await client.get_entry("c:hash")
-        assert entry and len(read(entry.value)) == size and entry == await client.get_entry("c:hash")
+        size = grow()
+        entry = await client.get_entry("c:hash")
+        assert entry
+        assert len(read(entry.value)) == size
+        assert entry == await client.get_entry("c:hash")
         assert grow() == await client.transact(length)
         async with client.cache("c:") as cache:
             assert grow() == len(read(await cache.get("c:hash")))
         size = grow()
         async with client.watch("c:hash") as watch:
             first = await watch.next()
-            assert len(read(first.value)) == size and (await watch.next()).complete
+            assert len(read(first.value)) == size
+            assert (await watch.next()).complete
             await ask("HDEL c:hash 0")
             second = await watch.next()
-            assert len(read(second.value)) == size - 1 and second.version > first.version
+            assert len(read(second.value)) == size - 1
+            assert second.version > first.version
         assert b"%d" % grow() == await client.update("c:hash", lambda value: b"%d" % len(read(value)))
 
 
 async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
-        read_parts, failures = values._read, []
+        read_parts = values._read
+        failures = []
 
         async def failing(*args: Any) -> Any:
             if not recovered.is_set():
@@ -146,7 +159,8 @@ async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: 
         recovered = asyncio.Event()
         async with client.watch(prefix="c:") as watch:
             snapshot = [await watch.next() for _ in range(len(EXPECTED) + 1)]
-            assert decoded(event[:2] for event in snapshot[:-1]) == EXPECTED and snapshot[-1].complete
+            assert decoded(event[:2] for event in snapshot[:-1]) == EXPECTED
+            assert snapshot[-1].complete
             monkeypatch.setattr(values, "_read", failing)
             monkeypatch.setattr(reassembly, "RETRY_S", 0.01)
             await ask("SREM c:set 7")
@@ -163,7 +177,8 @@ async def test_a_watch_keeps_its_order_while_parts_are_unavailable(monkeypatch: 
 @pytest.mark.real_time
 async def test_grpc_calls_return_whole_collections() -> None:
     async with Cluster(1, factor=1) as cluster, serving(cluster.node(0)) as served:
-        (ask, _), stub = await filled(cluster), served.stub
+        (ask, _) = await filled(cluster)
+        stub = served.stub
         found = {key: (await stub.Get(pb.GetRequest(key=key))).record.value for key in EXPECTED}
         assert decoded(found) == EXPECTED
         batch = await stub.BatchGet(pb.BatchGetRequest(keys=EXPECTED))

@@ -53,7 +53,8 @@ async def test_a_later_write_is_never_seen_before_an_earlier_one(
                 commands = [f"SET k{n} {turn}" if n % 2 else f"HSET k{n} f {turn}" for n in range(count)]
                 await (writer.together(*commands) if how == "pipeline" else transact(writer, *commands))
 
-        writing, seen = asyncio.create_task(write()), set()
+        writing = asyncio.create_task(write())
+        seen = set()
         while not writing.done():
             replies = await reader.together(*(f"GET k{n}" if n % 2 else f"HGET k{n} f" for n in reversed(range(count))))
             turns = [int(reply or 0) for reply in replies]
@@ -70,7 +71,8 @@ async def test_batches_reply_as_single_commands_do(monkeypatch: pytest.MonkeyPat
     others = ["SET {} 1", "INCR {}", f"HSET {{}} {pairs(range(40))}", "RPUSH {} a", "LPOP {}", "EXPIRE {} 0"]
     rng = random.Random(1)
     async with Cluster(1, factor=1) as cluster:
-        batched, single = Caller(await cluster.client()), Caller(await cluster.client())
+        batched = Caller(await cluster.client())
+        single = Caller(await cluster.client())
         await single("SELECT 1")
         for forms in (reads + others, reads, [*reads, *others, "GET", "DEL {}"]) * 3:
             commands = [rng.choice(forms).format(rng.choice("abcde")) for _ in range(30)]
@@ -95,7 +97,8 @@ async def test_a_batch_is_rerun_singly_only_if_it_wrote_nothing(
         if is_rerun:
             assert replies == [*range(1, 9)]
         else:
-            assert [str(reply)[:11] for reply in replies] == ["ERR UNKNOWN"] * 8 and await ask("GET n") is None
+            assert [str(reply)[:11] for reply in replies] == ["ERR UNKNOWN"] * 8
+            assert await ask("GET n") is None
 
 
 async def test_a_transaction_across_databases_is_atomic() -> None:
@@ -116,7 +119,9 @@ async def test_a_transaction_across_databases_is_atomic() -> None:
             _, one, _, there, flushed, _, other = await transact(
                 reader, "SELECT 0", "GET n", "SELECT 1", "GET there", "GET flushed", "SELECT 2", "GET n"
             )
-            assert one == other and there and (flushed is None) == (one is not None)
+            assert one == other
+            assert there
+            assert (flushed is None) == (one is not None)
         await writing
         assert await writer("GET n") == b"5"
 
@@ -126,12 +131,14 @@ async def test_keyless_commands_run_before_or_after_the_commit_or_split_it() -> 
         ask = Caller(await cluster.client())
         commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
         replies = await transact(ask, *commands)
-        assert isinstance(replies.pop(4), RedisError) and replies == [None, 0, OK, None, OK, 2, b"1"]
+        assert isinstance(replies.pop(4), RedisError)
+        assert replies == [None, 0, OK, None, OK, 2, b"1"]
         first, _, hello, last, _ = await transact(ask, "INCR b", "SELECT 1", "HELLO 3", "INCR c", "SELECT 0")
         assert (first, hello[b"proto"], last) == (2, 3, 1)
         await ask("WATCH a")
         assert await ask("INCR a") == 2
-        assert await transact(ask, "SELECT 1", "INCR b") is NO_LIST and ask.session.database == 0
+        assert await transact(ask, "SELECT 1", "INCR b") is NO_LIST
+        assert ask.session.database == 0
         await ask("WATCH a")
         with pytest.raises(RedisError, match="INFO is not supported in a transaction with WATCH"):
             await transact(ask, "INFO")
@@ -221,7 +228,8 @@ async def test_a_transaction_misses_no_key_that_is_created_before_its_commit(
     monkeypatch: pytest.MonkeyPatch, commands: tuple[str, ...], replies: list[Any], left: bytes | None
 ) -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
+        ask = Caller(await cluster.client(), flush=True)
+        other = Caller(await cluster.client())
         await ask("SET old 0")
 
         async def interfere(uploads: Uploads, changed: Any) -> None:
@@ -230,7 +238,8 @@ async def test_a_transaction_misses_no_key_that_is_created_before_its_commit(
             await uploads.prepare(changed)
 
         monkeypatch.setattr(Uploads, "prepare", interfere)
-        assert await transact(ask, *commands) == replies and await other("GET new") == left
+        assert await transact(ask, *commands) == replies
+        assert await other("GET new") == left
 
 
 @pytest.mark.parametrize(
@@ -246,7 +255,8 @@ async def test_constant_new_keys_stop_only_a_transaction_that_lists_and_creates_
     monkeypatch: pytest.MonkeyPatch, commands: tuple[str, ...], commits: bool
 ) -> None:
     async with Cluster(3) as cluster:
-        ask, other = Caller(await cluster.client(), flush=True), Caller(await cluster.client())
+        ask = Caller(await cluster.client(), flush=True)
+        other = Caller(await cluster.client())
         await ask("SET old 0")
 
         async def interfere(uploads: Uploads, changed: Any, usual: Any = Uploads.prepare) -> None:
@@ -266,7 +276,8 @@ async def test_constant_new_keys_stop_only_a_transaction_that_lists_and_creates_
 )
 async def test_moving_members_into_chunks_does_not_abort_a_watch(write: str) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client())
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client())
         for writer, is_changed in ((ask, False), (other, False), (other, True)):
             await writer(write)
             await ask("WATCH k")

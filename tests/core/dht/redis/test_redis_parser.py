@@ -26,15 +26,18 @@ REQUESTS = [[b"GET", b"k"], [b"SET", b"\r\n\r\n", b""], [b"PING"], [b"x" * 5000]
 def test_request_is_the_same_however_the_input_is_split(size: int) -> None:
     parser = Parser()
     found = [request for at in range(0, len(STREAM), size) for request in parser.feed(STREAM[at : at + size])]
-    assert found == REQUESTS and not parser.held
+    assert found == REQUESTS
+    assert not parser.held
 
 
 def test_each_argument_of_a_long_request_is_parsed_once(monkeypatch: pytest.MonkeyPatch) -> None:
     read = []
     monkeypatch.setattr(requests, "_number", lambda text, error: read.append(text) or int(text))
-    data, parser = b"*3000\r\n" + b"$1\r\nx\r\n" * 3000, Parser()
+    data = b"*3000\r\n" + b"$1\r\nx\r\n" * 3000
+    parser = Parser()
     found = [request for at in range(0, len(data), 70) for request in parser.feed(data[at : at + 70])]
-    assert found == [[b"x"] * 3000] and not parser.held
+    assert found == [[b"x"] * 3000]
+    assert not parser.held
     assert len(read) < 3001 + 2 * len(data) / 70
 
 

@@ -105,7 +105,8 @@ class _Unread:
     """The transport of a client that reads nothing."""
 
     def __init__(self) -> None:
-        self.size, self.ended = 0, False
+        self.size = 0
+        self.ended = False
 
     def get_write_buffer_size(self) -> int:
         return self.size
@@ -121,10 +122,12 @@ class _Unread:
 
 
 def test_subscriber_that_never_reads_is_disconnected() -> None:
-    writer = ReplyWriter(transport := _Unread())
+    transport = _Unread()
+    writer = ReplyWriter(transport)
     for _ in range(40):
         writer.push(b"x" * (1 << 20))
-    assert transport.ended and transport.size <= UNREAD_BYTES_MAX + (1 << 20)
+    assert transport.ended
+    assert transport.size <= UNREAD_BYTES_MAX + (1 << 20)
 
 
 @pytest.mark.parametrize(
@@ -138,7 +141,8 @@ def test_subscriber_that_never_reads_is_disconnected() -> None:
 async def test_subscriber_that_loses_permission_is_disconnected(command: str, enough: str, too_little: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        session, allowed = ask.session, {"agent": Role((enough,))}
+        session = ask.session
+        allowed = {"agent": Role((enough,))}
         session.who = Principal("dht", USER, "ann", ("agent",))
         session.port.sessions[session.id] = session
 
@@ -158,7 +162,8 @@ async def test_subscriber_that_loses_permission_is_disconnected(command: str, en
 async def test_subscribers_receive_keyspace_notifications() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        ask, subscribed = Caller(client), Caller(await cluster.client(host="other"))
+        ask = Caller(client)
+        subscribed = Caller(await cluster.client(host="other"))
         await client.put("early", b"v", 0.3)
         await subscribed("PSUBSCRIBE __keyevent@0__:*")
         await subscribed("SUBSCRIBE __keyspace@0__:h")
@@ -184,7 +189,8 @@ async def test_subscribers_receive_keyspace_notifications() -> None:
 
 async def test_a_port_that_lags_still_tells_expiries_from_deletions(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, subscriber = Caller(await cluster.client()), Caller(await cluster.client())
+        ask = Caller(await cluster.client())
+        subscriber = Caller(await cluster.client())
         monkeypatch.setattr(subscriber.session, "may_read", lambda _: asyncio.sleep(5, True))
         await subscriber("PSUBSCRIBE __keyevent@0__:expired __keyevent@0__:del")
         for commands in (
@@ -211,7 +217,8 @@ async def test_each_subscription_gets_a_notification_once() -> None:
 
 
 async def test_subscribing_while_the_watch_closes_starts_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    closing, close = asyncio.Event(), ProxiedWatch.__aexit__
+    closing = asyncio.Event()
+    close = ProxiedWatch.__aexit__
 
     async def slow(*args: Any) -> None:
         closing.set()
@@ -231,9 +238,11 @@ async def test_subscribing_while_the_watch_closes_starts_another(monkeypatch: py
 async def test_a_restarted_watch_does_not_announce_existing_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyspace_events, "BACKOFF_S", 0.01)
     async with Cluster(1, factor=1) as cluster:
-        subscriber = Caller(client := await cluster.client())
+        client = await cluster.client()
+        subscriber = Caller(client)
         await client.put("old", b"v")
-        receive, polls = ProxiedWatch._receive, []
+        receive = ProxiedWatch._receive
+        polls = []
 
         async def fail_once(watch: ProxiedWatch) -> None:
             polls.append(watch)
@@ -267,7 +276,8 @@ async def test_users_are_notified_only_of_keys_that_they_may_read(monkeypatch: p
         monkeypatch.setattr(bob.client, "get_entry", refuse)
         await ann.client.put("secret", b"v")
         await until(lambda: ann.heard)
-        assert messages_of(ann) == [b"secret"] and not bob.heard
+        assert messages_of(ann) == [b"secret"]
+        assert not bob.heard
         await bob("CONFIG SET notify-keyspace-events Kx")
         await ann.client.put("other", b"v")
         await until(lambda: len(ann.heard) == 2)  # The flags are per user.
@@ -277,7 +287,8 @@ async def test_users_are_notified_only_of_keys_that_they_may_read(monkeypatch: p
 @pytest.mark.parametrize("bytes_per_s", [0, 2 << 20])
 async def test_publishers_wait_only_for_a_subscriber_that_keeps_reading(bytes_per_s: int) -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, now = Caller(await cluster.client()), asyncio.get_running_loop().time
+        ask = Caller(await cluster.client())
+        now = asyncio.get_running_loop().time
         connection = Connection(ask.session.port)
         connection._transport = transport = _Unread()
         connection.connection_made(transport)
@@ -298,11 +309,14 @@ class _Pipe(_Unread):
 
     def __init__(self, drain_s: float) -> None:
         super().__init__()
-        self.transport, self.drain_s, self.taken = self, drain_s, 0
+        self.transport = self
+        self.drain_s = drain_s
+        self.taken = 0
 
     async def drain(self) -> None:
         await asyncio.sleep(self.drain_s)
-        self.taken, self.size = self.taken + self.size, 0
+        self.taken = self.taken + self.size
+        self.size = 0
 
 
 @pytest.mark.parametrize("drain_s", [1, 1000])
@@ -313,7 +327,9 @@ async def test_publish_flood_is_throttled_by_the_ports_of_other_nodes(
     monkeypatch.setattr(relay, "WINDOW_BYTES", 5_000)
     monkeypatch.setattr(relay, "BUFFERED_MAX", 20_000)
     async with Cluster(2, factor=2) as cluster:
-        ask, now, pipe = Caller(await cluster.client()), asyncio.get_running_loop().time, _Pipe(drain_s)
+        ask = Caller(await cluster.client())
+        now = asyncio.get_running_loop().time
+        pipe = _Pipe(drain_s)
         cluster.node(1).on_pubsub = relay.SidecarPipeWriter(pipe, lambda heard: heard[-1000:])
         began = now()
         for _ in range(50):
@@ -321,7 +337,8 @@ async def test_publish_flood_is_throttled_by_the_ports_of_other_nodes(
         if drain_s < relay.CONFIRM_S:
             await until(lambda: pipe.taken + pipe.size == 50_000)
         else:
-            assert now() - began < relay.CONFIRM_S + 1 and pipe.size == 21_000
+            assert now() - began < relay.CONFIRM_S + 1
+            assert pipe.size == 21_000
 
 
 @pytest.mark.parametrize("command", ["SUBSCRIBE task", "PSUBSCRIBE task:*", "SSUBSCRIBE task"])

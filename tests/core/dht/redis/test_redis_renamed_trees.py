@@ -58,7 +58,8 @@ async def restore(client: DHTClient, backup: EntryWithParts) -> None:
 
 async def test_a_rename_writes_one_claim_and_no_node() -> None:
     async with Cluster(1, factor=1) as cluster:
-        client, long = await cluster.client(), "k" * 1000
+        client = await cluster.client()
+        long = "k" * 1000
         ask = Caller(client)
         await ask(f"HSET a {pairs(range(100))}")
         await ask("EXPIRE a 1000")
@@ -70,7 +71,8 @@ async def test_a_rename_writes_one_claim_and_no_node() -> None:
         await ask(f"HSET {long} {pairs(range(200))}")
         await quiet(ask)
         await collect(cluster)
-        assert await fields(ask, long) == set(range(200)) and await ask(f"TTL {long}") > 0
+        assert await fields(ask, long) == set(range(200))
+        assert await ask(f"TTL {long}") > 0
         await ask(f"HSET {long} {pairs(range(300))}")
         await quiet(ask)
         assert await node_keys(client) == await referenced(client), "the port deletes the nodes of its own generation"
@@ -89,7 +91,8 @@ async def test_a_rename_writes_one_claim_and_no_node() -> None:
 async def test_a_backup_from_before_a_rename_is_independent_of_the_renamed_key(renames: int, changed: str) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, other = Caller(client), "new" if changed == "old" else "old"
+        ask = Caller(client)
+        other = "new" if changed == "old" else "old"
         await ask(f"HSET {'first' if renames else 'old'} {pairs(range(50))}")
         for _ in range(renames):
             await ask("RENAME first old")
@@ -125,7 +128,8 @@ async def test_a_renamed_copy_of_a_renamed_tree_keeps_the_nodes_of_its_backup() 
 
 
 async def test_replaced_nodes_stay_if_a_rename_brings_them_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    renamed, drop = asyncio.Event(), trees.TreeStore._drop_replaced
+    renamed = asyncio.Event()
+    drop = trees.TreeStore._drop_replaced
 
     async def drop_later(*arguments: Any) -> None:
         await renamed.wait()
@@ -154,7 +158,8 @@ async def test_a_renamed_tree_is_not_loaded_under_a_prefix() -> None:
         await ask("RENAME a b")
         manifest = (await backup_of(client, "b")).entry.value
     errors = [Columns("key", "value", prefix, print, time.time).pair("-", "b", manifest).error for prefix in ("", "x:")]
-    assert not errors[0] and "without --prefix" in errors[1]
+    assert not errors[0]
+    assert "without --prefix" in errors[1]
 
 
 async def test_a_backup_of_a_renamed_tree_has_its_claim() -> None:
@@ -172,7 +177,8 @@ async def test_a_backup_of_a_renamed_tree_has_its_claim() -> None:
 
 async def test_the_collector_keeps_a_tree_that_is_renamed_before_each_of_its_reads() -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, names = Caller(await cluster.client()), ["k0"]
+        ask = Caller(await cluster.client())
+        names = ["k0"]
         await ask(f"HSET k0 {pairs(range(100))}")
         collector = OrphanCollector(cluster.node(0), random.Random(1), 0)
         read_keys = collector._read
@@ -186,7 +192,8 @@ async def test_the_collector_keeps_a_tree_that_is_renamed_before_each_of_its_rea
         collector._read = late  # type: ignore[method-assign, assignment]
         for _ in range(2):
             await collector.sweep()
-        assert len(names) > 2 and await fields(ask, names[-1]) == set(range(100))
+        assert len(names) > 2
+        assert await fields(ask, names[-1]) == set(range(100))
 
 
 @pytest.mark.real_time
@@ -209,7 +216,8 @@ async def test_a_role_uses_a_renamed_tree_by_its_current_key_only(tmp_path: Path
         for call in (ann.get("bob:s"), ann.scan(nodes_under("ann:s")), ann.scan(NODE_PREFIX), ann.delete(node)):
             with pytest.raises(AccessDenied):
                 await call
-        as_bob, before = Caller(admin), await node_keys(admin)
+        as_bob = Caller(admin)
+        before = await node_keys(admin)
         as_bob.session.keys = Executor(bob, ask.session.port.logins.own)
         reader = Role(("{user}:", "ann:"), ("{user}:",))
         await admin._core.live().query("n0", "access", pack(RoleCommand("set", "own", reader)))
@@ -249,10 +257,12 @@ async def test_a_forged_manifest_cannot_delete_the_nodes_of_another_key() -> Non
 async def test_random_keys_come_from_all_over_the_database() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, keys = Caller(client), [f"{kind}:{number:03}" for kind in ("job", "lease") for number in range(600)]
+        ask = Caller(client)
+        keys = [f"{kind}:{number:03}" for kind in ("job", "lease") for number in range(600)]
         await client.put_many(dict.fromkeys(("resp:db1:x", "large:piece:x"), b""))
         assert await ask("RANDOMKEY") is None
         await client.put_many(dict.fromkeys(keys, b""))
         found = {await ask("RANDOMKEY") for _ in range(30)}
-        assert found <= set(map(str.encode, keys)) and len({key[:-2] for key in found}) > 3
+        assert found <= set(map(str.encode, keys))
+        assert len({key[:-2] for key in found}) > 3
         assert await ask("DBSIZE") == len(keys)

@@ -39,7 +39,8 @@ def run(loaded: LoadedKeys, command: str) -> Any:
     ids=lambda each: each[:6] if isinstance(each, str) else "",
 )
 def test_no_command_copies_the_whole_value(value: Any, commands: str) -> None:
-    loaded, peaks = LoadedKeys(1, "", {"k": Item(value)}), []
+    loaded = LoadedKeys(1, "", {"k": Item(value)})
+    peaks = []
     tracemalloc.start()
     try:
         for _ in range(3):  # The first rounds fill the caches, and grow the containers.
@@ -58,7 +59,8 @@ def test_commands_on_an_edited_string_reply_as_on_a_stored_one() -> None:
     forms += "INCR k|MGET k j|BITOP OR j k k|COPY k j REPLACE|RENAME k j|GETSET k 5|GETDEL k|GETEX k|TYPE k|LLEN k"
     commands = random.Random(1).choices(forms.split("|"), k=2000)
     together, apart = (LoadedKeys(1, "", {"k": Item(), "j": Item()}) for _ in range(2))
-    replies, expected = [run(together, command) for command in commands], []
+    replies = [run(together, command) for command in commands]
+    expected = []
     for command in commands:
         expected.append(encode(run(apart, command)))
         apart.items = {name: Item(None if i.value is None else load(dump(i.value))) for name, i in apart.items.items()}
@@ -75,15 +77,18 @@ def test_commands_on_an_edited_string_reply_as_on_a_stored_one() -> None:
 )
 def test_random_members_are_the_current_ones(monkeypatch: pytest.MonkeyPatch, add: str, remove: str, draw: str) -> None:
     monkeypatch.setattr(hashes, "POOL_MEMBERS_MIN", 0)
-    loaded, rng = LoadedKeys(1, "", {"k": Item()}), random.Random(1)
+    loaded = LoadedKeys(1, "", {"k": Item()})
+    rng = random.Random(1)
     for _ in range(500):
-        member, value = rng.randrange(6), " v" * add.startswith("H")
+        member = rng.randrange(6)
+        value = " v" * add.startswith("H")
         assert not isinstance(run(loaded, rng.choice((f"{add} {member}{value}", f"{remove} {member} 7"))), RedisError)
         assert sorted(run(loaded, f"{draw} k 100")) == sorted(loaded.items["k"].value or ())
 
 
 def test_lpos_with_early_exit_matches_a_full_search(monkeypatch: pytest.MonkeyPatch) -> None:
-    rng, results = random.Random(1), []
+    rng = random.Random(1)
+    results = []
     members = rng.choices([b"a", b"b", b"c"], (1, 3, 20), k=200)
     commands = [
         f"LPOS k a RANK {rank} COUNT {n} MAXLEN {most}" for rank in (-3, 1, 9) for n in (0, 2) for most in (0, 70)

@@ -99,13 +99,15 @@ async def test_script_is_atomic_across_ports(monkeypatch: pytest.MonkeyPatch) ->
         callers = [Caller(await cluster.client(host=f"host{i}")) for i in range(2)]
         await callers[0]("SET n 0 PX 100000")
         await asyncio.gather(*(scripted(caller, "EVAL", ADD, "1", "n", "2") for caller in callers for _ in range(10)))
-        assert await callers[0]("GET n") == b"40" and await callers[0]("TTL n") == -1
+        assert await callers[0]("GET n") == b"40"
+        assert await callers[0]("TTL n") == -1
         assert await scripted(callers[0], "EVAL", "return redis.call('get', 'n')", "0") == b"$2\r\n40\r\n"
         lists = "redis.call('set', 'new', 1) redis.call('del', 'n') return redis.call('keys', 'n*')"
         assert await scripted(callers[0], "EVAL", lists, "1", "new") == b"*1\r\n$3\r\nnew\r\n"
         await callers[0]("SET n 40")
         failed = await scripted(callers[0], "EVAL", "redis.call('del', KEYS[1]) error('no')", "1", "n")
-        assert failed.startswith(b"-ERR") and await callers[0]("GET n") == b"40"
+        assert failed.startswith(b"-ERR")
+        assert await callers[0]("GET n") == b"40"
         await callers[0]("SUBSCRIBE news")
         for last in ("error('no')", "return redis.call('get', 'n')"):  # The second script is re-run to load its key.
             await scripted(callers[0], "EVAL", f"redis.call('publish', 'news', ARGV[1]) {last}", "0", last)
@@ -133,7 +135,8 @@ return redis.call('incr', 'undeclared') and #due
 
 
 def count_runs(monkeypatch: pytest.MonkeyPatch, caller: Caller) -> list[ScriptRequest]:
-    scripts, runs = caller.session.port.scripts, []
+    scripts = caller.session.port.scripts
+    runs = []
     run_script = scripts.run
     monkeypatch.setattr(scripts, "run", lambda work, *more: runs.append(work) or run_script(work, *more))
     return runs
@@ -142,12 +145,14 @@ def count_runs(monkeypatch: pytest.MonkeyPatch, caller: Caller) -> list[ScriptRe
 async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        runs, counts = count_runs(monkeypatch, ask), []
+        runs = count_runs(monkeypatch, ask)
+        counts = []
         for _ in range(5):
             runs.clear()
             await scripted(ask, "EVAL", "for i = 1, 20 do redis.call('incr', KEYS[1] .. i) end", "1", "k")
             counts.append(len(runs))
-        assert counts == [2, 2, 2, 1, 1] and await ask("MGET k1 k20") == [b"5", b"5"]
+        assert counts == [2, 2, 2, 1, 1]
+        assert await ask("MGET k1 k20") == [b"5", b"5"]
         await ask.session.port.scripts.close()
 
 
@@ -160,7 +165,8 @@ async def test_reruns_of_a_script_draw_the_same_members(monkeypatch: pytest.Monk
         runs = count_runs(monkeypatch, ask)
         replies = {await scripted(ask, "EVAL", text, "1", "ready", name) for name in ("srandmember",) * 2 + ("spop",)}
         await ask.session.port.scripts.close()
-        assert len(replies) == 3 and len(runs) == 6
+        assert len(replies) == 3
+        assert len(runs) == 6
 
 
 async def test_time_ascends_in_the_order_in_which_scripts_commit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -171,7 +177,9 @@ async def test_time_ascends_in_the_order_in_which_scripts_commit(monkeypatch: py
         await asyncio.gather(*(scripted(ask, "EVAL", text, "2", "a", "b") for _ in range(12)))
         await ask.session.port.scripts.close()
         times = [int(each) for each in await ask("LRANGE a 0 -1")]
-        assert len(times) == 12 and times == sorted(set(times)) and any(each % 1000 for each in times)
+        assert len(times) == 12
+        assert times == sorted(set(times))
+        assert any(each % 1000 for each in times)
 
 
 async def test_a_script_with_an_invalid_message_writes_nothing() -> None:
@@ -201,7 +209,8 @@ async def test_a_script_that_fails_on_absent_keys_is_not_rerun_for_each(monkeypa
         await ask("MSET sum 0 " + " ".join(f"k{number} {number}" for number in range(1, 301)))
         runs = count_runs(monkeypatch, ask)
         await scripted(ask, "EVAL", text, "0", "300")
-        assert len(runs) < 12 and await ask("GET sum") == b"45150"
+        assert len(runs) < 12
+        assert await ask("GET sum") == b"45150"
         with pytest.raises(AccessDenied):
             await scripted(ask, "EVAL", text, "0", "301")
         assert await scripted(ask, "EVAL", "return redis.call('get', 'sum')", "0") == b"$5\r\n45150\r\n"
@@ -216,7 +225,8 @@ async def test_a_key_that_only_the_trial_run_uses_need_not_be_readable(monkeypat
 
     monkeypatch.setattr(atomic, "read_ahead", guarded)
     async with Cluster(1, factor=1) as cluster:
-        ask, text = Caller(await cluster.client()), "return redis.call('get', 'k') or redis.call('get', 'secret')"
+        ask = Caller(await cluster.client())
+        text = "return redis.call('get', 'k') or redis.call('get', 'secret')"
         with pytest.raises(AccessDenied):
             await scripted(ask, "EVAL", text, "0")
         await ask("SET k v")
@@ -227,18 +237,23 @@ async def test_a_key_that_only_the_trial_run_uses_need_not_be_readable(monkeypat
 async def test_script_with_many_keys_commits_beside_a_busy_producer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(executor, "STEP_S", 60.0)
     async with Cluster(3) as cluster:
-        ask, producer = Caller(await cluster.client()), Caller(await cluster.client(host="other"))
+        ask = Caller(await cluster.client())
+        producer = Caller(await cluster.client(host="other"))
         jobs = [f"{number}{'x' * 60}" for number in range(300)]
         await ask("ZADD delayed " + " ".join(f"1 {job}" for job in jobs))
-        runs, added = count_runs(monkeypatch, ask), 0
+        runs = count_runs(monkeypatch, ask)
+        added = 0
         promoting = asyncio.create_task(scripted(ask, "EVAL", PROMOTE, "2", "delayed", "wait"))
         while not promoting.done():
             await producer("LPUSH wait new")
             await producer("INCR undeclared")
             added += 1
-        assert await promoting == b":300\r\n" and len(runs) < 20
-        assert await ask("LLEN wait") == 300 + added and await ask("GET undeclared") == b"%d" % (added + 1)
-        assert {await ask(f"HGET job:{job} runs") for job in jobs} == {b"1"} and await ask("EXISTS delayed") == 0
+        assert await promoting == b":300\r\n"
+        assert len(runs) < 20
+        assert await ask("LLEN wait") == 300 + added
+        assert await ask("GET undeclared") == b"%d" % (added + 1)
+        assert {await ask(f"HGET job:{job} runs") for job in jobs} == {b"1"}
+        assert await ask("EXISTS delayed") == 0
         monkeypatch.setattr(atomic, "BULK_KEYS_MAX", 150)
         with pytest.raises(RedisError, match=r"at most 150 keys .* nothing was written"):
             await scripted(ask, "EVAL", "for i = 1, 151 do redis.call('set', i, i) end", "0")
@@ -250,7 +265,9 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
     monkeypatch: pytest.MonkeyPatch, declared: list[str]
 ) -> None:
     """Its heartbeats are as late as on a busy machine, and its commit takes longer than the gap between them."""
-    beat, write_intents, commits = Attempt._beat, Attempt._write_intents, []
+    beat = Attempt._beat
+    write_intents = Attempt._write_intents
+    commits = []
 
     async def late_beat(attempt: Attempt) -> None:
         await beat(attempt)
@@ -265,18 +282,21 @@ async def test_readers_do_not_abort_a_script_that_commits_slowly(
             reading.set()
             await asyncio.sleep(1.3)
 
-    beaten, reading = asyncio.Event(), asyncio.Event()
+    beaten = asyncio.Event()
+    reading = asyncio.Event()
     monkeypatch.setattr("agi.core.dht.transactions.attempt.ONE_ROUND_KEYS", 0)
     monkeypatch.setattr(Attempt, "_beat", late_beat)
     monkeypatch.setattr(Attempt, "_write_intents", slow_intents)
     async with Cluster(1, factor=1) as cluster:
-        ask, reader = Caller(await cluster.client()), await cluster.client(host="other")
+        ask = Caller(await cluster.client())
+        reader = await cluster.client(host="other")
         script = "for i = 1, 140 do redis.call('incr', 'k' .. i) end"
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(scripted(ask, "EVAL", script, *declared))
             await reading.wait()
             assert await reader.get("k2", timeout=60) == b"1"
-        assert len(commits) == 1 and await ask("MGET k1 k140") == [b"1", b"1"]
+        assert len(commits) == 1
+        assert await ask("MGET k1 k140") == [b"1", b"1"]
         await ask.session.port.scripts.close()
 
 
@@ -285,7 +305,8 @@ async def test_scripts_share_commits_although_the_worker_is_slow(monkeypatch: py
         await asyncio.sleep(1.2 * FUNCTION_S)
         return await run_script(*args)
 
-    run_script, text = runner.Scripts.run, "redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])"
+    run_script = runner.Scripts.run
+    text = "redis.call('incr', KEYS[1]) return redis.call('incr', KEYS[2])"
     monkeypatch.setattr(runner.Scripts, "run", slow)
     monkeypatch.setattr(atomic, "STEP_S", 60.0)
     async with Cluster(1, factor=1) as cluster:
@@ -347,7 +368,8 @@ async def test_endless_script_is_killed_and_others_still_run(monkeypatch: pytest
 def test_script_cache_evicts_the_least_recently_used(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runner, "TEXTS_BYTES_MAX", 25)
     scripts = runner.Scripts()
-    first, second = scripts.add(b"1" * 10), scripts.add(b"2" * 10)
+    first = scripts.add(b"1" * 10)
+    second = scripts.add(b"2" * 10)
     assert scripts.get(first) is not None
     third = scripts.add(b"3" * 10)
     assert [scripts.get(name) is None for name in (first, second, third)] == [False, True, False]

@@ -41,7 +41,8 @@ async def test_a_delete_frees_the_parts_before_it_replies(delete: str, reply: An
             await quiet(ask)
             assert await parts(ask.client)
             assert await ask(delete) == reply
-            assert not await parts(ask.client) and not await ask("EXISTS k s")
+            assert not await parts(ask.client)
+            assert not await ask("EXISTS k s")
 
 
 @pytest.mark.parametrize("commands", [["MULTI", "DEL k s", "EXEC"], ["ZREMRANGEBYRANK k 0 -1"], ["RENAME s k"]])
@@ -76,7 +77,8 @@ async def test_a_refused_write_leaves_no_parts(write: str, refused: str, monkeyp
     monkeypatch.setattr(chunks, "BULK_WINDOW_SIZE", 100)
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
-        put_many, stored = ask.client.put_many, []
+        put_many = ask.client.put_many
+        stored = []
 
         async def fill_up(items: dict[str, bytes], **options: Any) -> None:
             if refused == "part" and stored:
@@ -92,4 +94,5 @@ async def test_a_refused_write_leaves_no_parts(write: str, refused: str, monkeyp
             for command in ["MULTI", write, "SET s 1", "EXEC"] if refused == "transaction" else [write]:
                 await ask(command)
         await quiet(ask)
-        assert stored and not await parts(ask.client)
+        assert stored
+        assert not await parts(ask.client)

@@ -69,10 +69,12 @@ async def test_pending_entries_are_renamed_and_deleted_with_their_stream() -> No
         ask = Caller(await cluster.client())
         await filled(ask, 1000, "a")
         before = await ask("XINFO GROUPS s")
-        assert await ask("RENAME s t") and await ask("XINFO GROUPS t") == before
+        assert await ask("RENAME s t")
+        assert await ask("XINFO GROUPS t") == before
         await quiet(ask)
         CHUNK_CACHE.__init__()  # type: ignore[misc]
-        assert (await ask("XPENDING t g"))[0] == 1000 and await ask("XACK t g 500 1000") == 2
+        assert (await ask("XPENDING t g"))[0] == 1000
+        assert await ask("XACK t g 500 1000") == 2
         named = parts_of("t", await ask.client.get("t") or b"")
         assert sorted(named) == [name async for name in ask.client.iterate_keys(CHUNK_PREFIX)]
         assert await ask("DEL t") == 1
@@ -86,7 +88,9 @@ async def test_one_command_reads_several_long_streams() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         await filled(ask, 300, "a")
-        assert await ask("COPY s t") and await ask("XGROUP SETID s g 0") and await ask("XGROUP SETID t g 0")
+        assert await ask("COPY s t")
+        assert await ask("XGROUP SETID s g 0")
+        assert await ask("XGROUP SETID t g 0")
         await quiet(ask)
         CHUNK_CACHE.__init__()  # type: ignore[misc]
         found = await ask("XREADGROUP GROUP g b COUNT 2 STREAMS s t s > > >")
@@ -118,7 +122,8 @@ async def test_port_crash_between_writes_loses_no_entry_and_leaks_no_chunk(
         assert await ask("XACK s g 1 1000") == 2  # The next write spills them to a chunk.
         await quiet(ask)
         CHUNK_CACHE.__init__()  # type: ignore[misc]
-        assert (await ask("XPENDING s g"))[0] == 998 and len(await ask.client.get("s") or b"") < 8000
+        assert (await ask("XPENDING s g"))[0] == 998
+        assert len(await ask.client.get("s") or b"") < 8000
 
 
 async def test_streams_of_earlier_versions_are_read_and_converted() -> None:
@@ -133,7 +138,8 @@ async def test_streams_of_earlier_versions_are_read_and_converted() -> None:
         await ask.client.put_many({name: b64decode(value) for name, value in EARLIER["stored"].items()})
         await check(ask)
         for stream in ("long", "short"):
-            assert await ask(f"XGROUP CREATE {stream} new 0") and await ask(f"XGROUP DESTROY {stream} new") == 1
+            assert await ask(f"XGROUP CREATE {stream} new 0")
+            assert await ask(f"XGROUP DESTROY {stream} new") == 1
         assert await ask.client.get("short") != b64decode(EARLIER["stored"]["short"])
         await check(ask)
         assert await ask("XACK long g 1-0 2-0 15-0") == 2
@@ -153,6 +159,7 @@ async def test_an_entry_is_pending_whatever_the_clock_that_delivered_it(command:
     async with Cluster(1, factor=1) as cluster:
         clock = HostClock()
         clock.ahead_ms = ahead_ms
-        ask, other = Caller(await cluster.client()), Caller(await cluster.client(clock=clock))
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(clock=clock))
         await other.together("XADD s 7 f v", "XGROUP CREATE s g 0", "XREADGROUP GROUP g a STREAMS s >")
         assert "7-0" in str(await ask(command))

@@ -37,7 +37,8 @@ async def connect(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connect]:
 
 
 async def test_transactions_match_a_serial_model(connect: Connect) -> None:
-    rng, history = random.Random(1), {}
+    rng = random.Random(1)
+    history = {}
     forms = (
         *["ZADD {0} {2}"] * 4, "ZPOPMIN {0} 9", "ZREMRANGEBYRANK {0} 3 20", "DEL {0}",
         "RENAME {0} {1}", "COPY {0} {1} REPLACE", "ZUNIONSTORE {0} 2 {0} {1}", "PEXPIREAT {0} {3}", "PERSIST {0}",
@@ -49,7 +50,8 @@ async def test_transactions_match_a_serial_model(connect: Connect) -> None:
 
     async def work(ask: Caller) -> None:
         for _ in range(15):
-            first, watched = rng.randrange(200), rng.choice("xyz")
+            first = rng.randrange(200)
+            watched = rng.choice("xyz")
             words = pairs(range(first, first + rng.choice((3, 30)))), LATER_MS + first
             commands = [f"ZRANGE {watched} 0 -1 WITHSCORES", f"PEXPIRETIME {watched}", "INCR turn"]
             commands += [rng.choice(forms).format(*rng.sample("xyz", 2), *words) for _ in range(3)]
@@ -59,7 +61,8 @@ async def test_transactions_match_a_serial_model(connect: Connect) -> None:
             empty_cache()
             for command in ("MULTI", *commands):
                 await ask(command)
-            if (replies := await ask("EXEC")) is not NO_LIST:
+            replies = await ask("EXEC")
+            if replies is not NO_LIST:
                 assert before in (None, replies[:2])
                 history[replies[2]] = commands, replies
 
@@ -92,10 +95,13 @@ async def add(ask: Caller, first: int) -> None:
 
 
 async def test_each_member_is_popped_or_renamed_once(connect: Connect) -> None:
-    ask, found, names = connect(), [], ["z"]
+    ask = connect()
+    found = []
+    names = ["z"]
 
     async def pop() -> None:
-        if (reply := await connect()("BZPOPMIN z 0.05")) is not NO_LIST:
+        reply = await connect()("BZPOPMIN z 0.05")
+        if reply is not NO_LIST:
             found.append(reply[1])
 
     async def rename() -> None:
@@ -111,17 +117,21 @@ async def test_each_member_is_popped_or_renamed_once(connect: Connect) -> None:
 
 
 async def test_flushes_keep_the_expiry_and_scans_complete(connect: Connect) -> None:
-    ask, scanner, times = connect(), connect(), itertools.count(LATER_MS)
+    ask = connect()
+    scanner = connect()
+    times = itertools.count(LATER_MS)
     await ask(f"ZADD z {pairs(range(-5, 0))}")
 
     async def expire() -> None:
-        assert await ask(f"PEXPIREAT z {(when := next(times))}") == 1
+        when = next(times)
+        assert await ask(f"PEXPIREAT z {when}") == 1
         assert await ask("PEXPIRETIME z") == when
         assert await ask("PERSIST z") == 1
         assert await ask("PEXPIRETIME z") == -1
 
     async def scan() -> None:
-        missing, cursor = set(await scanner("ZRANGE z 0 -1")), None
+        missing = set(await scanner("ZRANGE z 0 -1"))
+        cursor = None
         while cursor != b"0":
             cursor, page = await scanner(f"ZSCAN z {int(cursor or 0)}")
             missing -= set(page[::2])

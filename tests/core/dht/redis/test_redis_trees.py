@@ -94,10 +94,13 @@ def commands(rng: random.Random) -> Iterator[list[bytes]]:
 
 @pytest.mark.usefixtures("tiny")
 def test_large_collections_reply_like_small_ones() -> None:
-    rng, nodes, depth = random.Random(1), Nodes(), 0
+    rng = random.Random(1)
+    nodes = Nodes()
+    depth = 0
     small, large = (LoadedKeys(0, "", {name: Item() for name in "hstzl"}) for _ in range(2))
     for request in itertools.islice(commands(rng), 4000):
-        title, item = request[0].decode(), large.items[rng.choice("hstzl")]
+        title = request[0].decode()
+        item = large.items[rng.choice("hstzl")]
         if item.value is not None:
             item.value = nodes.flushed(item.value) if rng.random() < 0.2 else load(dump(item.value))
             assert nodes.run(small_form, item.value) in [each.value for each in small.items.values()]
@@ -112,7 +115,8 @@ def test_large_collections_reply_like_small_ones() -> None:
 
 
 def test_commands_read_only_a_few_nodes() -> None:
-    nodes, members = Nodes(), [b"%05d" % number for number in range(20_000)]
+    nodes = Nodes()
+    members = [b"%05d" % number for number in range(20_000)]
     values = {
         "h": dict.fromkeys(members, b"1"),
         "s": set(members),
@@ -126,7 +130,8 @@ def test_commands_read_only_a_few_nodes() -> None:
         "ZREMRANGEBYRANK z 500 501", "ZPOPMAX z", "SINTERCARD 1 s LIMIT 5", "ZINTERCARD 2 z s LIMIT 2",
     ):  # fmt: skip
         empty_cache()
-        nodes.reads, request = 0, text.encode().split()
+        nodes.reads = 0
+        request = text.encode().split()
         held = LoadedKeys(0, "", {name: Item(load(head)) for name, head in heads.items()})
         nodes.run(perform, held, request[0].decode(), request)
         assert 0 < nodes.reads <= 10 < len(nodes.stored) / 30, text
@@ -164,7 +169,8 @@ def test_a_pop_does_not_revisit_what_its_transaction_has_changed() -> None:
 
 def test_a_transaction_sorts_a_small_sorted_set_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """A set that a script or transaction creates keeps its small form until the commit, however much it grows."""
-    ranked, sorts = sorted_sets.ranked, []
+    ranked = sorted_sets.ranked
+    sorts = []
     monkeypatch.setattr(sorted_sets, "ranked", lambda held: sorts.append(len(held)) or ranked(held))
     held = LoadedKeys(0, "", {"z": Item()})
     for turn in range(100):
@@ -208,9 +214,11 @@ async def test_a_long_flush_is_not_starved_by_quick_writers(
 ) -> None:
     """RQ trims a registry like this while its workers add to it."""
     async with Cluster(1, factor=1) as cluster:
-        ask, other = Caller(await cluster.client(timeout=60)), Caller(await cluster.client(timeout=60))
+        ask = Caller(await cluster.client(timeout=60))
+        other = Caller(await cluster.client(timeout=60))
         await ask(f"ZADD z {pairs(range(100))}")
-        store, writes = (await ask.session.store()).trees, []
+        store = (await ask.session.store()).trees
+        writes = []
         store_nodes = store._store
 
         async def overtaken(nodes: dict[str, bytes], may_move: bool) -> bool:
@@ -267,20 +275,24 @@ async def test_a_script_moves_as_many_members_as_lua_can_unpack(monkeypatch: pyt
 @pytest.mark.usefixtures("tiny")
 async def test_scans_and_samples_cover_all_members() -> None:
     async with Cluster(1, factor=1) as cluster:
-        ask, members = Caller(await cluster.client()), {b"%d" % number for number in range(350)}
+        ask = Caller(await cluster.client())
+        members = {b"%d" % number for number in range(350)}
         await ask("SADD s " + " ".join(map(bytes.decode, members)))
-        cursor, pages = b"0", []
+        cursor = b"0"
+        pages = []
         while not pages or cursor != b"0":
             cursor, page = await ask(f"SSCAN s {cursor.decode()}")
             pages.append(set(page))
             await ask(f"SADD s new{len(pages)}")
-        assert len(pages) == 4 and members <= set().union(*pages)
+        assert len(pages) == 4
+        assert members <= set().union(*pages)
         await ask("SREM s new1 new2 new3 new4")
         popped = []
         for count in (1, 1, 1, 3, 200, 200):
             empty_cache()
             popped += await ask(f"SPOP s {count}")
-        assert sorted(popped) == sorted(members) and await ask("EXISTS s") == 0
+        assert sorted(popped) == sorted(members)
+        assert await ask("EXISTS s") == 0
 
 
 @pytest.mark.real_time
@@ -292,9 +304,8 @@ async def test_renamed_and_copied_trees_are_independent_and_the_old_nodes_are_co
         for key in ("a:%", "expiring", "prefix:x"):
             await ask(f"HSET {key} {pairs(range(200))}")
         await ask("PEXPIRE expiring 1")
-        assert await client.delete_prefix("prefix:") == 1 and not await client.scan(
-            limit=1, start=nodes_under("prefix:x")
-        )
+        assert await client.delete_prefix("prefix:") == 1
+        assert not await client.scan(limit=1, start=nodes_under("prefix:x"))
         empty_cache()
         for command in ("MULTI", "RENAME a:% b", "HDEL b 1", "COPY b c", f"HSET c {pairs(range(200, 300))}", "EXEC"):
             await ask(command)
@@ -330,7 +341,8 @@ async def test_a_crash_between_the_nodes_and_the_manifest_changes_nothing(monkey
         for _ in range(2):
             await collector.sweep()
         empty_cache()
-        assert await node_keys(client) == before and len(await ask("ZRANGE z 0 -1")) == 100
+        assert await node_keys(client) == before
+        assert len(await ask("ZRANGE z 0 -1")) == 100
 
 
 @pytest.mark.usefixtures("tiny")
@@ -346,7 +358,9 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
     """Kills the port, or the node that is about to send, at each message of a command that flushes a tree."""
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        ask, size, batches = Caller(client), 100, 0
+        ask = Caller(client)
+        size = 100
+        batches = 0
         await ask(f"ZADD z {pairs(range(size))}")
         for step in itertools.count():
             port = Caller(await cluster.client(host=f"port{step}"))
@@ -365,11 +379,13 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
                 for command in commands:
                     await port(command.format(new))
 
-            remove_rule, writing = cluster.rule(kill), asyncio.create_task(write())
+            remove_rule = cluster.rule(kill)
+            writing = asyncio.create_task(write())
             await asyncio.wait([writing, killed], return_when=asyncio.FIRST_COMPLETED)
             remove_rule()
             if victim == "node" and killed.done():
-                await cluster.down(node := cluster.names.index(killed.result()))
+                node = cluster.names.index(killed.result())
+                await cluster.down(node)
                 await cluster.up(node)
             else:
                 writing.cancel()
@@ -380,12 +396,15 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
             await ask("EXPIRE z 9999")  # After this write, the interrupted one can no longer take effect.
             members = list(map(int, await ask("ZRANGE z 0 -1")))
             allowed = [size + 10] if outcome is None else [size] if type(outcome) is Unavailable else [size, size + 10]
-            assert len(members) in allowed and members == list(range(len(members))), f"step {step}: {outcome!r}"
-            size, batches = len(members), batches + (len(members) > size)
+            assert len(members) in allowed, f"step {step}: {outcome!r}"
+            assert members == list(range(len(members))), f"step {step}: {outcome!r}"
+            batches = batches + (len(members) > size)
+            size = len(members)
             assert len(commands) == 1 or int(await ask("GET batches") or 0) == batches
             if not killed.done():
                 break
-        assert 0 < batches <= step + 1 and step > 8
+        assert 0 < batches <= step + 1
+        assert step > 8
         for node in cluster.living():
             collector = OrphanCollector(node, random.Random(1), 0)
             for _ in range(2):
@@ -397,7 +416,9 @@ async def test_a_flush_is_atomic_whenever_a_process_is_killed(victim: str, comma
 async def test_unconfirmed_nodes_are_written_again(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        ask, put_many, losses = Caller(client), client.put_many, chunks.STORE_ATTEMPTS + 1
+        ask = Caller(client)
+        put_many = client.put_many
+        losses = chunks.STORE_ATTEMPTS + 1
 
         async def lossy(items: dict[str, bytes], **options: Any) -> None:
             nonlocal losses
@@ -421,7 +442,8 @@ async def test_a_collection_keeps_its_ttl_while_it_grows() -> None:
         ask = Caller(await cluster.client())
         await ask("HSET h a b")
         await ask("EXPIRE h 1000")
-        expires, script = await ask("PEXPIRETIME h"), b"return redis.call('hset', 'h', unpack(ARGV))"
+        expires = await ask("PEXPIRETIME h")
+        script = b"return redis.call('hset', 'h', unpack(ARGV))"
         await ask(f"HSET h {pairs(range(50))}")
         for command in ("MULTI", f"HSET h {pairs(range(100))}", "INCR other", "EXEC"):
             await ask(command)
@@ -486,7 +508,8 @@ async def test_collections_stay_small_while_an_older_port_runs(monkeypatch: pyte
         await client.put(f"{KNOWS_PREFIX}old", TREES)
         monkeypatch.setattr(trees, "ADVERTISE_S", 0)
         await ask("HSET h a b")
-        assert (await store.client.get("h") or b"").startswith(HEADS) and await ask("HLEN h") == 2001
+        assert (await store.client.get("h") or b"").startswith(HEADS)
+        assert await ask("HLEN h") == 2001
         assert not any(map(redis_lists.CHUNKS.head, await node_keys(client))), "older nodes would collect these"
 
 
@@ -520,5 +543,6 @@ async def test_native_clients_read_collections_of_any_size() -> None:
 
 
 def test_a_role_may_read_the_chunks_of_its_own_lists_only() -> None:
-    role, keys = Permissions(read=(b"team:a",)), ("team:a:x", "team:b", "team", "team%3Aa")
+    role = Permissions(read=(b"team:a",))
+    keys = ("team:a:x", "team:b", "team", "team%3Aa")
     assert [role.reads(f"{redis_lists.chunk_prefix(key)}00".encode()) for key in keys] == [True, False, False, False]

@@ -43,7 +43,8 @@ def test_key_mapping_is_one_to_one_and_preserves_plain_keys() -> None:
     names = {key: name_of(key) for key in keys}
     assert len(set(names.values())) == len(keys)
     assert all(key_of(name) == key and name.encode() for key, name in names.items())
-    assert name_of("grün".encode()) == "grün" and name_of(b"k", "resp:db1:") == "resp:db1:k"
+    assert name_of("grün".encode()) == "grün"
+    assert name_of(b"k", "resp:db1:") == "resp:db1:k"
 
 
 def test_keys_that_the_store_cannot_represent_are_refused() -> None:
@@ -54,8 +55,10 @@ def test_keys_that_the_store_cannot_represent_are_refused() -> None:
 
 def test_no_redis_key_maps_to_a_reserved_key() -> None:
     for key in (b"large:piece:x", b"large:work:x", b"resp:db1:k", b"resp:"):
-        assert not name_of(key).startswith(("large:", "resp:")) and key_of(name_of(key)) == key
-    assert name_of(b"large:x") == "large:x" and name_of(b"resp:x", "resp:db1:") == "resp:db1:resp:x"
+        assert not name_of(key).startswith(("large:", "resp:"))
+        assert key_of(name_of(key)) == key
+    assert name_of(b"large:x") == "large:x"
+    assert name_of(b"resp:x", "resp:db1:") == "resp:db1:resp:x"
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,8 @@ def test_no_redis_key_maps_to_a_reserved_key() -> None:
 )
 def test_values_round_trip(value: object, kind: str) -> None:
     stored = dump(value)
-    assert load(stored) == read(stored) == value and type(load(stored)) is type(value)
+    assert load(stored) == read(stored) == value
+    assert type(load(stored)) is type(value)
     assert kind_of(load(stored)) == kind_stored(stored) == kind
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from cluster import CLOCK, LOST, Cluster
+from repair.antientropy_support import NEVER, OLD_MS, all_equal, built, contents, wall_ms
 from structlog.testing import capture_logs
 from waiting import until
 
@@ -37,32 +38,6 @@ from agi.core.dht.types import Consistency
 from agi.core.dht.types import Node as Member
 
 OFTEN = {"dht.repair.interval_ms": 40, "dht.hints.bytes_max_mb": 0}
-NEVER = {"dht.hints.bytes_max_mb": 0}
-"""Only the test begins exchanges."""
-OLD_MS = 60_000
-"""Records this old are no longer in flight."""
-
-
-def wall_ms() -> int:
-    return CLOCK.wall_ms()
-
-
-async def built(cluster: Cluster, *, rebuild: bool = False) -> None:
-    """Waits until every node has built its Merkle trees. `rebuild` rebuilds them, after the test has injected
-    records."""
-    if rebuild:
-        for node in cluster.living():
-            node.antientropy.merkle.forget()
-    await until(lambda: all(node.antientropy.merkle.unknown == 0 for node in cluster.living()))
-
-
-def contents(cluster: Cluster, keys: list[str]) -> list[list[bytes | None]]:
-    """Returns the records of each key at all its replicas, without a read through the cluster."""
-    return [[cluster.stores[i].read([key.encode()])[0] for i in cluster.holders(key)] for key in keys]
-
-
-def all_equal(cluster: Cluster, keys: list[str]) -> bool:
-    return all(None not in held and len(set(held)) == 1 for held in contents(cluster, keys))
 
 
 class Watch:
@@ -125,7 +100,8 @@ async def test_partitioned_side_catches_up_after_healing() -> None:
         heal()
         await until(lambda: all_equal(cluster, [*keys, "deleted"]))
         held = contents(cluster, ["deleted"])[0][2]
-        assert held is not None and held[FLAGS] == TOMBSTONE
+        assert held is not None
+        assert held[FLAGS] == TOMBSTONE
         assert await client.get("deleted", consistency="ALL") is None
 
 
@@ -150,7 +126,8 @@ async def test_moving_ranges_are_left_to_rebalancing() -> None:
         await until(lambda: all(node.topology is not None and node.topology.in_transition for node in cluster.living()))
         ring = cluster.node(0).known_topology.ring()
         for node in cluster.living():
-            trees, partners = node.antientropy.merkle.trees.trees, node.antientropy.merkle.partners
+            trees = node.antientropy.merkle.trees.trees
+            partners = node.antientropy.merkle.partners
             assert "n3" not in partners
             compared = {at for positions in partners.values() for at in positions}
             moving = [
@@ -185,9 +162,11 @@ async def test_a_record_is_repaired_whole_with_its_ttl() -> None:
         watch = Watch(cluster)
         report = await cluster.node(0).antientropy.exchange("n1")
         assert (report.differences, report.sent) == (1, 1)
-        assert cluster.held("t")[1] == planted and watch.writes[0].records == [planted]
+        assert cluster.held("t")[1] == planted
+        assert watch.writes[0].records == [planted]
         report = await cluster.node(2).antientropy.exchange("n1")
-        assert (report.differences, report.received) == (1, 1) and cluster.held("t")[2] == planted
+        assert (report.differences, report.received) == (1, 1)
+        assert cluster.held("t")[2] == planted
 
 
 async def test_expired_records_are_sent_as_tombstones() -> None:
@@ -198,7 +177,8 @@ async def test_expired_records_are_sent_as_tombstones() -> None:
         await built(cluster, rebuild=True)
         assert (await cluster.node(0).antientropy.exchange("n1")).sent == 1
         held = cluster.held("k")[1]
-        assert held == shrink(b"k", planted) and len(held) == HEADER
+        assert held == shrink(b"k", planted)
+        assert len(held) == HEADER
         ranges = len(cluster.node(1).antientropy.merkle.trees.trees)
         assert await cluster.node(1).antientropy.exchange("n0") == ExchangeReport(ranges=ranges)
 
@@ -223,7 +203,8 @@ async def test_equal_replicas_cost_two_small_messages_and_no_scan(monkeypatch: p
             for other in cluster.names:
                 if other != node.node_id:
                     report = await node.antientropy.exchange(other)
-                    assert report.ranges > 100 and report.differing == report.unknown == 0
+                    assert report.ranges > 100
+                    assert report.differing == report.unknown == 0
         assert watch.messages == {"TreeRoot": 6, "TreeRootReply": 6}
         assert watch.bytes < 6 * 200
         assert [node.antientropy.totals.differences for node in cluster.living()] == [0, 0, 0]
@@ -240,7 +221,9 @@ async def test_replicas_converge_on_a_keys_creation_time(lives_ms: int) -> None:
         await built(cluster, rebuild=True)
         assert (await cluster.node(1).antientropy.exchange("n0")).differences == 1
         first, second = cluster.held("k")
-        assert first == second and first is not None and created_ms_of(first) == at_ms
+        assert first == second
+        assert first is not None
+        assert created_ms_of(first) == at_ms
 
 
 async def test_expired_records_that_only_one_replica_has_shrunk_are_no_difference() -> None:
@@ -258,12 +241,14 @@ async def test_expired_records_that_only_one_replica_has_shrunk_are_no_differenc
         await built(cluster, rebuild=True)
         assert await cluster.node(0).sweeper.sweep(1000) == 50
         held = cluster.held("k1")
-        assert held[0] is not None and held[1] is not None
+        assert held[0] is not None
+        assert held[1] is not None
         assert (held[0][FLAGS], held[1][FLAGS]) == (EXPIRES | SHRUNK, EXPIRES)
         watch = Watch(cluster)
         for node, other in ((0, "n1"), (1, "n0")):
             assert (await cluster.node(node).antientropy.exchange(other)).differing == 0
-        assert not watch.writes and watch.messages.total() == 4
+        assert not watch.writes
+        assert watch.messages.total() == 4
         cluster.plant(0, "more", b"v", at_ms=now_ms - OLD_MS)
         await built(cluster, rebuild=True)
         report = await cluster.node(0).antientropy.exchange("n1")
@@ -328,7 +313,8 @@ async def test_clock_set_back_does_not_make_old_records_look_recent(skew_ms: int
         await built(cluster, rebuild=True)
         report = await cluster.node(0).antientropy.exchange("n1", young_from=young_from)
         assert (report.young, report.sent) == (1, 1)
-        assert cluster.held("k")[1] is None and cluster.held("l")[1] is not None
+        assert cluster.held("k")[1] is None
+        assert cluster.held("l")[1] is not None
 
 
 async def test_record_from_a_fast_clock_does_not_block_catching_up_on_older_ones() -> None:
@@ -356,7 +342,8 @@ async def test_repair_traffic_is_rate_limited() -> None:
         took = CLOCK.monotonic() - began
         totals = cluster.node(0).antientropy.totals
         spent = totals.bytes_sent + totals.bytes_received
-        assert report.sent == 100 and 200_000 < spent < 250_000
+        assert report.sent == 100
+        assert 200_000 < spent < 250_000
         assert took > spent / 200_000 - 0.25 - 0.01  # The first burst is free.
         assert all_equal(cluster, [f"k{i}" for i in range(100)])
 
@@ -379,7 +366,8 @@ async def test_repairing_one_percent_of_20000_keys_costs_at_most_twice_the_diffe
         await built(cluster, rebuild=True)
         watch = Watch(cluster)
         report = await cluster.node(0).antientropy.exchange("n1")
-        assert report.differences == 200 and all_equal(cluster, chosen)
+        assert report.differences == 200
+        assert all_equal(cluster, chosen)
         assert watch.bytes <= 2 * difference
         totals = cluster.node(0).antientropy.totals
         assert totals.bytes_sent + totals.bytes_received == pytest.approx(watch.bytes, rel=0.05)
@@ -398,7 +386,8 @@ async def test_failed_exchange_is_counted_and_retried() -> None:
             await built(cluster, rebuild=True)
             await until(lambda: repair.totals.failed > 2)
         assert [line["error"] for line in logs if line["event"] == "exchange_failed"][:1] == ["no answer in time"]
-        assert repair.totals.exchanges >= repair.totals.failed and repair.coverage.round_age_s is None
+        assert repair.totals.exchanges >= repair.totals.failed
+        assert repair.coverage.round_age_s is None
         heal()
         await until(lambda: all_equal(cluster, ["k"]))
         await until(lambda: repair.coverage.round_age_s is not None)
@@ -410,8 +399,10 @@ async def test_exchange_aborts_when_its_ranges_change() -> None:
             cluster.plant(0, f"k{i}", b"v", at_ms=wall_ms() - OLD_MS)
         await built(cluster, rebuild=True)
         node = cluster.node(0)
-        assert node.topology is not None and node.ring is not None
-        topology, grown = node.topology, Ring([*node.ring.nodes, Member("n3", "h", 7003, virtual_nodes=8)], "xxh3", 3)
+        assert node.topology is not None
+        assert node.ring is not None
+        topology = node.topology
+        grown = Ring([*node.ring.nodes, Member("n3", "h", 7003, virtual_nodes=8)], "xxh3", 3)
 
         def change(src: str, dst: str, message: Message) -> None:
             if isinstance(message, TreeRecords):
@@ -462,7 +453,8 @@ async def test_store_failure_is_reported_to_the_requesting_peer() -> None:
         cluster.stores[1].scan_tokens = failing  # type: ignore[method-assign]  # a store that breaks
         with pytest.raises(StorageFull, match="no"):
             await cluster.node(0).antientropy.exchange("n1")
-        assert cluster.node(0).antientropy.totals.failed == 1 and not cluster.fatal
+        assert cluster.node(0).antientropy.totals.failed == 1
+        assert not cluster.fatal
         await cluster.down(2)
         with pytest.raises(Unavailable, match="n2 is not connected"):
             await cluster.node(0).antientropy.exchange("n2")
@@ -504,11 +496,13 @@ async def test_heavy_load_makes_exchanges_rare_but_does_not_stop_them(monkeypatc
         loading = asyncio.create_task(load())
         try:
             await asyncio.sleep(2 * interval_s)
-            before, began = exchanges(), CLOCK.monotonic()
+            before = exchanges()
+            began = CLOCK.monotonic()
             await until(lambda: exchanges() >= before + 4)
             assert CLOCK.monotonic() - began > 4 * 1.5 * interval_s
         finally:
             loading.cancel()
-        before, began = exchanges(), CLOCK.monotonic()
+        before = exchanges()
+        began = CLOCK.monotonic()
         await until(lambda: exchanges() >= before + 4)
         assert CLOCK.monotonic() - began < 4 * 2 * interval_s

@@ -35,7 +35,8 @@ class Directory:
         return self.value
 
     async def store(self, value: Any) -> None:
-        self.value, self.writes = value, self.writes + 1
+        self.value = value
+        self.writes = self.writes + 1
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[Chores]:
@@ -51,7 +52,9 @@ class Directory:
 
 def test_long_work_progresses_in_bounded_slices_across_short_runs() -> None:
     async def main(sim: Simulation) -> None:
-        directory, done, closes_s = Directory(sim), list[int](), list[float]()
+        directory = Directory(sim)
+        done = list[int]()
+        closes_s = list[float]()
         for _ in range(19):
             async with directory.opened() as chores:
                 at = [int.from_bytes(chores.place("long"))]
@@ -76,7 +79,8 @@ def test_long_work_progresses_in_bounded_slices_across_short_runs() -> None:
 
 def test_successful_chore_persists_nothing_and_a_clock_set_back_delays_one_period() -> None:
     async def main(sim: Simulation) -> None:
-        directory, runs = Directory(sim), list[str]()
+        directory = Directory(sim)
+        runs = list[str]()
 
         async def life(seconds: float) -> None:
             async def ran(name: str) -> None:
@@ -89,7 +93,8 @@ def test_successful_chore_persists_nothing_and_a_clock_set_back_delays_one_perio
 
         for _ in range(4):
             await life(0)
-        assert runs == ["often"] * 3 and directory.writes == 1
+        assert runs == ["often"] * 3
+        assert directory.writes == 1
         directory.ahead_ms = -(10**10)
         await life(1.3 * HOUR_S)
         assert runs.count("rare") == 1
@@ -135,7 +140,8 @@ async def test_the_scrub_resumes_where_the_last_process_stopped(monkeypatch: pyt
     monkeypatch.setattr("agi.core.dht.repair.scrub.FIRST_S", 3600)
     async with Cluster(1, factor=1) as cluster:
         await (await cluster.client()).put_many({f"k{n}": b"v" for n in range(400)})
-        scan, seen = cluster.stores[0].scan_tokens, list[bytes]()
+        scan = cluster.stores[0].scan_tokens
+        seen = list[bytes]()
         node = cluster.node(0)
         await until(lambda: not node.antientropy.merkle.unknown)
 
@@ -160,7 +166,8 @@ async def test_the_scrub_resumes_where_the_last_process_stopped(monkeypatch: pyt
 @pytest.mark.parametrize("parses", [False, True])
 def test_a_chore_that_parses_stored_data_survives_any_exception(parses: bool) -> None:
     async def main(sim: Simulation) -> None:
-        runs, tasks = list[int](), list[asyncio.Task[None]]()
+        runs = list[int]()
+        tasks = list[asyncio.Task[None]]()
 
         async def run() -> None:
             runs.append(1)
@@ -171,9 +178,12 @@ def test_a_chore_that_parses_stored_data_survives_any_exception(parses: bool) ->
         chores.add(Chore("c", run, 1.0, 1.0, survives_any_error=parses))
         await asyncio.sleep(10)
         if parses:
-            assert len(runs) > 5 and not tasks[0].done() and chores.overdue_s()["c"] > 5
+            assert len(runs) > 5
+            assert not tasks[0].done()
+            assert chores.overdue_s()["c"] > 5
             await cancel_all(tasks)
         else:
-            assert len(runs) == 1 and isinstance(tasks[0].exception(), ValueError)
+            assert len(runs) == 1
+            assert isinstance(tasks[0].exception(), ValueError)
 
     run_simulation(main, seed=1)

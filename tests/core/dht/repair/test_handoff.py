@@ -27,7 +27,9 @@ from agi.core.dht.storage.base import RecordBatch, RecordStore
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.types import Consistency
 
-ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL
+ONE = Consistency.ONE
+QUORUM = Consistency.QUORUM
+ALL = Consistency.ALL
 
 
 def pending(cluster: Cluster) -> dict[str, int]:
@@ -152,11 +154,16 @@ async def test_returning_node_receives_all_missed_writes_without_a_read() -> Non
         await until(lambda: not pending(cluster))
         for key in [*keys, "never there"]:
             held = cluster.held(key)
-            assert held[0] is not None and held == [held[0]] * 3, key
-        assert reads == [] and {dst for dst, _ in writes} == {"n2"} and {m.mode for _, m in writes} == {HINT}
+            assert held[0] is not None, key
+            assert held == [held[0]] * 3, key
+        assert reads == []
+        assert {dst for dst, _ in writes} == {"n2"}
+        assert {m.mode for _, m in writes} == {HINT}
         (tombstone, expiring) = cluster.stores[2].read([b"gone3", b"ttl3"])
-        assert tombstone is not None and tombstone[FLAGS] & TOMBSTONE
-        assert expiring is not None and expires_ms_of(expiring) > cluster.clocks[0].wall_ms()
+        assert tombstone is not None
+        assert tombstone[FLAGS] & TOMBSTONE
+        assert expiring is not None
+        assert expires_ms_of(expiring) > cluster.clocks[0].wall_ms()
         counts = [node.handoff.hints for node in cluster.living()]
         assert sum(core.stored for core in counts) >= sum(core.replayed for core in counts) >= len(keys) + 1
         assert all(dropped(node) == {} for node in cluster.living())
@@ -183,7 +190,8 @@ async def test_no_hint_where_all_replicas_answered_or_had_something_newer() -> N
         coordinator = cluster.node(0).coordinator
         assert coordinator is not None
         await until(lambda: not coordinator.pending)
-        assert cluster.held("k0")[2] == newer and cluster.held("k1")[2] == cluster.held("k1")[0]
+        assert cluster.held("k0")[2] == newer
+        assert cluster.held("k1")[2] == cluster.held("k1")[0]
         assert all(node.handoff.hints.stored == 0 for node in cluster.living())
 
 
@@ -318,7 +326,8 @@ async def test_restamped_key_is_hinted_with_its_acknowledged_version() -> None:
         await client.put_many({"j": b"v", "k": b"v", "l": b"v"})
         assert cluster.node(0).metrics.restamps == 1
         (target,) = cluster.node(0).handoff.hints.pending()
-        assert target.hints == 3 and cluster.node(0).handoff.hints.stored == 3
+        assert target.hints == 3
+        assert cluster.node(0).handoff.hints.stored == 3
         hinted = {hint.key: hint.record for hint in cluster.node(0).handoff.hints.batch("n2", 1 << 20, 10)}
         for key in ("j", "k", "l"):
             assert cluster.held(key)[:2] == [hinted[key.encode()]] * 2
@@ -330,7 +339,8 @@ async def test_only_replicas_of_a_key_get_hints_for_it() -> None:
         await cluster.down(4)
         await client.put_many({f"k{i}": b"v" for i in range(60)})
         mine = {f"k{i}" for i in range(60) if 4 in cluster.holders(f"k{i}")}
-        assert 0 < len(mine) < 60 and pending(cluster) == {"n4": len(mine)}
+        assert 0 < len(mine) < 60
+        assert pending(cluster) == {"n4": len(mine)}
         await cluster.up(4)
         await until(lambda: not pending(cluster))
         assert {f"k{i}" for i in range(60) if cluster.stores[4].read([b"k%d" % i])[0] is not None} == mine
@@ -348,7 +358,8 @@ async def test_oldest_hints_are_dropped_at_the_byte_limit() -> None:
         for i in range(30):
             await client.put(f"k{i}", b"x" * 100_000)
         (target,) = cluster.node(0).handoff.hints.pending()
-        assert target.hints == 10 and target.bytes <= 1 << 20
+        assert target.hints == 10
+        assert target.bytes <= 1 << 20
         assert dropped(cluster.node(0)) == {"full": 20}
         await cluster.up(2)
         await until(lambda: not pending(cluster))
@@ -372,7 +383,8 @@ async def test_hints_expire_even_if_their_target_stays_down(
         assert dropped(cluster.node(0)) == {"old": 1}
         await cluster.up(2)
         await until(lambda: not pending(cluster))
-        assert cluster.held("k")[2] is None and cluster.held("l")[2] is not None
+        assert cluster.held("k")[2] is None
+        assert cluster.held("l")[2] is not None
 
 
 async def test_one_bounded_batch_is_in_flight_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -393,7 +405,8 @@ async def test_one_bounded_batch_is_in_flight_at_a_time(monkeypatch: pytest.Monk
 
         def rule(src: str, dst: str, message: Message) -> Sequence[float] | None:
             if is_hint(message):
-                assert isinstance(message, ReplicaWrite) and not in_flight
+                assert isinstance(message, ReplicaWrite)
+                assert not in_flight
                 in_flight.add(message.id)
                 sizes.append((len(message.keys), sum(map(len, message.keys)) + sum(map(len, message.records))))
                 return (0.002,)
@@ -435,11 +448,13 @@ async def test_failing_target_keeps_its_hints_and_is_retried_with_backoff(
         assert cluster.held("k")[2] == cluster.held("k")[0]  # n2 has the record, but its acknowledgement was lost.
         lose()
         await until(lambda: not pending(cluster))
-        assert core.hints.replayed == 1 and core._schedule._retry == {}
+        assert core.hints.replayed == 1
+        assert core._schedule._retry == {}
 
 
 def test_the_pause_after_a_failed_replay_doubles_up_to_its_limit() -> None:
-    schedule, pauses = handoff.ReplaySchedule(1000), []
+    schedule = handoff.ReplaySchedule(1000)
+    pauses = []
     for _ in range(9):
         schedule.failed("n2", 0.0)
         pauses.append(schedule.choose(["n2"], bool, 0.0)[1])
@@ -482,9 +497,12 @@ async def test_stopping_node_finishes_the_in_flight_batch_and_starts_no_other(mo
         await until(lambda: node.handoff.stopping)
         gate.set()
         await stop
-        assert len(seen) == 1 and node.handoff.hints.replayed == 2 and len(node.handoff.hints) == 4
+        assert len(seen) == 1
+        assert node.handoff.hints.replayed == 2
+        assert len(node.handoff.hints) == 4
         # They are saved at the end.
-        assert isinstance(cluster.stores[0], KeptStore) and len(cluster.stores[0]._hints) == 4
+        assert isinstance(cluster.stores[0], KeptStore)
+        assert len(cluster.stores[0]._hints) == 4
 
 
 # --- restarts, disks, damage
@@ -501,7 +519,8 @@ async def test_hints_outlive_a_restart_of_their_holder(tmp_path: Path) -> None:
         await cluster.down(0)
         assert pending(cluster) == {}
         node = await cluster.up(0)
-        assert pending(cluster) == {"n2": 10} and node.handoff.hints.stored == 0
+        assert pending(cluster) == {"n2": 10}
+        assert node.handoff.hints.stored == 0
         client = await through(cluster, 0)
         await client.put("k2", b"w")  # New hints follow the stored ones.
         assert pending(cluster) == {"n2": 10}
@@ -510,7 +529,8 @@ async def test_hints_outlive_a_restart_of_their_holder(tmp_path: Path) -> None:
         await until(lambda: not pending(cluster))
         for i in range(10):
             held = cluster.held(f"k{i}")
-            assert held[0] is not None and held == [held[0]] * 3
+            assert held[0] is not None
+            assert held == [held[0]] * 3
         await cluster.down(0)
         await cluster.up(0)
         assert pending(cluster) == {}  # Delivered hints do not come back.
@@ -528,7 +548,8 @@ async def test_a_damaged_hint_is_not_served_but_counted(tmp_path: Path) -> None:
         await Site("rocksdb", tmp_path, "").damage_hint(cluster.stores[0], names[1])
         await cluster.down(0)
         node = await cluster.up(0)
-        assert pending(cluster) == {"n2": 2} and dropped(node) == {"damaged": 1}
+        assert pending(cluster) == {"n2": 2}
+        assert dropped(node) == {"damaged": 1}
         await cluster.up(2)
         await until(lambda: not pending(cluster))
         held = [cluster.held(f"k{i}")[2] for i in range(3)]
@@ -581,12 +602,15 @@ async def test_node_with_a_new_disk_gets_no_hints_for_the_old_one() -> None:
         agreement = cluster.node(0).epochs.agreement
         assert agreement is not None
         topology = await agreement.propose(replaced, 5.0)
-        assert pending(cluster) == {} and dropped(cluster.node(0)) == {"other_disk": 5}
+        assert pending(cluster) == {}
+        assert dropped(cluster.node(0)) == {"other_disk": 5}
         await ledger.store_topology(topology, cluster.addresses)
         seen = watch(cluster, is_hint)
         await cluster.up(2)
         await client.put("new", b"v", level=ALL)
-        assert seen == [] and cluster.held("k0")[2] is None and cluster.held("new")[2] is not None
+        assert seen == []
+        assert cluster.held("k0")[2] is None
+        assert cluster.held("new")[2] is not None
 
 
 async def test_hints_for_a_non_member_are_dropped() -> None:
@@ -600,7 +624,8 @@ async def test_hints_for_a_non_member_are_dropped() -> None:
         for node in holders:
             node.handoff.adopt(cluster.topology.next(cluster.topology.members[:3], "n3 removed", 0))
             node.handoff.missed("n3", [b"k"], [b"r"])
-        assert pending(cluster) == {} and sum(dropped(node)["no_member"] for node in holders) == count
+        assert pending(cluster) == {}
+        assert sum(dropped(node)["no_member"] for node in holders) == count
 
 
 @pytest.mark.real_time
@@ -611,10 +636,12 @@ async def test_hints_of_an_arc_or_a_target_can_be_dropped_durably(tmp_path: Path
         await client.put_many({f"k{i}": b"v" for i in range(40)})
         node = cluster.node(0)
         assert node.ring is not None
-        token, middle = node.ring.token, 1 << 63
+        token = node.ring.token
+        middle = 1 << 63
         low = [i for i in range(40) if token(b"k%d" % i) <= middle]
         assert await node.handoff.drop(lambda hint: token(hint.key) <= middle) == len(low) > 0
-        assert pending(cluster) == {"n1": 40 - len(low)} and dropped(node) == {"topology": len(low)}
+        assert pending(cluster) == {"n1": 40 - len(low)}
+        assert dropped(node) == {"topology": len(low)}
         await cluster.down(0)
         node = await cluster.up(0)
         assert pending(cluster) == {"n1": 40 - len(low)}
@@ -635,10 +662,12 @@ async def test_drop_waits_for_in_flight_hints_and_reports_store_failures() -> No
         await until(lambda: core.busy)
         drop = asyncio.create_task(core.drop(lambda hint: True))
         await asyncio.sleep(0)
-        assert not drop.done() and len(core.hints) == 1
+        assert not drop.done()
+        assert len(core.hints) == 1
         gate.set()
         assert await drop == 0  # The hint was delivered meanwhile.
-        assert not core.busy and core.hints.replayed == 1
+        assert not core.busy
+        assert core.hints.replayed == 1
         store = cluster.stores[0]
         assert isinstance(store, Limited)
         store.hints_full = True
@@ -651,14 +680,17 @@ async def test_drop_waits_for_in_flight_hints_and_reports_store_failures() -> No
 
 async def test_status_reports_when_no_hints_are_left() -> None:
     async with Cluster(3) as cluster:
-        client, writer = await cluster.client(0), await through(cluster, 0)
+        client = await cluster.client(0)
+        writer = await through(cluster, 0)
         assert {name: state["hints"] for name, state in (await client.status()).items()} == {
             "n0": {}, "n1": {}, "n2": {},
         }  # fmt: skip
         await cluster.down(2)
         await writer.put_many({f"k{i}": b"v" for i in range(5)})
         status = await client.status()
-        assert status["n0"]["hints"] == {"n2": 5} and status["n1"]["hints"] == {} and "error" in status["n2"]
+        assert status["n0"]["hints"] == {"n2": 5}
+        assert status["n1"]["hints"] == {}
+        assert "error" in status["n2"]
         await cluster.up(2)
         await until(lambda: not pending(cluster) and len(client._core.session.cluster.up) == 3)
         assert [state["hints"] for state in (await client.status()).values()] == [{}, {}, {}]
@@ -672,7 +704,8 @@ async def test_healthy_cluster_does_no_hint_work() -> None:
         assert node.handoff._next(now) == (None, None)
         client = await through(cluster, 0)
         await client.put_many({f"k{i}": b"v" for i in range(50)}, level=ALL)
-        assert node.handoff._next(now) == (None, None) and not node.handoff._unsaved.is_set()
+        assert node.handoff._next(now) == (None, None)
+        assert not node.handoff._unsaved.is_set()
 
 
 @pytest.mark.parametrize("down_s", [0, 60])

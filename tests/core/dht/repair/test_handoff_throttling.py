@@ -12,7 +12,9 @@ from agi.core.dht.testing import Scenario, SimCluster, Simulation, quiet_logs, r
 
 def test_replay_is_throttled_to_its_byte_rate() -> None:
     """Runs on virtual time. In no period does a node send more than its share plus one batch."""
-    rate, count, size = 20_000, 200, 5_000
+    rate = 20_000
+    count = 200
+    size = 5_000
     sent: dict[str, list[tuple[float, int]]] = {}
     reached: set[str] = set()
 
@@ -45,7 +47,8 @@ def test_replay_is_throttled_to_its_byte_rate() -> None:
 
         host.boot(app)
         await host.wait_end()
-        assert held() > 40 and away not in reached
+        assert held() > 40
+        assert away not in reached
         cluster.boot(away)
         async with asyncio.timeout(120):
             while held():  # noqa: ASYNC110  # virtual time

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from test_antientropy import NEVER, OLD_MS, all_equal, built, wall_ms
+from repair.antientropy_support import NEVER, OLD_MS, all_equal, built, wall_ms
 from waiting import until
 
 from agi.core.dht.errors import InvalidRequest, Overloaded
@@ -27,13 +27,17 @@ async def test_manual_repair_reports_what_it_did() -> None:
         seen: list[tuple[str, Mapping[str, Any]]] = []
         states = await client.repair(on_progress=lambda name, state: seen.append((name, state)))
         assert all_equal(cluster, keys)
-        assert sorted(states) == cluster.names and [name for name, _ in seen][-1] == "n2"
+        assert sorted(states) == cluster.names
+        assert [name for name, _ in seen][-1] == "n2"
         for state in states.values():
-            assert not state["running"] and state["done"] == state["peers"] == 2 and state["failed"] == {}
+            assert not state["running"]
+            assert state["done"] == state["peers"] == 2
+            assert state["failed"] == {}
         assert sum(state["differences"] for state in states.values()) == 80
         assert sum(state["keys_sent"] + state["keys_received"] for state in states.values()) == 80
         again = await client.repair("n1")
-        assert list(again) == ["n1"] and again["n1"]["differences"] == again["n1"]["differing_ranges"] == 0
+        assert list(again) == ["n1"]
+        assert again["n1"]["differences"] == again["n1"]["differing_ranges"] == 0
 
 
 async def test_manual_repair_of_a_token_range_leaves_the_rest() -> None:
@@ -48,7 +52,9 @@ async def test_manual_repair_of_a_token_range_leaves_the_rest() -> None:
         states = await client.repair("n0", (0, middle - 1))
         low = [key for key in keys if int.from_bytes(token_of(key.encode()), "big") < middle]
         held = [key for key in keys if cluster.held(key)[1] is not None]
-        assert low and set(low) <= set(held) and len(held) < len(keys)
+        assert low
+        assert set(low) <= set(held)
+        assert len(held) < len(keys)
         assert states["n0"]["keys_sent"] == len(held)
 
 
@@ -58,7 +64,8 @@ async def test_manual_repair_reports_its_failures() -> None:
         await built(cluster)
         await cluster.down(2)
         states = await client.repair("n0")
-        assert states["n0"]["failed"] == {"n2": "n2 is not connected"} and states["n0"]["done"] == 2
+        assert states["n0"]["failed"] == {"n2": "n2 is not connected"}
+        assert states["n0"]["done"] == 2
         states = await client.repair("n2")
         assert "error" in states["n2"]
         for wrong in ((5, 4), (-1, 4), (0, 1 << 64)):
@@ -76,7 +83,8 @@ async def test_one_manual_repair_runs_at_a_time() -> None:
         with pytest.raises(InvalidRequest, match="no repair has been requested"):
             repair.repair_state()
         first = repair.repair((0, (1 << 64) - 1))
-        assert first["running"] and repair.repair((0, (1 << 64) - 1)) == first
+        assert first["running"]
+        assert repair.repair((0, (1 << 64) - 1)) == first
         with pytest.raises(Overloaded, match="a different range"):
             repair.repair((0, 5))
         await until(lambda: not repair.repair_state()["running"])
@@ -93,7 +101,8 @@ async def test_manual_repair_waits_for_trees_to_be_built() -> None:
         for node in cluster.living():
             node.antientropy.merkle.forget()
         states = await client.repair("n1")
-        assert states["n1"]["keys_received"] == 800 and states["n1"]["failed"] == {}
+        assert states["n1"]["keys_received"] == 800
+        assert states["n1"]["failed"] == {}
 
 
 @pytest.mark.parametrize("count", [100, 4000])

@@ -12,9 +12,9 @@ from typing import Any
 import pytest
 from cluster import LOST, Cluster
 from contract.storage_harness import redis_server
-from replica.test_replica import NOW_MS, Bench, DiskStore, LateStore, record, turn
+from repair.antientropy_support import NEVER, built
+from replica.replica_support import NOW_MS, Bench, DiskStore, LateStore, record, turn
 from structlog.testing import capture_logs
-from test_antientropy import NEVER, built
 from waiting import until
 
 from agi.core.dht.errors import StorageError
@@ -79,7 +79,8 @@ async def kept(request: pytest.FixtureRequest) -> AsyncIterator[LoneIndex]:
 @pytest.mark.parametrize("seed", range(20))
 async def test_trees_stay_correct_through_failed_groups_and_folds_at_any_time(kept: LoneIndex, seed: int) -> None:
     rng = random.Random(seed)
-    store, bench = kept.bench.store, kept.bench
+    store = kept.bench.store
+    bench = kept.bench
     assert isinstance(store, DiskStore)
     for _ in range(150):
         action = rng.random()
@@ -160,7 +161,9 @@ async def test_large_records_are_read_a_few_at_a_time(kept: LoneIndex) -> None:
     kept.merkle.forget()
     await until(lambda: kept.merkle.unknown == 0)
     entries, up_to = await kept.merkle.listing([(0, (1 << 64) - 1)])
-    assert len(entries) == 40 and up_to is None and {entry.size for entry in entries} > {300_042}
+    assert len(entries) == 40
+    assert up_to is None
+    assert {entry.size for entry in entries} > {300_042}
     assert asked[-1] <= 3
     keys, records, taken = await kept.merkle.records_at([entry.token for entry in entries])
     assert 0 < len(keys) == len(records) == taken <= 3  # The first page already exceeds SEND_BYTES.
@@ -214,7 +217,8 @@ async def test_trees_outlive_a_membership_change() -> None:
         for node in cluster.living():
             index = node.antientropy.merkle
             if node.node_id in before:
-                assert index.trees.trees == before[node.node_id] and not index.unknown
+                assert index.trees.trees == before[node.node_id]
+                assert not index.unknown
             else:
                 assert [(tree.first, tree.last) for tree in index.trees.trees] == index.held != []
         end()
@@ -242,7 +246,9 @@ async def test_many_changes_are_folded_without_an_exchange(monkeypatch: pytest.M
 async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(kept: LoneIndex) -> None:
     """Otherwise the cache drops changed records before they are folded, and each of them costs a read."""
     await until(lambda: kept.merkle.unknown == 0)
-    trees, most, loading = kept.merkle.trees, 0, True
+    trees = kept.merkle.trees
+    most = 0
+    loading = True
 
     async def load() -> None:
         nonlocal most, loading
@@ -275,7 +281,8 @@ async def test_range_that_outgrows_its_leaves_is_rebuilt_while_it_serves(monkeyp
         report = await cluster.node(0).antientropy.exchange("n1")
         assert report.unknown == 0
         await until(lambda: not any(node.antientropy.merkle.trees.to_build(1) for node in cluster.living()))
-        assert sum(len(tree.sums.leaves) for tree in index.trees.trees) > 1.5 * leaves and index.built
+        assert sum(len(tree.sums.leaves) for tree in index.trees.trees) > 1.5 * leaves
+        assert index.built
         report = await cluster.node(0).antientropy.exchange("n1")
         assert report.differing == report.unknown == 0
 
@@ -292,7 +299,8 @@ async def test_trees_are_built_after_a_restart_while_writes_continue(monkeypatch
         index = cluster.node(2).antientropy.merkle
         assert index.unknown == len(index.trees.trees)
         report = await cluster.node(0).antientropy.exchange("n2")
-        assert report.unknown and cluster.node(0).antientropy.coverage.round_age_s is None
+        assert report.unknown
+        assert cluster.node(0).antientropy.coverage.round_age_s is None
         written = 0
         while index.unknown:
             await client.put_many({f"k{(written + i) % 3000}": b"w" for i in range(50)}, consistency="ALL")
@@ -319,13 +327,15 @@ async def test_new_ring_keeps_the_trees_of_unchanged_ranges() -> None:
         node = cluster.node(0)
         index = node.antientropy.merkle
         await index.fold()
-        assert node.topology is not None and node.ring is not None
+        assert node.topology is not None
+        assert node.ring is not None
         before = {(tree.first, tree.last): tree for tree in index.trees.trees}
         grown = Ring([*node.ring.nodes, Member("n3", "h", 7003, virtual_nodes=8)], "xxh3", 3)
         node.antientropy.adopt(node.topology, grown)
         after = {(tree.first, tree.last): tree for tree in index.trees.trees}
         kept = before.keys() & after.keys()
-        assert kept and len(kept) < len(before)
+        assert kept
+        assert len(kept) < len(before)
         assert all(after[bounds] is before[bounds] and after[bounds].known for bounds in kept)
         assert set(index.partners) == {"n1", "n2", "n3"}
         assert 0 < index.unknown <= len(after) - len(kept)

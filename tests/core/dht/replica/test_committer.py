@@ -66,7 +66,8 @@ async def test_sync_is_retried_when_the_sync_queue_is_full() -> None:
     store.refuses = 2
     committer = Committer(store, SystemClock(), Metrics())
     assert await _told(committer, b"a") == [None]
-    assert await _told(committer, b"b") == [None] and store.refuses == 0
+    assert await _told(committer, b"b") == [None]
+    assert store.refuses == 0
 
 
 async def test_write_that_breaks_the_store_fails_and_is_reported() -> None:
@@ -76,7 +77,8 @@ async def test_write_that_breaks_the_store_fails_and_is_reported() -> None:
     store.on_failed = reported.append
     committer = Committer(store, SystemClock(), Metrics())
     told = await _told(committer, b"broken", b"a")
-    assert len(reported) == 1 and told == [reported[0]] * 2
+    assert len(reported) == 1
+    assert told == [reported[0]] * 2
 
 
 async def test_write_during_a_sync_joins_the_next_group() -> None:

@@ -7,129 +7,18 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
+from replica.replica_support import NOW_MS, OK, SKEW_MS, Bench, DiskStore, LateStore, record, turn
 from waiting import until
 
-from agi.core.dht.errors import ClockSkew, DHTError, StorageClosed, StorageError, StorageFull, from_wire
-from agi.core.dht.observability.metrics import Metrics
+from agi.core.dht.errors import ClockSkew, StorageClosed, StorageError, StorageFull, from_wire
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, HELD, REGISTERED, SHRUNK, TOMBSTONE, hlc_of, pack
 from agi.core.dht.protocol.garbage.watermarks import promise_of
-from agi.core.dht.protocol.hlc import HLC
 from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
 from agi.core.dht.protocol.wire.messages import FRESH, REPAIR, ReplicaRead, ReplicaWrite
 from agi.core.dht.replica.acceptor import KeyAcceptor
-from agi.core.dht.replica.replica import Replica
-from agi.core.dht.replica.sweeper import Sweeper
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.base import Page, RecordBatch, SyncDone
+from agi.core.dht.storage.base import Page
 from agi.core.dht.storage.memory import MemoryStore
-
-NOW_MS = 1_000_000
-SKEW_MS = 5000
-
-
-class DiskStore(MemoryStore):
-    """A store with group commit. `land` ends the running sync, and `full` makes writes fail."""
-
-    group_sync = True
-
-    def __init__(self) -> None:
-        super().__init__(token_bytes("xxh3"))
-        self.syncs: list[SyncDone] = []
-        self.full = False
-
-    def write(self, batch: RecordBatch) -> None:
-        if self.full:
-            raise StorageFull("no space left on device")
-        super().write(batch)
-
-    def sync(self, done: SyncDone) -> None:
-        self.syncs.append(done)
-
-    def land(self, error: StorageError | None = None) -> None:
-        self.syncs.pop(0)(error)
-        if error is not None:
-            self.on_failed(error)
-
-
-class LateStore(DiskStore):
-    """A store that exposes new records only after their sync, like the Redis store."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.staged: list[RecordBatch] = []
-
-    def write(self, batch: RecordBatch) -> None:
-        super().write(RecordBatch(purges=batch.purges, promises=batch.promises))
-        self.staged.append(RecordBatch(batch.records, batch.inserts))
-
-    def land(self, error: StorageError | None = None) -> None:
-        for batch in self.staged if error is None else ():
-            MemoryStore.write(self, batch)
-        self.staged.clear()
-        super().land(error)
-
-
-class ManualClock:
-    def __init__(self) -> None:
-        self.now_ms = NOW_MS
-
-    def wall_ms(self) -> int:
-        return self.now_ms
-
-    def monotonic(self) -> float:
-        return 0.0
-
-    def boottime(self) -> float:
-        return 0.0
-
-
-async def turn() -> None:
-    """Lets the collected writes start."""
-    for _ in range(2):
-        await asyncio.sleep(0)
-
-
-class Bench:
-    """A replica and its answers, in order."""
-
-    def __init__(self, store: MemoryStore) -> None:
-        self.store = store
-        self.clock = ManualClock()
-        self.hlc = HLC()
-        self.metrics = Metrics()
-        self.replica = Replica(store, self.hlc, self.clock, self.metrics, max_clock_skew_ms=SKEW_MS)
-        self.sweeper = Sweeper(self.replica, self.metrics)
-        self.fatal: list[DHTError] = []
-        store.on_failed = self.fatal.append
-
-    async def land(self, error: StorageError | None = None) -> None:
-        assert isinstance(self.store, DiskStore)
-        await turn()
-        self.store.land(error)
-        await turn()
-
-    def write(self, *records: tuple[bytes, bytes], mode: int = FRESH, want_live: bool = False) -> list[Any]:
-        """Starts a write. Returns the list that will hold its answer."""
-        answer: list[Any] = []
-        keys, packed = [key for key, _ in records], [record for _, record in records]
-        self.replica.write(
-            mode, keys, packed, want_live, lambda superseded, live, error: answer.append((superseded, live, error))
-        )
-        return answer
-
-    def read(self, *keys: bytes) -> list[Any]:
-        answer: list[Any] = []
-        self.replica.read(list(keys), lambda records, error: answer.append((records, error)))
-        return answer
-
-    async def scan(self) -> list[Any]:
-        answer: list[Any] = []
-        await self.replica.scan(b"", b"", 100, 1 << 20, lambda page, error: answer.append((page, error)))
-        return answer
-
-
-def record(key: bytes, value: bytes, ms: int, **more: int) -> tuple[bytes, bytes]:
-    return key, pack(key, value, ms << 16, 1, **more)
 
 
 @pytest.fixture(params=[DiskStore, LateStore])
@@ -148,17 +37,16 @@ async def memory() -> Any:
     await store.close()
 
 
-OK = (None, None, None)
-
-
 # --- merging
 
 
 async def test_only_newer_records_are_stored_and_the_rest_are_reported_superseded(memory: Bench) -> None:
-    old, new = record(b"a", b"old", 1000), record(b"a", b"new", 2000)
+    old = record(b"a", b"old", 1000)
+    new = record(b"a", b"new", 2000)
     assert memory.write(new, record(b"b", b"1", 1000)) == [OK]
     assert memory.write(old, record(b"b", b"2", 3000)) == [([(0, 2000 << 16)], None, None)]
-    assert memory.store.read([b"a"]) == [new[1]] and memory.read(b"b")[0][0][0][HEADER:] == b"2"
+    assert memory.store.read([b"a"]) == [new[1]]
+    assert memory.read(b"b")[0][0][0][HEADER:] == b"2"
     assert memory.write(new) == [OK]  # Repeating the same write is acknowledged.
     assert memory.metrics.replica_superseded == 1
 
@@ -172,7 +60,8 @@ async def test_merging_in_any_order_gives_the_same_records(memory: Bench) -> Non
 
 
 async def test_duplicate_key_in_a_batch_keeps_the_newer_record(memory: Bench) -> None:
-    first, second = record(b"k", b"1", 1000), record(b"k", b"2", 2000)
+    first = record(b"k", b"1", 1000)
+    second = record(b"k", b"2", 2000)
     assert memory.write(first, second) == [OK]
     assert memory.store.read([b"k"]) == [second[1]]
     assert memory.write(record(b"j", b"2", 2000), record(b"j", b"1", 1000)) == [([(1, 2000 << 16)], None, None)]
@@ -192,9 +81,11 @@ async def test_want_live_reports_which_keys_were_live_before_the_write(memory: B
 
 
 async def test_a_fresh_version_far_ahead_is_refused_as_a_whole_and_a_repair_is_not(memory: Bench) -> None:
-    fine, ahead = record(b"a", b"1", NOW_MS), record(b"b", b"1", NOW_MS + SKEW_MS + 1)
+    fine = record(b"a", b"1", NOW_MS)
+    ahead = record(b"b", b"1", NOW_MS + SKEW_MS + 1)
     ((superseded, live, error),) = memory.write(fine, ahead)
-    assert (superseded, live) == (None, None) and isinstance(from_wire(*error), ClockSkew)
+    assert (superseded, live) == (None, None)
+    assert isinstance(from_wire(*error), ClockSkew)
     assert memory.store.read([b"a", b"b"]) == [None, None]
     assert memory.write(record(b"b", b"1", NOW_MS + SKEW_MS)) == [OK]
     assert memory.write(ahead, mode=REPAIR) == [OK]
@@ -213,14 +104,18 @@ async def test_header_reads_skip_large_values_unless_they_are_needed(
         memory.replica.read_headers([*keys], lambda records, error: answer.append((records, error)))
         return answer
 
-    large, expired = record(b"a", b"large", 1000), record(b"b", b"value", 1000, expires_ms=1)
+    large = record(b"a", b"large", 1000)
+    expired = record(b"b", b"value", 1000, expires_ms=1)
     memory.write(large, expired)
-    whole, read = memory.store.read, list[bytes]()
+    whole = memory.store.read
+    read = list[bytes]()
     monkeypatch.setattr(memory.store, "headers", lambda keys: [each and each[:HEADER] for each in whole(keys)])
     monkeypatch.setattr(memory.store, "read", lambda keys: read.extend(keys) or whole(keys))
-    assert ask(b"a", b"none") == [([large[1][:HEADER], None], None)] and not read
+    assert ask(b"a", b"none") == [([large[1][:HEADER], None], None)]
+    assert not read
     ((records, _),) = ask(b"a", b"b")
-    assert records[1][FLAGS] & SHRUNK and read == [b"a", b"b"]
+    assert records[1][FLAGS] & SHRUNK
+    assert read == [b"a", b"b"]
 
 
 # --- expiry
@@ -234,7 +129,9 @@ async def test_expired_records_are_returned_shrunk_once_the_skew_has_passed(memo
         assert memory.read(b"k") == [([packed], None)]  # The coordinator judges the expiry by its own clock.
     memory.clock.now_ms = NOW_MS + SKEW_MS + 1
     ((records, _),) = memory.read(b"k")
-    assert records[0][FLAGS] & SHRUNK and len(records[0]) == HEADER and hlc_of(records[0]) == 1000 << 16
+    assert records[0][FLAGS] & SHRUNK
+    assert len(records[0]) == HEADER
+    assert hlc_of(records[0]) == 1000 << 16
     ((page, _),) = await memory.scan()
     assert page.items == [(b"k", records[0])]
     assert memory.store.read([b"k"]) == [packed]  # A read does not write.
@@ -263,11 +160,16 @@ async def test_acknowledgement_is_sent_after_its_sync(disk: Bench) -> None:
     await turn()
     second = disk.write(record(b"b", b"1", 1001))
     third = disk.write(record(b"b", b"2", 1002))
-    assert first == second == third == [] and len(disk.store.syncs) == 1
+    assert first == second == third == []
+    assert len(disk.store.syncs) == 1
     await disk.land()
-    assert first == [OK] and second == third == [] and len(disk.store.syncs) == 1
+    assert first == [OK]
+    assert second == third == []
+    assert len(disk.store.syncs) == 1
     await disk.land()
-    assert second == third == [OK] and disk.store.syncs == [] and not disk.replica.unsynced
+    assert second == third == [OK]
+    assert disk.store.syncs == []
+    assert not disk.replica.unsynced
     assert disk.metrics.group_commits.sum == 2  # Groups have one key each, as b was written once for both.
 
 
@@ -275,12 +177,15 @@ async def test_acknowledgement_is_sent_after_its_sync(disk: Bench) -> None:
 async def test_only_reads_of_unsynced_keys_wait(disk: Bench) -> None:
     disk.write(record(b"old", b"1", 999))
     await disk.land()
-    flying, opened = record(b"a", b"1", 1000), record(b"b", b"1", 1001)
+    flying = record(b"a", b"1", 1000)
+    opened = record(b"b", b"1", 1001)
     disk.write(flying)
     await turn()
     disk.write(opened)
     assert disk.read(b"old", b"absent") == [([disk.store.read([b"old"])[0], None], None)]
-    of_flying, of_open, of_both = disk.read(b"a"), disk.read(b"b"), disk.read(b"a", b"b")
+    of_flying = disk.read(b"a")
+    of_open = disk.read(b"b")
+    of_both = disk.read(b"a", b"b")
     scanned = await disk.scan()
     superseded = disk.write(record(b"b", b"0", 500))
     repeated = disk.write(flying)
@@ -288,10 +193,13 @@ async def test_only_reads_of_unsynced_keys_wait(disk: Bench) -> None:
     await disk.land()
     assert of_open == of_both == superseded == []
     await disk.land()
-    assert of_flying == [([flying[1]], None)] and of_open == [([opened[1]], None)]
-    assert of_both == [([flying[1], opened[1]], None)] and superseded == [([(0, 1001 << 16)], None, None)]
+    assert of_flying == [([flying[1]], None)]
+    assert of_open == [([opened[1]], None)]
+    assert of_both == [([flying[1], opened[1]], None)]
+    assert superseded == [([(0, 1001 << 16)], None, None)]
     assert repeated == [OK]
-    assert isinstance(scanned[0][0], Page) and scanned[0][1] is None
+    assert isinstance(scanned[0][0], Page)
+    assert scanned[0][1] is None
 
 
 @pytest.mark.parametrize("disk", [DiskStore], indirect=True)  # Scans of the other store miss unsynced records.
@@ -305,16 +213,20 @@ async def test_failed_sync_fails_all_waiters_and_stops_the_store(disk: Bench) ->
     reads = [disk.read(b"a"), disk.read(b"b"), await disk.scan()]
     await disk.land(StorageError("the disk is gone"))
     for answer in waiting:
-        assert len(answer) == 1 and isinstance(from_wire(*answer[0][2]), StorageError)
+        assert len(answer) == 1
+        assert isinstance(from_wire(*answer[0][2]), StorageError)
     for answer in reads:
-        assert len(answer) == 1 and isinstance(from_wire(*answer[0][1]), StorageError)
+        assert len(answer) == 1
+        assert isinstance(from_wire(*answer[0][1]), StorageError)
     assert [str(error) for error in disk.fatal] == ["the disk is gone"]
     # The replica acknowledges nothing more, not even writes that seem to be stored already, and returns none of them.
     for answer in (disk.write(flying), disk.write(record(b"a", b"0", 500)), disk.write(record(b"c", b"1", 2000))):
         assert isinstance(from_wire(*answer[0][2]), StorageError)
     for answer in (disk.read(b"a"), disk.read(b"safe", b"a"), await disk.scan()):
-        assert answer[0][1] is not None and isinstance(from_wire(*answer[0][1]), StorageError)
-    assert disk.store.syncs == [] and len(disk.fatal) == 1
+        assert answer[0][1] is not None
+        assert isinstance(from_wire(*answer[0][1]), StorageError)
+    assert disk.store.syncs == []
+    assert len(disk.fatal) == 1
 
 
 async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(disk: Bench) -> None:
@@ -325,23 +237,27 @@ async def test_a_full_disk_refuses_writes_serves_reads_and_recovers(disk: Bench)
     answer = disk.write(record(b"a", b"2", 2000))
     await turn()
     assert isinstance(from_wire(*answer[0][2]), StorageFull)
-    assert disk.read(b"a") == [([before[1]], None)] and disk.fatal == []
+    assert disk.read(b"a") == [([before[1]], None)]
+    assert disk.fatal == []
     disk.store.full = False
     after = record(b"a", b"3", 3000)
     answer = disk.write(after)
     await disk.land()
-    assert answer == [OK] and disk.read(b"a") == [([after[1]], None)]
+    assert answer == [OK]
+    assert disk.read(b"a") == [([after[1]], None)]
 
 
 async def test_nearly_full_store_accepts_deletes_while_refusing_values(disk: Bench) -> None:
     disk.write(record(b"a", b"1", 1000))
     await disk.land()
-    disk.store.shortage, disk.store._bytes_max = StorageFull("no room"), 1
+    disk.store.shortage = StorageFull("no room")
+    disk.store._bytes_max = 1
     refused = disk.write(record(b"b", b"2", 2000))
     deleted = disk.write(record(b"a", b"", 2000, flags=1))
     await disk.land()
     assert isinstance(from_wire(*refused[0][2]), StorageFull)
-    assert deleted == [OK] and disk.fatal == []
+    assert deleted == [OK]
+    assert disk.fatal == []
 
 
 async def test_write_triggered_by_a_reply_joins_the_next_group(disk: Bench) -> None:
@@ -355,16 +271,20 @@ async def test_write_triggered_by_a_reply_joins_the_next_group(disk: Bench) -> N
     await turn()
     third = disk.write(record(b"c", b"1", 1500))
     await disk.land()
-    assert answers == ["first"] and third == []
+    assert answers == ["first"]
+    assert third == []
     await disk.land()
-    assert third == [OK] and answers == ["first", "second"] and disk.store.syncs == []
+    assert third == [OK]
+    assert answers == ["first", "second"]
+    assert disk.store.syncs == []
 
 
 async def test_unsent_group_fails_on_close_without_marking_the_store_broken(disk: Bench) -> None:
     answer = disk.write(record(b"a", b"1", 1000))
     await disk.store.close()
     await turn()
-    assert isinstance(from_wire(*answer[0][2]), StorageClosed) and disk.fatal == []
+    assert isinstance(from_wire(*answer[0][2]), StorageClosed)
+    assert disk.fatal == []
 
 
 async def test_register_purge_and_its_promise_are_written_atomically(disk: Bench) -> None:
@@ -391,17 +311,21 @@ async def test_full_disk_at_sync_fails_only_that_group(disk: Bench) -> None:
     assert isinstance(from_wire(*refused[0][2]), StorageFull)
     stored = disk.write(record(b"l", b"2", 1001))
     await disk.land()
-    assert stored == [OK] and disk.fatal == []
+    assert stored == [OK]
+    assert disk.fatal == []
 
 
 async def test_register_writes_are_synced_in_order_even_if_plain_writes_are_not(disk: Bench) -> None:
-    disk.replica._groups_plain_writes, disk.replica.token_of = False, lambda key: 0
-    assert disk.write(record(b"plain", b"1", 1000)) == [OK] and disk.store.syncs == []
+    disk.replica._groups_plain_writes = False
+    disk.replica.token_of = lambda key: 0
+    assert disk.write(record(b"plain", b"1", 1000)) == [OK]
+    assert disk.store.syncs == []
     older, newer = (register_of(b"k", ballot(ms, 7), State(ms, b"v")) for ms in (1, 2))
     answers = [disk.write((b"k", older), mode=REPAIR), disk.write((b"k", newer), mode=REPAIR)]
     assert answers == [[], []]
     await disk.land()
-    assert answers == [[OK], [OK]] and disk.store.read([b"k"]) == [newer]
+    assert answers == [[OK], [OK]]
+    assert disk.store.read([b"k"]) == [newer]
 
 
 async def test_store_whose_sync_fails_stops_acknowledging_and_the_cluster_continues() -> None:
@@ -452,14 +376,16 @@ async def test_purge_skips_keys_with_unsynced_writes(disk: Bench) -> None:
     await disk.land()
     await disk.land()
     assert await disk.replica.purge([key, waiting], [dead, other]) == 2
-    assert disk.store.read([key, waiting]) == [None, None] and (await disk.store.count()).records == 0
+    assert disk.store.read([key, waiting]) == [None, None]
+    assert (await disk.store.count()).records == 0
     disk.write(record(b"k", b"v", 2000))
     await disk.land()
     assert (await disk.scan())[0][0].items == [record(b"k", b"v", 2000)]
 
 
 async def test_reads_do_not_wait_for_writes_that_a_snapshot_holds_back(disk):
-    old, new = record(b"k", b"old", 1), record(b"k", b"new", 2)
+    old = record(b"k", b"old", 1)
+    new = record(b"k", b"new", 2)
     accepted = register_of(b"counter", ballot(NOW_MS, 1), State(1 << 16, b"1"))
     disk.replica.token_of = len
     disk.write(old)
@@ -468,33 +394,42 @@ async def test_reads_do_not_wait_for_writes_that_a_snapshot_holds_back(disk):
     written = disk.write(new, record(b"other", b"new", 2))
     disk.write((b"counter", accepted), mode=REPAIR)
     await turn()
-    plain, counter = [], []
+    plain = []
+    counter = []
     disk.replica.read_batch([b"k", b"other"], lambda records, _: plain.append(records))
     disk.replica.read_batch([b"counter"], lambda records, _: counter.append(records))
-    assert plain == [[old[1], None]] and (await disk.scan())[0][0].items == [old]
-    assert counter == [[None]] and not written and not disk.read(b"k")
+    assert plain == [[old[1], None]]
+    assert (await disk.scan())[0][0].items == [old]
+    assert counter == [[None]]
+    assert not written
+    assert not disk.read(b"k")
     disk.replica.resume()
     disk.replica.read_batch([b"counter"], lambda records, _: counter.append(records))
     assert counter == [[None]]
     await disk.land()
-    assert written == [OK] and counter == [[None], [accepted]]
+    assert written == [OK]
+    assert counter == [[None], [accepted]]
 
 
 async def test_during_a_snapshot_a_read_waits_only_for_the_sync_that_is_in_flight(disk):
-    first, second = record(b"k", b"first", 1), record(b"k", b"second", 2)
+    first = record(b"k", b"first", 1)
+    second = record(b"k", b"second", 2)
     disk.write(first)
     await turn()
     disk.replica.pause()
-    written, seen = disk.write(second), []
+    written = disk.write(second)
+    seen = []
     disk.replica.read_batch([b"k"], lambda records, _: seen.append(records))
     assert not seen
     await disk.land()
-    assert seen == [[first[1]]] and not written
+    assert seen == [[first[1]]]
+    assert not written
 
 
 @pytest.mark.parametrize("order", [1, -1])
 async def test_a_late_copy_does_not_hide_transaction_state(memory: Bench, order: int) -> None:
-    acceptor, memory.replica.token_of = KeyAcceptor(memory.replica, memory.clock), lambda key: 0
+    acceptor = KeyAcceptor(memory.replica, memory.clock)
+    memory.replica.token_of = lambda key: 0
     for ms, flags in [(1, 0), (2, HELD)][::order]:
         memory.write((b"k", pack(b"k", b"", REGISTERED | ms << 16, 1, flags=flags)), mode=REPAIR)
     assert list(acceptor.unresolved) == [b"k"]

@@ -15,7 +15,7 @@ from unittest import mock
 import pytest
 from cluster import Cluster, KeptStore
 from contract.storage_harness import copy_store, inserts, many
-from test_replica import OK, Bench, record
+from replica.replica_support import OK, Bench, record
 from waiting import until
 
 from agi.core.dht.errors import DHTError, StorageCorrupt, StorageError
@@ -79,7 +79,8 @@ async def test_store_outage_during_a_metadata_write_stops_no_node(monkeypatch: p
             store.away = False
         await until(lambda: not any(node.waiting_for for node in cluster.living()))
         await client.put("k", b"2", consistency=Consistency.ALL)
-        assert await client.get("k") == b"2" and cluster.fatal == []
+        assert await client.get("k") == b"2"
+        assert cluster.fatal == []
 
 
 async def test_cluster_forms_although_the_stores_are_down_at_first() -> None:
@@ -105,7 +106,8 @@ async def test_epoch_is_announced_again_if_dropping_stale_data_timed_out(monkeyp
             with pytest.raises(StorageError, match="in time"):
                 await node.epochs.adopt(later)
         await node.epochs.adopt(later)
-        assert node.epoch == 2 and cluster.fatal == []
+        assert node.epoch == 2
+        assert cluster.fatal == []
 
 
 @pytest.mark.real_time
@@ -132,7 +134,8 @@ async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatc
         await client.put("k", b"v", consistency=Consistency.ALL)
         await until(lambda: cluster.fatal)
         error: DHTError = cluster.fatal[0]
-        assert isinstance(error, StorageError) and "rejects writes: [Errno 5]" in str(error)
+        assert isinstance(error, StorageError)
+        assert "rejects writes: [Errno 5]" in str(error)
         assert cluster.node(1).waiting_for == str(error)
         disk.broken = False
 
@@ -169,7 +172,8 @@ async def test_writes_wait_while_the_store_defers_them(
             meanwhile.setattr(owner, state, True)
             answer = Bench(store).write(record(b"k", b"v", 1000))
             await asyncio.sleep(0)
-            assert answer == [] and store.read([b"k"]) == [None]
+            assert answer == []
+            assert store.read([b"k"]) == [None]
         await until(lambda: answer == [OK])
     finally:
         await store.close()
@@ -196,7 +200,9 @@ async def test_nothing_is_written_or_answered_while_the_lease_is_in_doubt(tmp_pa
             await bench.replica.scan(b"", b"", 10, 1000, lambda _, error: errors.append(error))
             own_writes = asyncio.gather(store.put_meta("m", b"x"), store.save_hints([], [b"h"]), return_exceptions=True)
             await asyncio.sleep(0.3)
-            assert not errors and not own_writes.done() and "lease" in store.stuck()
+            assert not errors
+            assert not own_writes.done()
+            assert "lease" in store.stuck()
             assert engine.db.latest_sequence_number() == writes_before
             if is_taken_over:
                 next(tmp_path.glob("dht.lease.*")).unlink()
@@ -277,7 +283,9 @@ async def test_the_encryption_pass_waits_for_the_lease(tmp_path, monkeypatch):
 @pytest.mark.parametrize("call", ["read", "headers", "put", "delete"])
 async def test_every_request_reports_the_damage_that_it_meets(call: str) -> None:
     async with Cluster(3) as cluster:
-        client, node, damaged = await cluster.client(), cluster.node(0), list[bytes]()
+        client = await cluster.client()
+        node = cluster.node(0)
+        damaged = list[bytes]()
         await client.put("k", b"v", consistency=Consistency.ALL)
         node.replica.on_damage = damaged.append
         corrupt = mock.Mock(side_effect=StorageCorrupt("the checksum is wrong"))

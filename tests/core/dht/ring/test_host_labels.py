@@ -29,12 +29,14 @@ def replica_sets(members: Sequence[Member], factor: int = 3) -> list[tuple[str, 
 
 def random_members(rng: random.Random) -> list[Member]:
     members = on_hosts("".join(rng.choices("abcdefg"[: rng.randint(1, 7)], k=rng.randint(2, 8))))
-    zones, racks = rng.choice([[""], ["y", "z"]]), rng.choice([[""], ["", "", "r", "s"]])
+    zones = rng.choice([[""], ["y", "z"]])
+    racks = rng.choice([[""], ["", "", "r", "s"]])
     return [replace(member, zone=rng.choice(zones), rack=rng.choice(racks)) for member in members]
 
 
 def test_labelling_never_moves_the_keys_of_existing_members() -> None:
-    rng, relabelled = random.Random(1), 0
+    rng = random.Random(1)
+    relabelled = 0
     for _ in range(1000):
         members = random_members(rng)
         count = rng.randint(1, len(members) - 1)
@@ -47,9 +49,11 @@ def test_labelling_never_moves_the_keys_of_existing_members() -> None:
 def test_host_fault_tolerance_matches_brute_force() -> None:
     rng = random.Random(2)
     for _ in range(200):
-        members, factor = labelled([], random_members(rng)), rng.choice((3, 5))
+        members = labelled([], random_members(rng))
+        factor = rng.choice((3, 5))
         up = frozenset(member.node_id for member in members if rng.random() < 0.9)
-        hosts, sets = by_host(members), set(replica_sets(members, factor))
+        hosts = by_host(members)
+        sets = set(replica_sets(members, factor))
         fatal = min(
             count
             for count in range(len(hosts) + 1)
@@ -67,7 +71,8 @@ def test_keys_and_voters_survive_the_loss_of_any_host_however_the_cluster_grew(h
     for joiner in nodes[founders:]:
         topology = topology.next(labelled(topology.members, [joiner]), "", 0)
     everyone = frozenset(topology.by_id)
-    assert spare_hosts(topology, everyone) == 1 and not misplaced(topology.members)
+    assert spare_hosts(topology, everyone) == 1
+    assert not misplaced(topology.members)
     for mates in by_host(nodes).values():
         assert has_quorum(topology.voters, everyone - {member.node_id for member in mates})
 
@@ -75,14 +80,16 @@ def test_keys_and_voters_survive_the_loss_of_any_host_however_the_cluster_grew(h
 @pytest.mark.parametrize("hosts", ["aaaaa", "abcde"])
 def test_one_host_or_one_node_per_host_gets_no_labels(hosts: str) -> None:
     nodes = on_hosts(hosts)
-    assert labelled([], nodes) == labelled(nodes[:3], nodes[3:]) == nodes and not misplaced(nodes)
+    assert labelled([], nodes) == labelled(nodes[:3], nodes[3:]) == nodes
+    assert not misplaced(nodes)
     assert choose_voters(nodes[:4], ("n1", "n2", "n3")) == ("n1", "n2", "n3")
 
 
 def test_an_older_cluster_with_shared_hosts_stays_as_it_is_until_it_is_spread() -> None:
     nodes = on_hosts("aabbcc")
     assert labelled(nodes, on_hosts("d", 6)) == [*nodes, *on_hosts("d", 6)]
-    assert misplaced(nodes) == ["n1", "n3", "n5"] and can_spread(topology_of(nodes))
+    assert misplaced(nodes) == ["n1", "n3", "n5"]
+    assert can_spread(topology_of(nodes))
     assert not can_spread(topology_of(nodes[:4]))
     assert not can_spread(topology_of([replace(nodes[0], rack="r"), *nodes[1:]]))
 

@@ -116,7 +116,8 @@ def test_lookup_equals_brute_force(nodes: list[Node], algorithm: str, factor: in
 def test_join_order_does_not_matter(nodes: list[Node], algorithm: str, factor: int, rng: random.Random) -> None:
     shuffled = nodes[:]
     rng.shuffle(shuffled)
-    one, other = Ring(nodes, algorithm, factor), Ring(shuffled, algorithm, factor)
+    one = Ring(nodes, algorithm, factor)
+    other = Ring(shuffled, algorithm, factor)
     assert list(one.partitions()) == list(other.partitions())
     assert one.nodes == other.nodes
 
@@ -134,8 +135,10 @@ def test_points_of_equal_token_are_ordered_by_node_id_and_own_one_arc(monkeypatc
     monkeypatch.setitem(ring_module._HASHES, "xxh3", lambda data: bytes(7) + b"\x05")
     ring = Ring([node(name, virtual_nodes=2) for name in "cba"], "xxh3", 2)
     whole = Partition(6, 5, ("a", "b"))
-    assert list(ring.partitions()) == [whole] and whole.width == TOKENS
-    assert ring.partition(b"any") == whole and ring.replicas(b"any") == ("a", "b")
+    assert list(ring.partitions()) == [whole]
+    assert whole.width == TOKENS
+    assert ring.partition(b"any") == whole
+    assert ring.replicas(b"any") == ("a", "b")
     assert ring.ownership() == {"a": 1.0, "b": 0.0, "c": 0.0}
 
 
@@ -195,10 +198,12 @@ def test_lookup_is_the_same_under_every_hash_seed() -> None:
 @settings(max_examples=60)
 @given(members(min_size=2), algorithms, st.integers(1, 4))
 def test_primaries_move_only_to_the_node_that_joins(nodes: list[Node], algorithm: str, factor: int) -> None:
-    joiner, before = nodes[0], Ring(nodes[1:], algorithm, factor)
+    joiner = nodes[0]
+    before = Ring(nodes[1:], algorithm, factor)
     after = Ring(nodes, algorithm, factor)
     for key in KEYS[:200]:
-        old, new = before.preference(key, 1), after.preference(key, 1)
+        old = before.preference(key, 1)
+        new = after.preference(key, 1)
         assert new in (old, (joiner.node_id,))
 
 
@@ -207,10 +212,12 @@ def test_primaries_move_only_to_the_node_that_joins(nodes: list[Node], algorithm
 def test_without_labels_a_replica_set_changes_only_by_the_node_that_joins(
     nodes: list[Node], algorithm: str, factor: int
 ) -> None:
-    joiner, before = nodes[0].node_id, Ring(nodes[1:], algorithm, factor)
+    joiner = nodes[0].node_id
+    before = Ring(nodes[1:], algorithm, factor)
     after = Ring(nodes, algorithm, factor)
     for key in KEYS[:200]:
-        old, new = set(before.replicas(key)), set(after.replicas(key))
+        old = set(before.replicas(key))
+        new = set(after.replicas(key))
         assert new - old <= {joiner}
         assert len(old - new) <= 1
         assert joiner in new or old == new
@@ -308,8 +315,10 @@ def test_documented_balance_is_current() -> None:
     table = list(runpy.run_path(str(REPOSITORY / "scripts/ring_balance.py"))["balance"]())
     documented = (REPOSITORY / "docs/ring.md").read_text().split("<!-- balance -->")[1].split("<!-- /balance -->")[0]
     assert documented.split("\n")[1:-1] == table
-    ten, hundred = table[4], table[-2]
-    assert ten.startswith("| 10 | 150 | md5 | 1.1") and hundred.startswith("| 100 | 150 | md5 | 1.2")
+    ten = table[4]
+    hundred = table[-2]
+    assert ten.startswith("| 10 | 150 | md5 | 1.1")
+    assert hundred.startswith("| 100 | 150 | md5 | 1.2")
 
 
 # --- partitions
@@ -321,7 +330,8 @@ def test_partitions_cover_every_token_once(nodes: list[Node], algorithm: str) ->
     parts = list(Ring(nodes, algorithm).partitions())
     assert sum(part.width for part in parts) == TOKENS
     ranges = sorted(r for part in parts for r in part.ranges())
-    assert ranges[0][0] == 0 and ranges[-1][1] == TOKENS - 1
+    assert ranges[0][0] == 0
+    assert ranges[-1][1] == TOKENS - 1
     for (_, last), (first, _) in pairwise(ranges):
         assert first == last + 1
 
@@ -341,7 +351,8 @@ def test_partition_contains_its_token_and_both_ends(nodes: list[Node], token: in
 def test_one_point_owns_the_whole_circle() -> None:
     ring = Ring([node("a", virtual_nodes=1)], factor=1)
     (part,) = ring.partitions()
-    assert part.width == TOKENS and part == ring.partition(b"any")
+    assert part.width == TOKENS
+    assert part == ring.partition(b"any")
     assert sum(last - first + 1 for first, last in part.ranges()) == TOKENS
     assert ring.ownership() == {"a": 1.0}
 
@@ -403,7 +414,8 @@ def test_remove_node_cleans_ring() -> None:
 
 def test_primary_depends_only_on_the_members() -> None:
     """The primary of a key depends on the members alone."""
-    one, other = HashRing([node("a"), node("b"), node("c")]), HashRing([node("c"), node("gone"), node("b")])
+    one = HashRing([node("a"), node("b"), node("c")])
+    other = HashRing([node("c"), node("gone"), node("b")])
     other.add_node(node("a"))
     other.remove_node("gone")
     for key in KEYS[:100]:
@@ -413,7 +425,8 @@ def test_primary_depends_only_on_the_members() -> None:
 def test_get_nodes_returns_replicas() -> None:
     ring = HashRing([node(f"n{i}") for i in range(4)])
     found = ring.get_nodes("agent:1")
-    assert len(found) == 3 and ring.get_nodes("agent:1", count=2) == found[:2]
+    assert len(found) == 3
+    assert ring.get_nodes("agent:1", count=2) == found[:2]
     assert ring.get_partition("agent:1").replicas == tuple(n.node_id for n in found)
     assert sorted(n.node_id for n in ring.get_nodes("agent:1", 99)) == ["n0", "n1", "n2", "n3"]
 
@@ -436,12 +449,16 @@ def test_arcs_cover_the_ring_and_contain_their_keys() -> None:
 
 def test_default_vnodes_applies_to_nodes_without_their_own_count() -> None:
     for ring in (HashRing(default_vnodes=10), HashRing(10)):
-        assert ring.get_node("k") is None and ring.get_nodes("k") == []
+        assert ring.get_node("k") is None
+        assert ring.get_nodes("k") == []
         ring.remove_node("nobody")
-        few, usual = node("few", virtual_nodes=3), node("usual")
+        few = node("few", virtual_nodes=3)
+        usual = node("usual")
         ring.add_node(few)
         ring.add_node(usual)
-        assert ring.vnode_count == 13 and ring.nodes == (few, usual) and ring.get_node("k") in (few, usual)
+        assert ring.vnode_count == 13
+        assert ring.nodes == (few, usual)
+        assert ring.get_node("k") in (few, usual)
 
 
 def test_adding_a_known_id_replaces_the_node() -> None:
@@ -456,7 +473,8 @@ def test_a_snapshot_does_not_change_with_its_hash_ring() -> None:
     before = [snapshot.replicas(key) for key in KEYS[:50]]
     ring.remove_node("a")
     assert [snapshot.replicas(key) for key in KEYS[:50]] == before
-    assert ring.ring is not snapshot and ring.ring is ring.ring
+    assert ring.ring is not snapshot
+    assert ring.ring is ring.ring
 
 
 # --- errors
@@ -464,7 +482,9 @@ def test_a_snapshot_does_not_change_with_its_hash_ring() -> None:
 
 def test_an_empty_ring_has_no_replicas() -> None:
     ring = HashRing([])
-    assert ring.get_nodes("k", 3) == [] and Ring(()).replicas(b"k") == () and list(Ring(()).partitions()) == []
+    assert ring.get_nodes("k", 3) == []
+    assert Ring(()).replicas(b"k") == ()
+    assert list(Ring(()).partitions()) == []
     with pytest.raises(Unavailable, match="no nodes"):
         ring.get_node("k")
     with pytest.raises(Unavailable, match="no nodes"):
@@ -474,7 +494,8 @@ def test_an_empty_ring_has_no_replicas() -> None:
 def test_application_built_ring_may_be_empty() -> None:
     ring = HashRing()
     ring.remove_node("nobody")
-    assert ring.get_node("k") is None and ring.get_partition("nobody") == []
+    assert ring.get_node("k") is None
+    assert ring.get_partition("nobody") == []
     assert (ring.default_vnodes, ring.HASH_SPACE) == (150, 1 << 64)
 
 
@@ -484,7 +505,8 @@ def test_a_node_may_be_changed_before_it_joins() -> None:
     ring = HashRing()
     ring.add_node(member)
     member.weight = 1  # It has joined with 2.
-    assert ring.vnode_count == 300 and ring.get_node("k") is member
+    assert ring.vnode_count == 300
+    assert ring.get_node("k") is member
 
 
 def test_get_partition_accepts_a_node_id_or_a_key() -> None:
@@ -540,4 +562,5 @@ def test_node_hash_collision_is_refused() -> None:
 
 def test_doctest() -> None:
     result = doctest.testmod(ring_module)
-    assert result.attempted > 0 and result.failed == 0
+    assert result.attempted > 0
+    assert result.failed == 0

@@ -47,7 +47,9 @@ def test_any_difference_changes_the_digest(change: dict[str, object]) -> None:
 def test_topology_round_trips_through_encoding() -> None:
     topology = first(MEMBERS)
     again = unpack(topology.packed)
-    assert again == topology and again.digest == topology.digest and again.by_id["n2"] == MEMBERS[2]
+    assert again == topology
+    assert again.digest == topology.digest
+    assert again.by_id["n2"] == MEMBERS[2]
 
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x93\x01\x02\x03", b"[]", first(MEMBERS).packed[:-1]])
@@ -64,7 +66,8 @@ def test_replica_count_is_the_factor_capped_by_the_node_count(nodes: int, factor
 
 
 def test_ring_depends_only_on_the_topology() -> None:
-    ring, again = first(MEMBERS).ring(), unpack(first(MEMBERS[::-1]).packed).ring()
+    ring = first(MEMBERS).ring()
+    again = unpack(first(MEMBERS[::-1]).packed).ring()
     keys = [b"key%d" % i for i in range(500)]
     assert [ring.replicas(key) for key in keys] == [again.replicas(key) for key in keys]
     owners = [ring.replicas(key)[0] for key in keys]
@@ -93,14 +96,17 @@ def test_a_delta_restores_a_topology_only_from_its_predecessor(removed: set, mov
     old = first(MANY[:90])
     members = [replace(each, address=f"new-{each.address}") if each in moved else each for each in MANY[: 90 + added]]
     new = old.next([each for each in members if each not in removed], "changed", 1)
-    sender, receiver = TopologyDeltas(), TopologyDeltas()
+    sender = TopologyDeltas()
+    receiver = TopologyDeltas()
     assert sender.encode(old.packed) == b""
     delta = sender.encode(new.packed)
-    assert 0 < len(delta) < len(new.packed) / 3 and receiver.decode(delta) == b""
+    assert 0 < len(delta) < len(new.packed) / 3
+    assert receiver.decode(delta) == b""
     receiver.add(old.packed)
     assert receiver.decode(delta) == new.packed
     assert receiver.decode(delta.replace(b"changed", b"damaged")) == receiver.decode(delta[:-1]) == b""
-    (receiver := TopologyDeltas()).add(old.packed)
+    receiver = TopologyDeltas()
+    receiver.add(old.packed)
     for weight in range(REMEMBERED):
         receiver.add(first([replace(MANY[0], weight=1.0 + weight)]).packed)
     assert receiver.decode(delta) == b""

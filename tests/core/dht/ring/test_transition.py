@@ -34,7 +34,9 @@ from agi.core.dht.ring.topology import LEAVING, Member, Topology
 from agi.core.dht.ring.transition import JointSet
 from agi.core.dht.types import Consistency
 
-ONE, QUORUM, ALL = Consistency.ONE, Consistency.QUORUM, Consistency.ALL
+ONE = Consistency.ONE
+QUORUM = Consistency.QUORUM
+ALL = Consistency.ALL
 
 
 def leaving(topology: Topology, name: str = "n3") -> Topology:
@@ -61,7 +63,8 @@ def moving(topology: Topology, coordinator: str) -> Moving:
     for number in range(1000):
         replicas = ring.replicas(b"k%d" % number)
         if isinstance(replicas, JointSet) and coordinator in {*replicas.old} & {*replicas.new}:
-            (gone,), (comes,) = {*replicas.old} - {*replicas.new}, {*replicas.new} - {*replicas.old}
+            (gone,) = {*replicas.old} - {*replicas.new}
+            (comes,) = {*replicas.new} - {*replicas.old}
             kept = [name for name in replicas.old if name not in (gone, coordinator)]
             return Moving(f"k{number}", gone, comes, kept)
     raise AssertionError("no key moves")
@@ -97,7 +100,8 @@ def error_of(reply: Any) -> DHTError:
 
 
 def value_of(reply: GetReply) -> bytes | None:
-    assert reply.error is None and reply.errors is None, reply
+    assert reply.error is None, reply
+    assert reply.errors is None, reply
     record = reply.records[0]
     return None if record is None else record[HEADER:]
 
@@ -121,14 +125,17 @@ async def test_a_write_needs_a_quorum_of_both_sets() -> None:
         for missing in (moved.gone, moved.comes):  # Three of the four hold it then, but one set has only one holder.
             quiet = silent(cluster, ReplicaWrite, missing, moved.kept[0])
             error = error_of(await wire.ask(put(moved.key, b"2", timeout_ms=200)))
-            assert type(error) is OutcomeUnknown and (error.needed, error.answered) == (2, 1)
+            assert type(error) is OutcomeUnknown
+            assert (error.needed, error.answered) == (2, 1)
             quiet()
         quiet = silent(cluster, ReplicaWrite, moved.comes)
         error = error_of(await wire.ask(put(moved.key, b"3", ALL, timeout_ms=200)))
-        assert type(error) is OutcomeUnknown and (error.needed, error.answered) == (3, 2)
+        assert type(error) is OutcomeUnknown
+        assert (error.needed, error.answered) == (3, 2)
         quiet()
         reply = await wire.ask(Delete(0, ALL, 2000, [moved.key.encode()]))
-        assert reply.errors is None and reply.existed == [True]
+        assert reply.errors is None
+        assert reply.existed == [True]
         assert len(set(cluster.held(moved.key))) == 1
 
 
@@ -151,7 +158,8 @@ async def test_write_is_restamped_above_the_version_of_a_new_replica() -> None:
         for name in (moved.comes, moved.kept[0]):
             cluster.plant(int(name[1]), moved.key, b"ahead", at_ms=ahead_ms)
         reply = await wire.ask(put(moved.key, b"mine", ALL))
-        assert reply.errors is None and reply.versions[0] > ahead_ms << 16
+        assert reply.errors is None
+        assert reply.versions[0] > ahead_ms << 16
         assert {(record or b"")[HEADER:] for record in cluster.held(moved.key)} == {b"mine"}
         assert cluster.node(0).metrics.restamps == 1
 
@@ -212,7 +220,8 @@ async def test_a_read_that_repairs_only_one_set_returns_neither_value(lacking: s
         silent(cluster, ReplicaWrite, stale, moved.kept[0])
         wire = await cluster.wire(0)
         error = error_of(await wire.ask(get(moved.key, timeout_ms=200)))
-        assert type(error) is Unavailable and "newest value could not be stored" in str(error)
+        assert type(error) is Unavailable
+        assert "newest value could not be stored" in str(error)
         assert (error.needed, error.answered) == (2, 1)
 
 
@@ -223,7 +232,8 @@ async def test_a_read_needs_a_quorum_of_both_sets(lacking: str) -> None:
         silent(cluster, ReplicaRead, getattr(moved, lacking), moved.kept[0])
         wire = await cluster.wire(0)
         error = error_of(await wire.ask(get(moved.key, timeout_ms=200)))
-        assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
+        assert type(error) is Unavailable
+        assert (error.needed, error.answered) == (2, 1)
 
 
 async def test_read_at_one_does_not_trust_a_replica_that_is_still_streaming() -> None:
@@ -245,7 +255,8 @@ async def test_requests_fail_immediately_where_too_few_of_one_set_are_connected(
         started = CLOCK.monotonic()
         for request in (put(moved.key, b"1"), get(moved.key)):
             error = error_of(await wire.ask(request))
-            assert type(error) is Unavailable and (error.needed, error.answered) == (2, 1)
+            assert type(error) is Unavailable
+            assert (error.needed, error.answered) == (2, 1)
             assert "too few replicas are reachable" in str(error)
         assert CLOCK.monotonic() - started < 1
         assert cluster.held(moved.key) == [None] * 4
@@ -267,7 +278,8 @@ async def test_batch_groups_distinguish_old_and_new_replica_roles() -> None:
     for _, part_keys, replicas in parts:
         for key in part_keys:
             found = ring.replicas(key)
-            assert isinstance(found, JointSet) == isinstance(replicas, JointSet) and set(found) == set(replicas)
+            assert isinstance(found, JointSet) == isinstance(replicas, JointSet)
+            assert set(found) == set(replicas)
             if isinstance(found, JointSet) and isinstance(replicas, JointSet):
                 assert (set(found.old), set(found.new)) == (set(replicas.old), set(replicas.new))
                 assert found.sources == replicas.sources
@@ -275,7 +287,8 @@ async def test_batch_groups_distinguish_old_and_new_replica_roles() -> None:
             frozenset(replicas.new) if isinstance(replicas, JointSet) else None
         )
     assert any(len(role) > 1 for role in roles.values())  # Otherwise this test checks nothing.
-    assert operation.left == len(parts) and operation.results == [None] * 500
+    assert operation.left == len(parts)
+    assert operation.results == [None] * 500
     assert sorted(place for places, _, _ in parts for place in places or ()) == list(range(500))
 
 
@@ -325,7 +338,8 @@ async def test_answers_given_before_the_change_do_not_count() -> None:
         silent(cluster, ReplicaWrite, moved.gone, moved.comes, *moved.kept)
         await changing(cluster)
         error = error_of(await call)
-        assert type(error) is OutcomeUnknown and error.answered == 1  # The answer is this node's own.
+        assert type(error) is OutcomeUnknown
+        assert error.answered == 1  # The answer is this node's own.
 
 
 @pytest.mark.parametrize("factor", [3, 4])
@@ -335,7 +349,8 @@ async def test_a_batch_split_by_a_membership_change_is_answered_completely(facto
         keys = [b"k%d" % i for i in range(100)]
         values = [b"v%d" % i for i in range(100)]
         seen = spy(cluster, 1, ReplicaWrite | ReplicaRead)
-        wire, other = await cluster.wire(0), await cluster.wire(0, "other")
+        wire = await cluster.wire(0)
+        other = await cluster.wire(0, "other")
         before = [cluster.plant(i, f"r{j}", b"r%d" % j, at_ms=1000) for j in range(100) for i in range(4)][::4]
         write = asyncio.create_task(wire.ask(Put(0, QUORUM, 5000, keys, values)))
         read = asyncio.create_task(other.ask(Get(0, QUORUM, 5000, [b"r%d" % j for j in range(100)])))
@@ -343,9 +358,12 @@ async def test_a_batch_split_by_a_membership_change_is_answered_completely(facto
         await changing(cluster)
         written: PutReply = await write
         found: GetReply = await read
-        assert written.error is None and written.errors is None
-        assert len(set(written.versions)) == 100 and 0 not in written.versions
-        assert found.errors is None and [r and r[HEADER:] for r in found.records] == [r[HEADER:] for r in before]
+        assert written.error is None
+        assert written.errors is None
+        assert len(set(written.versions)) == 100
+        assert 0 not in written.versions
+        assert found.errors is None
+        assert [r and r[HEADER:] for r in found.records] == [r[HEADER:] for r in before]
         reply = await wire.ask(Get(0, QUORUM, 2000, keys))
         assert [record[HEADER:] for record in reply.records] == values
         assert [int.from_bytes(record[:8], "big") for record in reply.records] == written.versions
@@ -383,7 +401,8 @@ async def test_an_expired_request_is_not_restarted() -> None:
         seen = spy(cluster, 1, ReplicaWrite | ReplicaRead)
         wires = [await cluster.wire(0, name) for name in ("a", "b")]
         coordinator = cluster.node(0).coordinator
-        assert coordinator is not None and cluster.topology is not None
+        assert coordinator is not None
+        assert cluster.topology is not None
         calls = [
             asyncio.create_task(wires[0].ask(put("k", b"1", timeout_ms=100))),
             asyncio.create_task(wires[1].ask(get("k", timeout_ms=100))),
@@ -412,7 +431,8 @@ async def test_restarted_request_waits_for_replicas_that_are_not_connected_yet()
             asyncio.create_task(wires[1].ask(get(moved.key, ALL, timeout_ms=5000))),
         ]
         await until(lambda: {type(message) for _, message in seen} == {ReplicaWrite, ReplicaRead})
-        coordinator, usable = cluster.node(0).coordinator, cluster.node(0).peers.usable
+        coordinator = cluster.node(0).coordinator
+        usable = cluster.node(0).peers.usable
         assert coordinator is not None
         away = {name: usable.pop(name) for name in ("n1", "n2", "n3")}
         coordinator.adopt(topology, topology.ring())
@@ -421,7 +441,8 @@ async def test_restarted_request_waits_for_replicas_that_are_not_connected_yet()
         usable.update(away)
         await changing(cluster)
         reply = await calls[0]
-        assert reply.errors is None and value_of(await calls[1]) in (b"0", b"1")
+        assert reply.errors is None
+        assert value_of(await calls[1]) in (b"0", b"1")
         assert cluster.held(moved.key).count(cluster.held(moved.key)[0]) == 4
 
 
@@ -444,7 +465,8 @@ async def test_a_write_that_all_refuse_after_a_restart_may_be_stored_anyway() ->
             node.replica.write = refuse  # type: ignore[method-assign]
         await changing(cluster)
         error = error_of(await call)
-        assert type(error) is OutcomeUnknown and "no space" in str(error)
+        assert type(error) is OutcomeUnknown
+        assert "no space" in str(error)
 
 
 async def test_change_turns_pending_replica_writes_of_acknowledged_puts_into_hints() -> None:
@@ -456,7 +478,8 @@ async def test_change_turns_pending_replica_writes_of_acknowledged_puts_into_hin
         wire = await cluster.wire(0)
         assert (await wire.ask(put(moved.key, b"1", timeout_ms=60_000))).errors is None
         node = cluster.node(0)
-        assert node.coordinator is not None and node.coordinator.pending == 1
+        assert node.coordinator is not None
+        assert node.coordinator.pending == 1
         assert node.handoff.hints.pending() == []
         await changing(cluster)
         assert node.coordinator.pending == 0
@@ -480,7 +503,8 @@ async def test_a_read_in_repair_restarts_as_a_read() -> None:
         replicas = ring.replicas(moved.key.encode())
         assert isinstance(replicas, JointSet)
         holders = {name for name, record in zip(cluster.names, cluster.held(moved.key), strict=True) if record == new}
-        assert len(holders & set(replicas.old)) >= 2 and len(holders & set(replicas.new)) >= 2
+        assert len(holders & set(replicas.old)) >= 2
+        assert len(holders & set(replicas.new)) >= 2
 
 
 async def test_coordinator_that_missed_the_change_is_notified_and_restarts() -> None:
@@ -490,7 +514,8 @@ async def test_coordinator_that_missed_the_change_is_notified_and_restarts() -> 
         node = cluster.node(0)
         assert node.epoch == 1
         reply = await wire.ask(put("k", b"1", timeout_ms=5000))
-        assert reply.errors is None and node.epoch == 2
+        assert reply.errors is None
+        assert node.epoch == 2
         assert value_of(await wire.ask(get("k"))) == b"1"
         assert node.metrics.replica_errors == 0
 
@@ -511,8 +536,10 @@ async def test_a_stale_epoch_refusal_fetches_the_topology_instead_of_failing(req
         started = CLOCK.monotonic()
         error = error_of(await wire.ask(msgspec.structs.replace(request_, id=0)))
         assert type(error) is (OutcomeUnknown if isinstance(request_, Put) else Unavailable)
-        assert CLOCK.monotonic() - started >= 0.25 and "timed out waiting for a quorum" in str(error)
-        assert len(asked) >= 1 and cluster.node(0).metrics.replica_errors == 0
+        assert CLOCK.monotonic() - started >= 0.25
+        assert "timed out waiting for a quorum" in str(error)
+        assert len(asked) >= 1
+        assert cluster.node(0).metrics.replica_errors == 0
 
 
 # --- scans
@@ -533,11 +560,14 @@ async def test_a_scan_covers_and_repairs_both_sets() -> None:
         for missing in (moved.gone, moved.comes):
             quiet = silent(cluster, ReplicaScan, missing, moved.kept[0])
             error = error_of(await scan(wire, timeout_ms=600))
-            assert type(error) is Unavailable and error.needed == 2
+            assert type(error) is Unavailable
+            assert error.needed == 2
             quiet()
         silent(cluster, ReplicaScan, moved.kept[0])
         reply = await scan(wire)
-        assert reply.error is None and reply.keys == [moved.key.encode()] and reply.records == [new]
+        assert reply.error is None
+        assert reply.keys == [moved.key.encode()]
+        assert reply.records == [new]
         held = dict(zip(cluster.names, cluster.held(moved.key), strict=True))
         assert [name for name in held if held[name] == new] == sorted({"n0", moved.gone, moved.comes})
 
@@ -551,9 +581,11 @@ async def test_scan_with_factor_one_repairs_the_new_owner() -> None:
         record = cluster.plant(3, key.decode(), b"1", at_ms=1000)
         wire = await cluster.wire(0)
         reply = await scan(wire, ONE)
-        assert reply.keys == [key] and cluster.held(key.decode()).count(record) == 1
+        assert reply.keys == [key]
+        assert cluster.held(key.decode()).count(record) == 1
         reply = await scan(wire)
-        assert reply.error is None and reply.keys == [key]
+        assert reply.error is None
+        assert reply.keys == [key]
         assert {name for name, r in zip(cluster.names, cluster.held(key.decode()), strict=True) if r} == {*replicas}
 
 
@@ -590,6 +622,7 @@ async def test_in_flight_scan_restarts_on_a_membership_change(late: str) -> None
         else:
             await changing(cluster, "n0")
             reply = await scan(wire)
-        assert reply.error is None and reply.keys == [key.encode() for key in items]
+        assert reply.error is None
+        assert reply.keys == [key.encode() for key in items]
         assert {message.epoch for _, message in seen} == {1, 2}
         assert cluster.node(0).epoch == 2

@@ -22,4 +22,5 @@ def test_pauses_grow_by_their_factor_from_one_that_a_limit_has_shortened() -> No
 
 def test_jitter_is_half_of_a_pause_either_way() -> None:
     pauses = [Backoff(1, 8, Random(seed)).after(2) for seed in range(200)]
-    assert 2 <= min(pauses) < 2.2 and 5.8 < max(pauses) < 6
+    assert 2 <= min(pauses) < 2.2
+    assert 5.8 < max(pauses) < 6

@@ -12,7 +12,9 @@ from agi.core.dht.storage.key_file import new_key, read_keys, write_keys
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_key_files_and_settings_may_start_with_a_byte_order_mark(encoding: str, tmp_path: Path) -> None:
-    keys, settings, key = tmp_path / "keys", tmp_path / "dht.yaml", new_key()
+    keys = tmp_path / "keys"
+    settings = tmp_path / "dht.yaml"
+    key = new_key()
     write_keys(keys, [key])
     keys.write_bytes(f"\ufeff# Küche\r\n{key.secret.hex()}\r\n".encode(encoding))
     assert read_keys(keys) == [key]

@@ -159,7 +159,8 @@ async def test_ttl_set_right_after_all_clocks_jumped_is_honoured(way: str) -> No
 async def test_put_after_a_node_wakes_is_newer_than_writes_made_during_its_sleep() -> None:
     async with Cluster(3, settings={"dht.reclaim.interval_ms": 0}) as cluster:
         wires = [await cluster.wire(i) for i in range(3)]
-        slept, others = cluster.clocks[0], cluster.clocks[1:]
+        slept = cluster.clocks[0]
+        others = cluster.clocks[1:]
         for clock in others:
             clock.ahead_ms += HOUR_MS  # The first node does not know of this time yet.
         for node in cluster.living()[1:]:

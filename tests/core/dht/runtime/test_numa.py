@@ -56,4 +56,5 @@ def test_binding_never_widens_the_cpu_affinity(tmp_path: Path, bound: list[set[i
 def test_the_kernel_is_told_which_memory_to_prefer() -> None:
     program = "from agi.core.dht.runtime import numa; print([numa.bind(0)], open('/proc/self/numa_maps').read())"
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=HANG_S)
-    assert done.stdout.startswith("['']") and "prefer:0" in done.stdout, done
+    assert done.stdout.startswith("['']"), done
+    assert "prefer:0" in done.stdout, done

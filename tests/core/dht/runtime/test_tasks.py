@@ -37,7 +37,8 @@ async def test_a_task_that_loses_a_cancellation_is_cancelled_again(monkeypatch: 
     await asyncio.sleep(0.01)
     async with asyncio.timeout(5):
         await tasks.cancel_all(running)
-    assert lost == 3 and all(task.done() for task in running)
+    assert lost == 3
+    assert all(task.done() for task in running)
     await tasks.cancel_all([])
 
 
@@ -75,7 +76,8 @@ async def test_failure_during_cleanup_does_not_hide_the_cancellation() -> None:
 async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest.MonkeyPatch) -> None:
     """Even when cancelled repeatedly, so that the caller can safely release what the work uses."""
     monkeypatch.setattr(tasks, "CANCEL_INTERVAL_S", 0.01)
-    may_end, ended = threading.Event(), threading.Event()
+    may_end = threading.Event()
+    ended = threading.Event()
 
     def work() -> None:
         may_end.wait(HANG_S)
@@ -85,7 +87,8 @@ async def test_a_cancellation_waits_for_the_work_in_a_thread(monkeypatch: pytest
     await asyncio.sleep(0.01)
     asyncio.get_running_loop().call_later(0.05, may_end.set)
     await tasks.cancel_all([running])
-    assert ended.is_set() and running.cancelled()
+    assert ended.is_set()
+    assert running.cancelled()
     assert await tasks.in_thread(lambda: 7) == 7
 
 
@@ -97,7 +100,8 @@ async def test_no_child_outlives_a_parent_that_is_cancelled_repeatedly(helper: s
     parent = asyncio.create_task(tasks.all_of([child]) if helper == "all_of" else tasks.first_of(child))
     await asyncio.sleep(0.01)
     await tasks.cancel_all([parent])
-    assert parent.cancelled() and asyncio.all_tasks() == before
+    assert parent.cancelled()
+    assert asyncio.all_tasks() == before
 
 
 @pytest.mark.parametrize("cancellations", [1, 2, 20])
@@ -116,4 +120,5 @@ async def test_further_cancellations_do_not_cut_a_childs_cleanup_short(cancellat
         await asyncio.sleep(0.001)
         parent.cancel()
     await asyncio.sleep(0.1)
-    assert parent.cancelled() and cleaned.is_set()
+    assert parent.cancelled()
+    assert cleaned.is_set()

@@ -17,7 +17,8 @@ from agi.core.dht.search.filters import Filter, FlatFilter
 
 
 def test_filters_match_a_plain_python_model() -> None:
-    rng, matched = random.Random(1), 0
+    rng = random.Random(1)
+    matched = 0
     items = [random_fields(rng) for _ in range(60)]
     for fields in items:
         assert repr(sorted(unpack_fields(pack_fields(fields)).items())) == repr(sorted(fields.items()))
@@ -66,12 +67,14 @@ def test_numpy_values_are_converted() -> None:
     given = {"n": np.uint64(2**64 - 1), "x": np.float32(0.5), "b": np.True_, "box": np.array([1, 2])}
     given |= {"day": np.datetime64("2026-01-02"), "at": np.datetime64("2026-01-02T03:00:00", "ns")}
     plain = {"n": 2**64 - 1, "x": 0.5, "b": True, "box": [1, 2], "day": date(2026, 1, 2), "at": datetime(2026, 1, 2, 3)}
-    assert repr(unpack_fields(pack_fields(given))) == repr(plain) and Filter(given).matches(plain)
+    assert repr(unpack_fields(pack_fields(given))) == repr(plain)
+    assert Filter(given).matches(plain)
     assert Filter({"n": {"$in": np.arange(3)}, "s": {"$in": {"a"}}}).matches({"n": 2, "s": "a"})
 
 
 def test_dotted_names_are_basic_only_for_flat_items() -> None:
-    assert not Filter({"a.b": 1}).is_basic and Filter(FlatFilter({"a.b": 1})).is_basic
+    assert not Filter({"a.b": 1}).is_basic
+    assert Filter(FlatFilter({"a.b": 1})).is_basic
     assert Filter({"$schema": "a", "n": {"$in": [1], "$gt": 0}}).is_basic
 
 

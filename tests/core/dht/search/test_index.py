@@ -49,8 +49,10 @@ async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: p
     monkeypatch.setattr(columns, "SHARED_METADATA_BYTES_MIN", 20)
     monkeypatch.setattr(key_order, "SORT_KEYS", 16)
     monkeypatch.setattr(key_order, "STALE_SHARE", 4)
-    rng, numbers = random.Random(metric), np.random.default_rng(7)
-    index, model = Index(Definition(DIMS, metric)), {}
+    rng = random.Random(metric)
+    numbers = np.random.default_rng(7)
+    index = Index(Definition(DIMS, metric))
+    model = {}
     pool = numbers.normal(size=(25, DIMS)).astype(np.float32)  # Few vectors, so that many items tie or nearly tie.
     pool = np.concatenate([pool, np.nextafter(pool, np.float32(9))])
     repeated = [random_filter(rng) for _ in range(4)]
@@ -60,17 +62,17 @@ async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: p
             index.take({key: pack(key, b"", step << 16, 1, flags=TOMBSTONE)})
             model.pop(key, None)
         else:
-            vectors, fields = pool[rng.sample(range(50), rng.choice((1, 1, 2, 3)))], random_fields(rng)
+            vectors = pool[rng.sample(range(50), rng.choice((1, 1, 2, 3)))]
+            fields = random_fields(rng)
             expires_ms = rng.choice((0, 0, 50, 5000))
             index.take({key: record(key, step, vectors, fields, expires_ms)})
             model[key] = fields, vectors, expires_ms
         if step % 5:
             continue
-        query, where = (
-            numbers.normal(size=DIMS).astype(np.float32),
-            rng.choice((random_filter(rng), rng.choice(repeated))),
-        )
-        start, limit = rng.choice((b"c:", b"c:p:", b"c:q:1")), rng.choice((1, 5, 500))
+        query = numbers.normal(size=DIMS).astype(np.float32)
+        where = rng.choice((random_filter(rng), rng.choice(repeated)))
+        start = rng.choice((b"c:", b"c:p:", b"c:q:1"))
+        limit = rng.choice((1, 5, 500))
         ranks = sorted(
             (-scores_of(metric, query, [Packed({}, vectors.tobytes(), b"", DIMS, len(vectors))])[0], key)
             for key, (fields, vectors, expires_ms) in model.items()
@@ -95,24 +97,29 @@ async def test_candidates_match_a_brute_force_search(metric: str, monkeypatch: p
 
 @pytest.mark.parametrize("broken", [False, True])
 async def test_a_batch_is_indexed_like_its_records_one_by_one(broken: bool) -> None:
-    rng, numbers = random.Random(1), np.random.default_rng(1)
-    together, singly = Index(Definition(DIMS)), Index(Definition(DIMS))
+    rng = random.Random(1)
+    numbers = np.random.default_rng(1)
+    together = Index(Definition(DIMS))
+    singly = Index(Definition(DIMS))
 
     def any_record(key: bytes) -> bytes:
         vectors = numbers.normal(size=rng.choice([(1, DIMS)] * 6 + [(2, DIMS), (1, DIMS + 1)]))
-        whole = record(key, version := rng.randrange(1, 9), vectors, random_fields(rng), rng.choice((0, 50, 5000)))
+        version = rng.randrange(1, 9)
+        whole = record(key, version, vectors, random_fields(rng), rng.choice((0, 50, 5000)))
         nan = pack(key, pack_item({}, np.full(DIMS, np.nan, np.float32).tobytes(), DIMS, b""), version << 16, 1)
         others = [whole[:-2], pack(key, b"text", version << 16, 1), pack(key, b"", version << 16, 1, flags=TOMBSTONE)]
         flagged = pack(key, whole[HEADER:], version << 16, 1, flags=TOMBSTONE)
         return rng.choice([whole] * 9 + others + [flagged] + [nan] * broken)
 
     for _ in range(6):
-        batch = {(key := b"c:%d" % number): any_record(key) for number in rng.sample(range(200), 2 * BULK_KEYS)}
+        sampled = [b"c:%d" % number for number in rng.sample(range(200), 2 * BULK_KEYS)]
+        batch = {key: any_record(key) for key in sampled}
         for _ in range(2):  # The second time, no key is new.
             together.take(batch)
             for key, each in batch.items():
                 singly.take({key: each})
-        query, where = numbers.normal(size=DIMS).astype(np.float32), Filter(random_filter(rng))
+        query = numbers.normal(size=DIMS).astype(np.float32)
+        where = Filter(random_filter(rng))
         for wanted in (Filter(), where):
             found = []
             for index in (together, singly):
@@ -125,7 +132,8 @@ async def test_a_batch_is_indexed_like_its_records_one_by_one(broken: bool) -> N
 
 
 async def test_a_repeated_filter_evaluates_only_new_rows_and_compares_no_more_vectors() -> None:
-    index, numbers = Index(Definition(DIMS)), np.random.default_rng(1)
+    index = Index(Definition(DIMS))
+    numbers = np.random.default_rng(1)
 
     def put(some: range) -> None:
         keys = {n: b"c:%04d" % n for n in some}
@@ -160,13 +168,15 @@ async def test_a_filter_decodes_large_metadata_once_per_item(monkeypatch: pytest
         metadata.put(range(n, 300, 3), [pack_fields({"n": n, "text": "x" * 100_000})] * 100)
     with mock.patch.object(columns, "unpack_fields", wraps=columns.unpack_fields) as decoded:
         found = await metadata.matching(Filter({"n": 1}), np.ones(300, bool))
-    assert found.tolist() == [False, True, False] * 100 and decoded.call_count == 3
+    assert found.tolist() == [False, True, False] * 100
+    assert decoded.call_count == 3
 
     metadata.put(range(300, 310), [pack_fields({"text": f"{n}"}) for n in range(10)])
     await metadata.matching(Filter({"text": ""}), np.ones(310, bool))
     with mock.patch.object(columns, "_slices", wraps=columns._slices) as searched:
         found = await metadata.matching(Filter({"text": {"$icontains": "X"}}), np.arange(310) < 9)
-    assert found.sum() == 9 and len(searched.call_args.args[0]) == 1
+    assert found.sum() == 9
+    assert len(searched.call_args.args[0]) == 1
 
 
 @pytest.mark.parametrize(
@@ -202,16 +212,19 @@ async def test_a_cached_field_counts_its_memory(value: Any) -> None:
     ],
 )
 async def test_a_filter_on_a_few_large_rows_yields_to_the_event_loop(rows: int, where: dict[str, Any]) -> None:
-    metadata, among = columns.Metadata(), np.ones(rows, bool)
+    metadata = columns.Metadata()
+    among = np.ones(rows, bool)
     metadata.put(range(rows), [pack_fields({"n": 0, "text": f"{n}" + "x" * 600_000, "in": []}) for n in range(rows)])
     await metadata.matching(Filter({"text": ""}), among)  # Its conditions now need no decoding.
-    task, turns = asyncio.create_task(metadata.matching(Filter(where), among)), 0
+    task = asyncio.create_task(metadata.matching(Filter(where), among))
+    turns = 0
     while not task.done():  # Other searches add values to the same columns meanwhile.
         turns += 1
         metadata.put([rows + turns], [pack_fields({"n": turns, "text": ["x", turns]})])
         await metadata.matching(Filter({"n": turns, "text": "x"}), np.arange(rows + turns + 1) == rows + turns)
         await asyncio.sleep(0)
-    assert task.result().all() and turns >= 8
+    assert task.result().all()
+    assert turns >= 8
 
 
 def test_numpy_1_gives_the_same_scores(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -224,7 +237,8 @@ def test_numpy_1_gives_the_same_scores(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def test_search_sees_a_snapshot_of_the_rows() -> None:
     """Large collections are searched in a thread. If an item is replaced meanwhile, its row must not be reused."""
-    index, query = Index(Definition(2)), np.array([1, 0], np.float32)
+    index = Index(Definition(2))
+    query = np.array([1, 0], np.float32)
     index.take({b"c:near": record(b"c:near", 1, [1, 0]), b"c:far": record(b"c:far", 1, [0, 1])})
     moment = index.begin(b"c:", b"c;", 0)
     for step in range(2, 5):
@@ -255,7 +269,8 @@ def test_broken_vectors_are_left_out_and_counted() -> None:
         index.take({f"c:{name}".encode(): pack(f"c:{name}".encode(), value, 1 << 16, 1)})
     index.take({b"c:cut": pack(b"c:cut", pack_item({}, bytes(8), 2, b"")[:-3], 1 << 16, 1)})
     index.take({b"c:text": pack(b"c:text", b"no item", 1 << 16, 1)})
-    assert proposed(index, np.ones(2, np.float32), 9, b"c:") == [b"c:whole"] and index.skipped == 5
+    assert proposed(index, np.ones(2, np.float32), 9, b"c:") == [b"c:whole"]
+    assert index.skipped == 5
 
 
 @pytest.mark.parametrize(
@@ -284,7 +299,8 @@ def test_refuses_vectors_that_do_not_belong_to_the_collection(vector: Any) -> No
 def test_value_is_an_item_only_if_it_is_well_formed() -> None:
     packed = pack_item({"a": 1}, vectors_of(np.ones((2, 2)), 2), 2, b"text")
     found = item_of(packed)
-    assert found is not None and (found.value, found.count, found.fields) == (b"text", 2, {"a": 1})
+    assert found is not None
+    assert (found.value, found.count, found.fields) == (b"text", 2, {"a": 1})
     assert item_of(b"text") is None
     for fields in ({1: 1}, {"a": b""}, {"a": 1 << 64}, {"a": [float("inf")]}, {"a": "\ud83d"}):
         with pytest.raises(InvalidRequest):
@@ -297,10 +313,13 @@ def test_search_needs_permission_to_read_its_whole_range() -> None:
     def refused(under: bytes) -> bool:
         return denies_scan(ada, Nearest(0, 1, 0, b"notes:", 2, "cosine", under, prefix_end(under), b"", 10))
 
-    assert refused(b"notes:") and refused(b"notes:bob:") and refused(b"")
+    assert refused(b"notes:")
+    assert refused(b"notes:bob:")
+    assert refused(b"")
     for collection, denied in ((b"notes:", False), (b"other:", True)):  # Opening a collection returns no items.
         assert denies_scan(ada, Nearest(0, 1, 0, collection, 2, "cosine", collection, b"", b"", 0)) is denied
-    assert not refused(b"notes:ada:") and not refused(b"notes:ada:2026")
+    assert not refused(b"notes:ada:")
+    assert not refused(b"notes:ada:2026")
     definitions = [b"vectors:notes:ada:", b"vectors:notes:", b"vectors:other:", b"vectors:"]
     assert denied_reads(ada, Get(0, 1, 0, definitions)) == [2, 3]
     assert denied_writes(ada, Put(0, 1, 0, definitions, [b""] * 4)) == [1, 2, 3]
@@ -309,7 +328,8 @@ def test_search_needs_permission_to_read_its_whole_range() -> None:
 @pytest.mark.parametrize("size", [1280, 5120])
 async def test_listing_takes_a_constant_number_of_passes(size: int) -> None:
     """Each pass costs time in proportion to all rows."""
-    index, keys = Index(Definition(1)), [b"c:%05d" % number for number in range(size)]
+    index = Index(Definition(1))
+    keys = [b"c:%05d" % number for number in range(size)]
     value = record(b"c:", 1, [1.0])
     index.take(dict.fromkeys(keys, value))
     listed: list[bytes] = []
@@ -319,21 +339,28 @@ async def test_listing_takes_a_constant_number_of_passes(size: int) -> None:
             page, _, floor = await index.page(floor[1], b"", 0, Filter(), 5)
             listed += page
             index.forget(page[1:])
-    assert listed == keys and passes.call_count <= 40
+    assert listed == keys
+    assert passes.call_count <= 40
 
 
 async def test_prefetched_pages_miss_no_write(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.search.index.AHEAD_SHARE", 3)
     monkeypatch.setattr(columns, "SLICE_ROWS", 16)
-    rng, index, model = random.Random(1), Index(Definition(1)), dict[bytes, int]()
-    start, end, wanted = b"c:", b"", 0
+    rng = random.Random(1)
+    index = Index(Definition(1))
+    model = dict[bytes, int]()
+    start = b"c:"
+    end = b""
+    wanted = 0
 
     def write(version: int) -> None:
-        key, number = b"c:%02d" % rng.randrange(100), rng.randrange(3)
+        key = b"c:%02d" % rng.randrange(100)
+        number = rng.randrange(3)
         index.take({key: record(key, version, [1.0], {"n": number})})
         model[key] = number
         if rng.random() < 0.2:
-            index.forget([key := rng.choice([*model])])
+            key = rng.choice([*model])
+            index.forget([key])
             del model[key]
 
     for step in range(1, 2000):

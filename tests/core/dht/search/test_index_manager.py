@@ -45,7 +45,8 @@ def test_a_write_does_not_visit_a_thousand_unrelated_collections() -> None:
     for number in range(1000):
         indexes._get_or_create(manager.IndexId(b"user%d:" % number, 2, "cosine"))
     indexes.changed({Key(b"user500x"): b"", Key(b"zebra"): b""})
-    assert len(indexes.state()) == 1000 and len(compared) == 2
+    assert len(indexes.state()) == 1000
+    assert len(compared) == 2
 
 
 def test_write_refused_by_a_full_disk_changes_no_index() -> None:
@@ -53,7 +54,8 @@ def test_write_refused_by_a_full_disk_changes_no_index() -> None:
 
     async def main(sim: Simulation) -> None:
         disk = SimDisk("n1", sim.stream("disk"), sim.trace)
-        store, clock = disk.store(), sim.host("n1").clock
+        store = disk.store()
+        clock = sim.host("n1").clock
         await store.open()
         with mock.patch("agi.core.dht.replica.committer.GROUP_BYTES_MAX", 4096):
             replica = Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000)
@@ -84,7 +86,8 @@ def test_write_refused_by_a_full_disk_changes_no_index() -> None:
         assert await found() == [b"i:a", b"i:b"]
         disk.faults.full_chance = 1.0
         deleted = {b"i:b": pack(b"i:b", b"", from_ms(now + 2), 1, flags=TOMBSTONE)}
-        assert await write(item(b"i:a", 0, 1, 2)) is not None and await write(deleted) is not None
+        assert await write(item(b"i:a", 0, 1, 2)) is not None
+        assert await write(deleted) is not None
         assert await found() == [b"i:a", b"i:b"]
         disk.faults.full_chance = 0.0
         assert await write(item(b"i:a", -1, 0, 1)) is None, "it is older than what was refused"
@@ -104,11 +107,13 @@ def test_a_new_index_answers_only_once_it_has_every_acknowledged_write(monkeypat
 
     async def main(sim: Simulation) -> None:
         disk = SimDisk("n1", sim.stream("disk"), sim.trace)
-        store, clock = disk.store(), sim.host("n1").clock
+        store = disk.store()
+        clock = sim.host("n1").clock
         await store.open()
         replica = Replica(store, HLC(), clock, Metrics(), max_clock_skew_ms=5000)
         tasks: list[asyncio.Task[None]] = []
-        now, keys = clock.wall_ms(), [b"i:%d" % number for number in range(8)]
+        now = clock.wall_ms()
+        keys = [b"i:%d" % number for number in range(8)]
         one = np.ones(1, np.float32).tobytes()
         asked = ReplicaNearest(1, 1, "", b"i:", 1, "cosine", b"i:", b"i;", one, 9, b"", now)
 
@@ -153,7 +158,8 @@ async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
     for now, prefix, dims in ((0.0, b"other:", 2), (0.0, b"notes:", 2), (0.1, b"notes:", 3)):
         clock.monotonic.return_value = now
         kept = indexes._get_or_create(manager.IndexId(prefix, dims, "cosine"))
-        kept.index, kept.ready = await manager._new_index(dims, "cosine", 0, len), True
+        kept.index = await manager._new_index(dims, "cosine", 0, len)
+        kept.ready = True
     indexes.tick(0.2)
     assert len(indexes.state()) == 3, "a search may still be in flight"
     indexes.tick(10.0)

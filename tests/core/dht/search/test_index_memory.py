@@ -62,7 +62,8 @@ async def test_a_collection_that_replaces_a_refused_one_is_searchable_at_once(no
 
 async def test_an_idle_index_makes_room(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     client = await cluster.client()
-    first, second = await filled(client, "a:", 22), await filled(client, "b:", 10)
+    first = await filled(client, "a:", 22)
+    second = await filled(client, "b:", 10)
     assert len(await second.search(VECTOR)) == 10
     monkeypatch.setattr(manager, "INDEX_IDLE_S", 0.2)
     await asyncio.sleep(0.25)
@@ -71,7 +72,8 @@ async def test_an_idle_index_makes_room(cluster: Cluster, monkeypatch: pytest.Mo
 
 async def test_expired_items_under_consensus_take_no_memory(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(manager, "EXPIRED_ITEM_GRACE_MS", 0)
-    client, indexes = await cluster.client(), cluster.node(0).indexes
+    client = await cluster.client()
+    indexes = cluster.node(0).indexes
     items = await filled(client, "a:", 20)
     await items.search(VECTOR)
     before_ms = cluster.node(0).clock.wall_ms()
@@ -79,7 +81,8 @@ async def test_expired_items_under_consensus_take_no_memory(cluster: Cluster, mo
     await asyncio.sleep(0.05)
     for n in range(10):
         await items.put(f"live {n}", VECTOR)
-    assert len(await items.search(VECTOR, 30)) == 10 and [each.items for each in indexes.state()] == [10]
+    assert len(await items.search(VECTOR, 30)) == 10
+    assert [each.items for each in indexes.state()] == [10]
 
     await items.delete_many([f"live {n}" for n in range(7)])
     behind = ReplicaNearest(1, 1, "", b"a:", len(VECTOR), "cosine", b"a:", b"a;", b"", 30, b"", before_ms)

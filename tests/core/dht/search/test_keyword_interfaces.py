@@ -27,7 +27,8 @@ def use_every_interface(address: str) -> None:
         return [*map(json.loads, ended.stdout.splitlines())]
 
     with SyncDHTClient.open(address) as client, grpc.insecure_channel(address) as channel:
-        stub, notes = DHTStub(channel), client.collection("notes:", dims=2)
+        stub = DHTStub(channel)
+        notes = client.collection("notes:", dims=2)
         notes.put("old", [1, 0], b"green tea", fields={"title": "Sencha"})
         assert shell("search", "notes:", "--language", "english", "--index") == [{"indexed": 1}]
         assert stub.Collection(pb.CollectionRequest(collection="notes:")).language == "english"
@@ -39,7 +40,8 @@ def use_every_interface(address: str) -> None:
         (first,) = stub.Search(pb.SearchRequest(collection="notes:", text="TEA", limit=1)).hits
         notes.put("other", [1, 1], text="water")
         (second,) = stub.Search(pb.SearchRequest(collection="notes:", text="TEA", after=first)).hits
-        assert [(hit.key, hit.score) for hit in (first, second)] == expected and first.key == "old"
+        assert [(hit.key, hit.score) for hit in (first, second)] == expected
+        assert first.key == "old"
         hybrid = pb.SearchRequest(collection="notes:", text="green", vector=[0, 1], keyword_weight=0)
         assert [hit.key for hit in stub.Search(hybrid).hits] == ["new", "other", "old"]
 
@@ -55,7 +57,8 @@ def use_every_interface(address: str) -> None:
             client.queue(name).add(b"job")
         client.queue("held").pause()
         *collections, queue = shell("check-downgrade", "0.10.3")[0]["obstacles"]
-        assert ["uses keyword search" in each for each in collections] == [True, True] and "'held' is paused" in queue
+        assert ["uses keyword search" in each for each in collections] == [True, True]
+        assert "'held' is paused" in queue
         assert shell("check-downgrade", "0.11.0")[0]["safe"]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/console/find?collection=notes:&text=sencha", timeout=60) as page:

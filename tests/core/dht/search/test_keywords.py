@@ -49,14 +49,17 @@ def expected(items: dict[str, NewItem], text: str, vector, share: float) -> dict
 
 
 async def compare(notes, model: dict[str, NewItem], rng: random.Random) -> None:
-    under, year, share = rng.choice(("", "", "a:")), rng.choice((None, None, 1)), rng.choice((0, 0.3, 1))
+    under = rng.choice(("", "", "a:"))
+    year = rng.choice((None, None, 1))
+    share = rng.choice((0, 0.3, 1))
     text = " ".join(rng.choices([*WORDS, "unknown"], k=rng.choice((0, 1, 3, 40))))
     vector = [rng.gauss(0, 1) for _ in range(3)] if notes.definition.dims and rng.random() < 0.5 else None
     visible = {
         key: item for key, item in model.items() if key.startswith(under) and year in (None, item.fields["year"])
     }
     options = {"text": text, "under": under, "where": year and {"year": year}, "keyword_weight": vector and share}
-    hits, size = [], rng.choice((3, 20, 1000))
+    hits = []
+    size = rng.choice((3, 20, 1000))
     while page := await notes.search(vector, size, after=hits[-1] if hits else None, **options):
         hits += page
     assert {hit.key: hit.score for hit in hits} == pytest.approx(expected(visible, text, vector, share), abs=1e-5)
@@ -71,7 +74,9 @@ def test_a_cluster_of_any_size_ranks_like_plain_bm25(nodes: int, dims: int | Non
 
     @in_virtual_time(nodes)
     async def run(cluster: Cluster) -> None:
-        client, rng, model = await cluster.client(), random.Random(nodes), {}
+        client = await cluster.client()
+        rng = random.Random(nodes)
+        model = {}
         notes = await client.collection("notes:", dims=dims, language="simple")
 
         def new_item() -> NewItem:
@@ -81,7 +86,8 @@ def test_a_cluster_of_any_size_ranks_like_plain_bm25(nodes: int, dims: int | Non
 
         for step in range(12):
             keys = [f"{rng.choice('ab')}:{rng.randrange(30)}" for _ in range(20)]
-            await notes.put_many(new := {key: new_item() for key in keys[:14]})
+            new = {key: new_item() for key in keys[:14]}
+            await notes.put_many(new)
             await notes.put_many({keys[14]: new_item()}, ttl_seconds=0.5)
             await notes.delete_many(keys[15:19])
             model = {key: item for key, item in (model | new).items() if key not in keys[14:19]}
@@ -199,7 +205,8 @@ def test_a_text_has_every_term_of_the_query(language: str, text: str, query: str
 async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster) -> None:
     pytest.importorskip("Stemmer")
     client = await cluster.client()
-    plain, texts = await client.collection("plain:", dims=1), await client.collection("texts:", language="simple")
+    plain = await client.collection("plain:", dims=1)
+    texts = await client.collection("texts:", language="simple")
     dots = await client.collection("dots:", dims=1, metric="dot", language="simple")
     too_long = NewItem(text="x" * (analysis.TEXT_CHARACTERS_MAX + 1))
     for call, message in (
@@ -232,7 +239,8 @@ async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster)
 
 @in_virtual_time()
 async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Cluster) -> None:
-    client, seen = await cluster.client(), []
+    client = await cluster.client()
+    seen = []
     old = await client.collection("notes:", dims=1, metric="dot")
     await old.put_many({f"{n:03}": NewItem([1], b"tea %d" % n, {"title": "green"}) for n in range(99)}, ttl_seconds=500)
     await old.put("large", [1], b"oolong" + b" " * 900_000)
@@ -242,10 +250,13 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
     await handles[1].put_many({"early": NewItem([1], text="mate")})
     assert len(await handles[2].search(text="mate")) == await handles[3].index_texts(lambda item: None) + 1 == 1
     await notes.delete("early")
-    assert await notes.search(text="tea") == [] and notes.definition.dims == 1
-    assert await notes.index_texts(progress=seen.append) == seen[-1] == 100 and await notes.index_texts() == 0
+    assert await notes.search(text="tea") == []
+    assert notes.definition.dims == 1
+    assert await notes.index_texts(progress=seen.append) == seen[-1] == 100
+    assert await notes.index_texts() == 0
     (hit,) = await notes.search(text="7")
-    assert hit.entry.expires_at and (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
+    assert hit.entry.expires_at
+    assert (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
     await old.put("binary", [1], b"\xff")
     await old.put("later", [1], b"oolong")
     await old.put("own text", [1], b"coffee", text="ERR_4031")
@@ -254,7 +265,8 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
     assert [hit.key for hit in await notes.search(text="err_4031 coffee")] == ["own text"]
     assert await notes.search(text="coffee") == []
     assert await notes.index_texts(lambda item: item.fields.get("title"), replace=True) == 99
-    assert len(await notes.search(text="green oolong", k=200)) == 101 and len(await old.search([1], 200)) == 103
+    assert len(await notes.search(text="green oolong", k=200)) == 101
+    assert len(await old.search([1], 200)) == 103
     await client.delete("vectors:notes:")
     with pytest.raises(InvalidRequest, match="open them with their `dims`"):
         await client.collection("notes:", language="english")
@@ -263,8 +275,10 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
 @in_virtual_time()
 async def test_an_item_in_chunks_is_found_whole(cluster: Cluster) -> None:
     notes = await (await cluster.client()).collection("notes:", language="simple")
-    await notes.put("large", value=(value := bytes(9 << 20)), text="needle")
-    assert [hit.value for hit in await notes.search(text="needle")] == [value] and await notes.count() == 1
+    value = bytes(9 << 20)
+    await notes.put("large", value=value, text="needle")
+    assert [hit.value for hit in await notes.search(text="needle")] == [value]
+    assert await notes.count() == 1
 
 
 @pytest.mark.parametrize(
@@ -287,7 +301,8 @@ def test_no_page_reads_the_keys_of_all_items_that_tie(query: dict, monkeypatch) 
     sizes = []
 
     def counted(values, **options):
-        sizes.append(len(found := sorted(values, **options)))
+        found = sorted(values, **options)
+        sizes.append(len(found))
         return found
 
     monkeypatch.setattr(key_order, "SORT_KEYS", 100)
@@ -319,7 +334,8 @@ def test_indexing_warns_if_it_leaves_nothing_to_find(caplog) -> None:
 
     run()
     first, second = (message for message in caplog.messages if "find nothing" in message)
-    assert "has no items" in first and "no item has a text" in second
+    assert "has no items" in first
+    assert "no item has a text" in second
 
 
 @pytest.mark.parametrize(
@@ -338,7 +354,8 @@ def test_the_console_shows_a_hit_as_text(value: bytes, excerpt: str) -> None:
 
 def scores(query: str, *texts: str, labels: str = "") -> list[float]:
     analyzer = analyzer_of("english")
-    terms, items = analyzer.terms(query, is_query=True), [analyzer.terms(text, labels=labels) for text in texts]
+    terms = analyzer.terms(query, is_query=True)
+    items = [analyzer.terms(text, labels=labels) for text in texts]
     return KeywordQuery.of(terms, estimated_weights(terms, items, [], len(items)), 1).scores_of(items).tolist()
 
 
@@ -346,6 +363,7 @@ def test_added_terms_find_more_but_keep_the_ranking() -> None:
     *whole, part = scores("getUser", *["billing still depends on getUser until the next release"] * 5, "getUserName")
     assert min(whole) > part > 0
     texts = "out of memory", "a printer", "a train"
-    plain, labelled = scores("memory", *texts), scores("memory", *texts, labels="memory")
+    plain = scores("memory", *texts)
+    labelled = scores("memory", *texts, labels="memory")
     assert labelled[0] == plain[0] > labelled[1] > plain[1] == 0
     assert scores("Łódź", "Łódź Paris", "Rome") == scores("Paris", "Łódź Paris", "Rome")

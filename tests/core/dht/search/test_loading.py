@@ -33,7 +33,8 @@ async def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
 
 
 def fill(store: RocksStore, prefix: bytes, count: int, size: int = 1) -> dict[bytes, bytes]:
-    records = {(key := b"%s%d" % (prefix, n)): pack(key, bytes(size), 1 << 16, 1) for n in range(count)}
+    keys = [b"%s%d" % (prefix, n) for n in range(count)]
+    records = {key: pack(key, bytes(size), 1 << 16, 1) for key in keys}
     store.write(RecordBatch(records, [*records]))
     return records
 
@@ -67,7 +68,8 @@ async def test_a_collection_among_many_or_large_records_is_read_by_key(
 
 
 async def test_damage_outside_the_collection_does_not_prevent_loading(store: RocksStore) -> None:
-    records, read = fill(store, b"c:", 100), store.read_tokens
+    records = fill(store, b"c:", 100)
+    read = store.read_tokens
 
     async def damaged(first: int, last: int, limit: int, after: bytes | None, *more: Any, **named: Any) -> Any:
         if after is not None:

@@ -33,7 +33,8 @@ def vectors(monkeypatch: pytest.MonkeyPatch) -> FaissVectors:
 def finds_all(vectors: FaissVectors) -> bool:
     exact = DenseVectors(Definition(4))
     exact.put(range(600), VECTORS)
-    mine, theirs = vectors.search(VECTORS[7], 5, 600, None), exact.search(VECTORS[7], 5, 600, None)
+    mine = vectors.search(VECTORS[7], 5, 600, None)
+    theirs = exact.search(VECTORS[7], 5, 600, None)
     return mine[0].tolist() == theirs[0].tolist()
 
 
@@ -42,7 +43,9 @@ def test_without_faiss_the_log_says_what_to_install(
 ) -> None:
     monkeypatch.setattr(faiss_index, "find_spec", lambda name: None)
     faiss_index.has_faiss.cache_clear()
-    assert finds_all(vectors) and finds_all(vectors) and not vectors.has_process
+    assert finds_all(vectors)
+    assert finds_all(vectors)
+    assert not vectors.has_process
     faiss_index.has_faiss.cache_clear()
     assert capsys.readouterr().out.count("agi-hpc[search-large]") == 1
 
@@ -50,7 +53,8 @@ def test_without_faiss_the_log_says_what_to_install(
 @pytest.mark.real_time
 def test_helper_may_get_a_descriptor_above_1023(monkeypatch: pytest.MonkeyPatch, capfd: object) -> None:
     monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
-    finder, limits = faiss_index.CandidateFinder(4, "cosine"), resource.getrlimit(resource.RLIMIT_NOFILE)
+    finder = faiss_index.CandidateFinder(4, "cosine")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (limits[1], limits[1]))
     try:
         silent, other = socket.socketpair()
@@ -70,16 +74,21 @@ def test_helper_that_fails_to_start_is_retried_later(
     monkeypatch.setattr(faiss_index, "MODULE", "agi.core.dht.none")
     if fault == "it does not start in time":
         monkeypatch.setattr(faiss_index, "START_S", 0.0)
-    assert finds_all(vectors) and vectors._finder is None and not vectors._retry_at, "one search starts no helper"
+    assert finds_all(vectors), "one search starts no helper"
+    assert vectors._finder is None, "one search starts no helper"
+    assert not vectors._retry_at, "one search starts no helper"
     assert finds_all(vectors)
     if vectors._finder is not None:
         vectors._finder._process.wait(30)
         assert finds_all(vectors)
-    assert not vectors.has_process and 0 < vectors._retry_at <= time.monotonic() + 60
-    assert finds_all(vectors) and not vectors.has_process, "it waits before it tries again"
+    assert not vectors.has_process
+    assert 0 < vectors._retry_at <= time.monotonic() + 60
+    assert finds_all(vectors), "it waits before it tries again"
+    assert not vectors.has_process, "it waits before it tries again"
     vectors._retry_at = 0.0
     monkeypatch.setattr(faiss_index, "START_S", 60.0)
-    assert finds_all(vectors) and vectors._finder is not None
+    assert finds_all(vectors)
+    assert vectors._finder is not None
 
 
 @pytest.mark.real_time
@@ -90,7 +99,9 @@ async def test_the_event_loop_never_waits_for_the_helper(under: str, monkeypatch
     monkeypatch.setattr(faiss_index, "LARGE", faiss_index.LARGE // 20)
     monkeypatch.setattr(manager, "INLINE_NUMBERS", manager.INLINE_NUMBERS // 20)
     async with Cluster(1) as cluster:
-        items, vector = await (await cluster.client()).collection("a:", dims=384), np.ones(384)
+        items = await (await cluster.client()).collection("a:", dims=384)
+        vector = np.ones(384)
         await items.put_many({f"{n % 6}:{n}": NewItem(vector) for n in range(2700)})
         await items.search(vector, 1, under=under)
-    assert threads and threading.get_ident() not in threads
+    assert threads
+    assert threading.get_ident() not in threads

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import msgspec
@@ -14,7 +12,8 @@ import pytest
 from certificates import Certificates
 from cluster import Cluster
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
-from node.test_audit_witnesses import audited, made_again, tell
+from node.audit_witnesses_support import audited, made_again, tell
+from security.audited_access_support import lines_of
 from structlog.testing import capture_logs
 from waiting import until
 
@@ -30,24 +29,22 @@ from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.transport.refusals import REASONS_MAX
 
 
-def lines_of(log: Path) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in log.read_text("utf-8").splitlines()]
-
-
 @pytest.mark.real_time
 async def test_audit_log_records_users_and_their_denied_requests(tmp_path: Path) -> None:
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "reader")
     certificates.make("bob", "writer")
     async with Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
-        ann, bob = await cluster.client(host="ann"), await cluster.client(host="bob")
+        ann = await cluster.client(host="ann")
+        bob = await cluster.client(host="bob")
         await bob.put("plan", b"v")
         with pytest.raises(AccessDenied):
             await ann.put("secret plan", b"v")
     told = lines_of(tmp_path / "n0" / "audit-000001.log")
     assert {line["who"].partition("/")[0] for line in told if line["what"] == "login"} == {"ann", "bob"}
     puts = [(line["who"].partition("/")[0], line["keys"], line.get("error")) for line in told if line["what"] == "put"]
-    assert ("bob", ["plan"], None) in puts and ("ann", ["secret plan"], "AccessDenied") in puts
+    assert ("bob", ["plan"], None) in puts
+    assert ("ann", ["secret plan"], "AccessDenied") in puts
     assert not [put for put in puts if put[0] == "ann" and put[2] is None]
 
 
@@ -75,12 +72,15 @@ async def test_a_signature_reveals_a_rewritten_log(tmp_path: Path) -> None:
         client = await cluster.client()
         await client.put("secret", b"v")
         await tell(cluster.nodes[0])
-    log, authorities = tmp_path / "n0" / "audit-000001.log", (tmp_path / "certs" / "ca.crt").read_bytes()
+    log = tmp_path / "n0" / "audit-000001.log"
+    authorities = (tmp_path / "certs" / "ca.crt").read_bytes()
     [whole] = check([log], authorities)
-    assert whole.problems == [] and whole.signed > 3
+    assert whole.problems == []
+    assert whole.signed > 3
     made_again(log, 3)
     [changed] = check([log], authorities)
-    assert changed.signed == 0 and "n0 witnessed a different line" in changed.problems[0]
+    assert changed.signed == 0
+    assert "n0 witnessed a different line" in changed.problems[0]
 
 
 @pytest.mark.real_time
@@ -107,7 +107,8 @@ async def test_full_disk_does_not_stop_a_node_that_signs_its_log(
 
 
 def test_only_the_node_itself_can_sign_its_head(tmp_path: Path) -> None:
-    certificates, strangers = Certificates(tmp_path / "certs"), Certificates(tmp_path / "strangers")
+    certificates = Certificates(tmp_path / "certs")
+    strangers = Certificates(tmp_path / "strangers")
     authorities = (tmp_path / "certs" / "ca.crt").read_bytes()
     head = SignedHead("n0", "log", 7, "0" * 64)
     signed = sign(head, certificates.node("n0").parts)
@@ -136,7 +137,8 @@ async def test_one_users_denials_do_not_hide_anothers(tmp_path: Path) -> None:
     for name in ("ann", "bob"):
         certificates.make(name, "reader")
     async with Cluster(1, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
-        ann, bob = await cluster.client(host="ann"), await cluster.client(host="bob")
+        ann = await cluster.client(host="ann")
+        bob = await cluster.client(host="bob")
         for client, key in [*((ann, str(n)) for n in range(3 * REASONS_MAX)), (bob, "plan")]:
             with pytest.raises(AccessDenied):
                 await client.put(key, b"v")
@@ -148,7 +150,9 @@ async def test_one_users_denials_do_not_hide_anothers(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_every_denial_and_refused_connection_is_logged_or_counted(tmp_path: Path, seed: int) -> None:
-    rng, clock, now = random.Random(seed), mock.Mock(), 0.0
+    rng = random.Random(seed)
+    clock = mock.Mock()
+    now = 0.0
     auditor = Auditor(AuditLog(tmp_path, 1 << 30), "access", clock)
     auditor.start("n0")
     for _ in range(500):
@@ -171,8 +175,11 @@ async def test_a_quiet_node_signs_its_last_entries_and_signs_again_with_a_new_ce
     certificates = Certificates(tmp_path / "certs")
     async with Cluster(2, factor=1, certificates=certificates, auditor=audited(tmp_path)) as cluster:
         node, witness = cluster.living()
-        assert node.auditor is not None and node.guard is not None
-        log, witnesses, witness.audit_witnesses = node.auditor.log, witness.audit_witnesses, None
+        assert node.auditor is not None
+        assert node.guard is not None
+        log = node.auditor.log
+        witnesses = witness.audit_witnesses
+        witness.audit_witnesses = None
 
         def heads(of: str) -> list[int]:
             return [line["line"] for line in lines_of(tmp_path / of / "audit-000001.log") if line["what"] == "head"]

@@ -62,7 +62,8 @@ async def test_a_thread_reads_over_its_own_socket(cluster: Cluster, reader: Sync
     await (await cluster.client()).put("k", value)
     found: Any = None
     for _ in range(50):  # A slow reply pauses the fast path.
-        if isinstance(found := await asyncio.to_thread(_fast_path(reader).get, b"k"), bytes):
+        found = await asyncio.to_thread(_fast_path(reader).get, b"k")
+        if isinstance(found, bytes):
             break
         await asyncio.sleep(0.1)
     assert found.endswith(value)

@@ -36,7 +36,8 @@ def test_interrupted_ca_creation_is_completed(tmp_path: Path) -> None:
     assert made
     (tmp_path / "ca.crt").unlink()
     authority, made = open_authority(tmp_path, "dht")
-    assert not made and (tmp_path / "ca.crt").read_bytes() == authority.trusted
+    assert not made
+    assert (tmp_path / "ca.crt").read_bytes() == authority.trusted
 
 
 @pytest.mark.parametrize(
@@ -66,7 +67,8 @@ def test_key_is_read_only_if_its_file_or_directory_is_private(
 
 
 def test_an_invalid_identity_is_reported_with_the_reason(tmp_path: Path) -> None:
-    own, other = Certificates(tmp_path / "own"), Certificates(tmp_path / "other")
+    own = Certificates(tmp_path / "own")
+    other = Certificates(tmp_path / "other")
     with pytest.raises(IdentityRefused, match=r"the certificate of user old expired at .*`agi-dht certs`"):
         identity_of(own.make("old", "admin", days=-0.1))
     alien = tmp_path / "alien.pem"
@@ -108,7 +110,8 @@ def test_a_node_issues_its_certificate_and_renews_it(tmp_path: Path, monkeypatch
     assert not identity.refresh()
     now = identity.principal.until
     monkeypatch.setattr("agi.core.dht.security.node_certificate.time.time", lambda: now - RENEW_AFTER_S)
-    assert identity.refresh() and identity.parts != first
+    assert identity.refresh()
+    assert identity.parts != first
 
 
 def test_node_without_the_ca_uses_its_preissued_certificate(tmp_path: Path) -> None:
@@ -120,7 +123,8 @@ def test_node_without_the_ca_uses_its_preissued_certificate(tmp_path: Path) -> N
         node_identity(there, "dht", "n3", [], plain=False)
     own.make("n3", kind=NODE).replace(there / "n3.pem")
     identity = node_identity(there, "dht", "n3", [], plain=False)
-    assert identity.principal.name == "n3" and not identity.refresh()
+    assert identity.principal.name == "n3"
+    assert not identity.refresh()
     own.make("n3", kind=NODE).replace(there / "n3.pem")
     assert identity.refresh(), "a renewed file is read again"
     parts = PARTS.findall((there / "n3.pem").read_bytes())
@@ -132,7 +136,8 @@ def test_node_without_the_ca_uses_its_preissued_certificate(tmp_path: Path) -> N
 
 
 def test_an_inconsistent_ca_directory_is_refused(tmp_path: Path) -> None:
-    own, other = Certificates(tmp_path / "own"), Certificates(tmp_path / "other")
+    own = Certificates(tmp_path / "own")
+    other = Certificates(tmp_path / "other")
     (own.folder / "ca.crt").write_bytes((other.folder / "ca.crt").read_bytes())
     with pytest.raises(ConfigError, match=r"ca.crt does not trust the CA in .*ca.key"):
         open_authority(own.folder, "dht")
@@ -147,7 +152,8 @@ def test_a_preissued_certificate_without_ca_crt_gets_no_new_ca(name: str, tmp_pa
     own.make("n3", kind=NODE).replace(tmp_path / name)
     with contextlib.suppress(ConfigError):
         node_identity(tmp_path, "dht", "n3", [], plain=False)
-    (tmp_path / "ca.crt").write_bytes(trusted := (own.folder / "ca.crt").read_bytes())
+    trusted = (own.folder / "ca.crt").read_bytes()
+    (tmp_path / "ca.crt").write_bytes(trusted)
     assert node_identity(tmp_path, "dht", "n3", [], plain=False).parts.trusted == trusted
 
 

@@ -8,10 +8,11 @@ from pathlib import Path
 import pytest
 from certificates import Certificates
 from cluster import Cluster
-from test_custom_roles import AGENT, RoleCommand, _order
+from security.custom_roles_support import AGENT, _order
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
 from agi.core.dht.protocol.registers.fences import READERS_MAX
+from agi.core.dht.protocol.roles import RoleCommand
 
 
 async def turn(client: DHTClient, name: str) -> Fence:
@@ -36,7 +37,8 @@ async def test_read_only_user_cannot_bind_a_key_to_a_lock(tmp_path: Path) -> Non
         assert [await ann.get(key, fence=current) for key in ("skill:a", "agent:ann:a")] == [b"1", None]
         with pytest.raises(FenceRejected):
             await admin.put("skill:a", b"late", fence=former)
-        await admin.put("skill:a", b"2", fence=(owner := await turn(admin, "skills")))
+        owner = await turn(admin, "skills")
+        await admin.put("skill:a", b"2", fence=owner)
         with pytest.raises(WrongFence):
             await admin.put("agent:ann:a", b"2", fence=owner)
 

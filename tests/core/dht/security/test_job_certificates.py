@@ -43,7 +43,9 @@ def test_the_last_process_of_a_host_removes_the_directory(root: Path) -> None:
 
 
 def test_next_job_removes_the_directory_of_a_killed_one() -> None:
-    killed, young, alive = new_path(), new_path(), begun()
+    killed = new_path()
+    young = new_path()
+    alive = begun()
     for folder in (killed, young):
         folder.mkdir()
         (folder / "ca.key").touch()
@@ -76,7 +78,8 @@ def test_hosts_without_a_node_find_the_identity_in_the_home_directory(
     inherited = environment(folder.path, {})
     for variables in ({}, inherited):
         found = Path(identity_for(NODES, variables))
-        assert found.read_text() == "key" and found.stat().st_mode & 0o777 == 0o600
+        assert found.read_text() == "key"
+        assert found.stat().st_mode & 0o777 == 0o600
     copy = Path(identity_for(NODES, {})).parent
     assert (copy / "ca.crt").read_text() == "authority"
     for variables in ({}, environment(copy, {})):
@@ -91,7 +94,8 @@ def test_the_copy_in_the_home_directory_lasts_as_long_as_the_directory_of_the_la
     launcher.write({"admin.pem": "key", "ca.crt": "authority"})
     launcher.share()
     copy = job_certificates.shared_home() / launcher.path.name
-    beside, elsewhere = JobDirectory(launcher.path), JobDirectory(root / "n2" / launcher.path.name)
+    beside = JobDirectory(launcher.path)
+    elsewhere = JobDirectory(root / "n2" / launcher.path.name)
     elsewhere.write(launcher.read())
     elsewhere.close()
     os.close(launcher._open)  # The launcher is killed.

@@ -69,7 +69,9 @@ async def test_a_link_can_be_inspected_at_every_step_of_its_end(cluster: Cluster
             await asyncio.sleep(0)
             seen.append(link.closed_by_peer)
         await stopping
-    assert seen == sorted(seen) and not seen[0] and seen[-1]
+    assert seen == sorted(seen)
+    assert not seen[0]
+    assert seen[-1]
 
 
 async def test_an_identity_of_another_cluster_is_refused_though_the_ca_is_the_same(cluster: Cluster) -> None:
@@ -86,14 +88,17 @@ async def test_an_identity_of_another_cluster_is_refused_though_the_ca_is_the_sa
 async def test_hello_must_match_its_certificate(cluster: Cluster) -> None:
     own = cluster.certificates
     assert own is not None
-    as_node, as_n2 = Hello(PROTOCOL_VERSION, "node", "client"), Hello(PROTOCOL_VERSION, "node", "n2")
-    admin, n1 = own.user("client"), own.node("n1")
+    as_node = Hello(PROTOCOL_VERSION, "node", "client")
+    as_n2 = Hello(PROTOCOL_VERSION, "node", "n2")
+    admin = own.user("client")
+    n1 = own.node("n1")
     assert "claims to be a node, but its certificate identifies user client" in await refused(cluster, admin, as_node)
     assert "claims to be a node, but its certificate identifies node n1" in await refused(cluster, n1, as_n2)
     assert "claims to be a client, but its certificate identifies node n1" in await refused(cluster, n1)
     looking = Hello(PROTOCOL_VERSION, "client", starting("n1"))  # The duplicate id check of a starting node.
     _, theirs = await greet(NativeTransport(identity=n1), cluster.node(0).data_address, looking, Wire())
-    assert theirs.name == "n0" and theirs.topology
+    assert theirs.name == "n0"
+    assert theirs.topology
     as_node.principal = admin.principal.uri
     socket = f"unix:{cluster.node(0).unix_path}"
     assert "claims to be a node, but its certificate identifies user client" in await refused(

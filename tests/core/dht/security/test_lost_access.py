@@ -19,9 +19,9 @@ from cluster import Cluster
 from grpc import aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
+from node.audit_witnesses_support import audited
 from node.served import Served, _channel, failure
-from node.test_audit_witnesses import audited
-from security.test_audited_access import lines_of
+from security.audited_access_support import lines_of
 from structlog.testing import capture_logs
 from waiting import HANG_S, until
 
@@ -116,8 +116,11 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     ):
         node = cluster.node(0)
         assert node.guard is not None
-        ports, service, http = Ports(node.config), Service(node, cluster.fatal.append), admin_server(node)
-        ports.identity, ports.shared._secured = node.guard.identity, True
+        ports = Ports(node.config)
+        service = Service(node, cluster.fatal.append)
+        http = admin_server(node)
+        ports.identity = node.guard.identity
+        ports.shared._secured = True
         ports.open(["127.0.0.1"], 0)
         stack.push_async_callback(ports.stop, 0.0)
         stack.push_async_callback(service.stop)
@@ -128,7 +131,8 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
         redis = Port(Users("", "", node.guard.identity), mock.Mock(), secured=True)
         sidecar = Admissions(node.guard.identity)
         stack.push_async_callback(cancel_all, [asyncio.create_task(sidecar.keep())])
-        acceptor, listening = ConnectionAcceptor(redis, sidecar), socket.create_server(("127.0.0.1", 0))
+        acceptor = ConnectionAcceptor(redis, sidecar)
+        listening = socket.create_server(("127.0.0.1", 0))
         stack.push_async_callback(SniffingListener([listening], lambda start: acceptor).close)
         site = Site(
             cluster, certificates, await cluster.client(), service, ports.port, listening.getsockname()[1], stack
@@ -208,7 +212,9 @@ async def test_running_grpc_calls_end(
     before = len(site.guard.admissions._open)
     job = stub.NextJob(pb.NextJobRequest(queue="q", worker="w", number=1, wait_ms=30_000), timeout=40)
     lock = stub.AcquireLock(pb.AcquireLockRequest(lock="l", holder="b" * 16, wait_ms=30_000), timeout=40)
-    watch, download, upload = stub.Watch(pb.WatchRequest(key="quiet")), stub.GetStream, stub.PutStream()
+    watch = stub.Watch(pb.WatchRequest(key="quiet"))
+    download = stub.GetStream
+    upload = stub.PutStream()
     await watch.read()
     await upload.write(pb.PutStreamRequest(put={"key": "new"}))
     with mock.patch("agi.core.dht.parts.large.read_range", lambda *_: asyncio.Event().wait()):
@@ -221,7 +227,9 @@ async def test_running_grpc_calls_end(
         (call, refusal) for call in (watch.read(), download.read(), upload)
     ]:
         found, detail = await failure(asyncio.wait_for(call, HANG_S))
-        assert found is status and reason in detail.message and not detail.retryable
+        assert found is status
+        assert reason in detail.message
+        assert not detail.retryable
 
 
 async def test_a_role_change_leaves_permitted_calls_running(site: Site) -> None:
@@ -237,11 +245,13 @@ async def test_a_wrong_redis_password_is_logged_with_its_address(site: Site, mon
     with capture_logs() as lines:
         await site.stream(site.redis_port, b"AUTH ann mistyped\r\n", b"-WRONGPASS")
     [line] = [line for line in lines if line["event"] == "redis_login_refused"]
-    assert line["peer"].startswith("127.0.0.1:") and "mistyped" not in str(line)
+    assert line["peer"].startswith("127.0.0.1:")
+    assert "mistyped" not in str(line)
 
 
 async def test_a_full_node_applies_a_revocation_and_stores_it_later(site: Site) -> None:
-    served, stored = await site.served(), site.cluster.node(0).ledger.roles
+    served = await site.served()
+    stored = site.cluster.node(0).ledger.roles
     with mock.patch.object(type(stored), "store", side_effect=StorageFull("the disk is full")):
         with contextlib.suppress(DHTError):
             await _revoke(site)

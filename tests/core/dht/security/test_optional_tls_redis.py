@@ -43,7 +43,8 @@ async def test_only_local_plaintext_clients_need_no_login(
     identity = certificates.node("n0", plain=optional)
     port = Port(Users("", "", identity), mock.Mock(), secured=True)
     acceptor = ConnectionAcceptor(port, Admissions(identity))
-    listening, tls = socket.create_server(("127.0.0.1", 0)), None
+    listening = socket.create_server(("127.0.0.1", 0))
+    tls = None
     listener = SniffingListener([listening], lambda start: acceptor)
     if client == "tls":
         tls = ssl.create_default_context(cafile=tmp_path / "ca.crt")
@@ -68,4 +69,5 @@ def test_the_port_stays_on_loopback(mode: str, is_bound: bool) -> None:
     with mock.patch("agi.core.dht.node.lifecycle.ports.bind") as bind, mock.patch.object(Ports, "_open_unix"):
         Ports(config).open_others(["10.0.0.3"])
     hosts = bind.call_args_list[0].args[0]
-    assert hosts[0] == "10.0.0.3" and ("127.0.0.1" in hosts) == is_bound
+    assert hosts[0] == "10.0.0.3"
+    assert ("127.0.0.1" in hosts) == is_bound

@@ -84,7 +84,8 @@ def test_ca_key_stays_in_its_file(disguise: str, tmp_path: Path) -> None:
         write_key(folder, DISGUISES[disguise](b"".join([first, *rest])))
         identity = use(folder)
         assert (folder / "ca.crt").read_bytes() == certificate, "the authorities beside it are not trusted"
-        assert len(keys_in(identity)) == 1 and packed(key) not in keys_in(identity)
+        assert len(keys_in(identity)) == 1
+        assert packed(key) not in keys_in(identity)
 
 
 def test_the_ca_certificate_may_be_only_in_ca_crt(tmp_path: Path) -> None:
@@ -123,7 +124,8 @@ def test_leaked_key_is_reported_and_not_copied_further(tmp_path: Path, caplog: p
     assert not caplog.messages
     (tmp_path / "ca.crt").write_bytes(certificate + packed(key))
     use(tmp_path)
-    assert f"{tmp_path / 'ca.crt'} {LEAK}" in caplog.text and "bob.pem holds" not in caplog.text
+    assert f"{tmp_path / 'ca.crt'} {LEAK}" in caplog.text
+    assert "bob.pem holds" not in caplog.text
     caplog.clear()
     old = write_key(tmp_path, bob + packed(key), "old.pem")
     assert identity_of(old).principal.name == "bob"
@@ -135,7 +137,8 @@ def test_leaked_key_is_reported_and_not_copied_further(tmp_path: Path, caplog: p
     use(tmp_path)
     drop_old(tmp_path)
     caplog.clear()
-    assert certificate not in use(tmp_path) and not caplog.messages
+    assert certificate not in use(tmp_path)
+    assert not caplog.messages
 
 
 def test_an_identity_may_have_any_order(tmp_path: Path) -> None:
@@ -190,7 +193,8 @@ def test_an_expired_ca_is_reported(tmp_path: Path) -> None:
 def test_certificates_pass_the_strict_checks_of_others(tmp_path: Path) -> None:
     """Python 3.13 and versions before 0.5.0 validate strictly."""
     own = Certificates(tmp_path)
-    node, user = own.node("n0"), own.user("client")
+    node = own.node("n0")
+    user = own.user("client")
     for context in (node.server, user.client):
         context.verify_flags |= ssl.VERIFY_X509_STRICT
     shake_hands(node, user)
@@ -198,7 +202,8 @@ def test_certificates_pass_the_strict_checks_of_others(tmp_path: Path) -> None:
 
 def test_a_certificate_signed_by_a_user_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own = Certificates(tmp_path)
-    node, ann = own.node("n0"), own.make("ann", "reader")
+    node = own.node("n0")
+    ann = own.make("ann", "reader")
     key, certificate, _ = PARTS.findall(ann.read_bytes())
     monkeypatch.setattr("agi.core.dht.security.authority.may_sign", lambda each: True)
     made = Authority(key, certificate, "ann").issue(Principal("dht", USER, "eve", ("admin",)))

@@ -15,13 +15,15 @@ from agi.core.dht.security import identity
 
 
 def test_the_quick_check_accepts_only_what_the_full_one_does(tmp_path):
-    ours, other = Certificates(tmp_path / "ours"), Certificates(tmp_path / "other")
+    ours = Certificates(tmp_path / "ours")
+    other = Certificates(tmp_path / "other")
     files = [ours.make("ann", "writer"), ours.make("expired", "writer", days=-1), other.make("bob", "reader")]
     keys, leaves, authorities = zip(*(PARTS.findall(path.read_bytes()) for path in files), strict=True)
     trusted = [*authorities[1:], b"".join(authorities[1:]), leaves[0], leaves[2] + authorities[0]]
     accepted = 0
     for packed in map(b"".join, itertools.product(keys, [*leaves, authorities[0]], trusted)):
-        if (quick := identity._load_quickly(packed)) is not None:
+        quick = identity._load_quickly(packed)
+        if quick is not None:
             assert quick[:3] == identity._load(packed, "the file")[:3]
             accepted += 1
     assert accepted == 4, "ann and bob, each with their own CA or with both"

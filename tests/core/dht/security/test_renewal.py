@@ -72,16 +72,19 @@ def test_invalid_new_file_leaves_the_previous_certificate_in_use(file: str, kind
     own = Certificates(tmp_path / "own")
     folder = given(tmp_path, own)
     identity = node_identity(folder, "dht", "n0", [], plain=False)
-    before, good = identity.parts, (folder / file).read_bytes()
+    before = identity.parts
+    good = (folder / file).read_bytes()
     (folder / file).write_bytes(worse(own, (folder / "n0.pem").read_bytes()))
     for _ in range(2):  # The error persists while the file is bad.
         with pytest.raises(DHTError, match=why):
             identity.refresh()
-        assert identity.trouble and identity.parts == before
+        assert identity.trouble
+        assert identity.parts == before
     identity.check()
     shake_hands(identity, own.user("client"))
     (folder / file).write_bytes(good)
-    assert identity.refresh() and not identity.trouble
+    assert identity.refresh()
+    assert not identity.trouble
 
 
 @pytest.mark.parametrize("issues", [True, False], ids=["issues its own", "was given one"])
@@ -93,7 +96,8 @@ def test_a_temporarily_missing_directory_gets_no_new_ca(issues: bool, tmp_path: 
     folder.mkdir()  # The empty mount point.
     with pytest.raises(DHTError, match="has no certificate for node n0"):
         identity.refresh()
-    assert not list(folder.iterdir()) and identity.changes == 1
+    assert not list(folder.iterdir())
+    assert identity.changes == 1
     folder.rmdir()
     (tmp_path / "away").rename(folder)
     identity.refresh()
@@ -147,7 +151,8 @@ def test_a_not_yet_valid_certificate_is_checked_again(tmp_path: Path, monkeypatc
         with pytest.raises(DHTError, match="clock or the issuer's is wrong"):
             identity.refresh()
     monkeypatch.setattr(certificates, "datetime", Ahead)  # Three days later.
-    assert identity.refresh() and identity.principal.until > time.time() + 8 * 86400
+    assert identity.refresh()
+    assert identity.principal.until > time.time() + 8 * 86400
 
 
 async def test_node_logs_a_bad_certificate_once_and_keeps_running(tmp_path: Path) -> None:
@@ -170,7 +175,8 @@ async def test_node_logs_a_bad_certificate_once_and_keeps_running(tmp_path: Path
 async def test_a_hanging_directory_blocks_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As on NFS while its server is down."""
     identity = node_identity(tmp_path, "dht", "n0", [], plain=False)
-    asked, answers = threading.Event(), threading.Event()
+    asked = threading.Event()
+    answers = threading.Event()
     answered = []
 
     def read() -> None:
@@ -197,7 +203,8 @@ def test_a_client_warns_once_of_an_identity_that_it_cannot_use(
     path.write_bytes(sealed(path.read_bytes()))
     for _ in range(3):
         identity.check()
-    assert len(caplog.messages) == 1 and "the previous identity stays in use" in caplog.text
+    assert len(caplog.messages) == 1
+    assert "the previous identity stays in use" in caplog.text
 
 
 @pytest.mark.parametrize("directory", ["own", "other", "."])

@@ -78,7 +78,8 @@ async def test_fast_path_enforces_the_permissions_of_its_client(cluster: Cluster
             client.connect(cluster.addresses)
             for _ in range(60):
                 assert client.get("k") == b"1"
-            assert client._blocking is not None and client._blocking._wires.by_node, "the fast path is in use"
+            assert client._blocking is not None, "the fast path is in use"
+            assert client._blocking._wires.by_node, "the fast path is in use"
             for _ in range(3):
                 with pytest.raises(AccessDenied):
                     client.put("k", b"2")

@@ -96,7 +96,8 @@ def vouches_outlive_their_epoch() -> AbstractContextManager[Any]:
         def clear(self) -> None:
             pass
 
-    init, moved = Replica.__init__, commit_model.moved
+    init = Replica.__init__
+    moved = commit_model.moved
 
     def keeping(self: Replica, *given: Any, **named: Any) -> None:
         init(self, *given, **named)

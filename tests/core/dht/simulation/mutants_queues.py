@@ -66,7 +66,8 @@ def hears_at_once(_: int) -> None:
 
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            jobs, others = (await cluster.client()).queue("jobs"), (await cluster.client()).queue("jobs")
+            jobs = (await cluster.client()).queue("jobs")
+            others = (await cluster.client()).queue("jobs")
             taking = asyncio.create_task(jobs.take())
             await asyncio.sleep(0.3)
             await others.add(b"job")
@@ -81,7 +82,8 @@ def stops_in_time(_: int) -> None:
 
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            first, second = await cluster.client(), await cluster.client()
+            first = await cluster.client()
+            second = await cluster.client()
             works = False
 
             async def function(body: bytes) -> None:
@@ -129,7 +131,8 @@ def gives_back_what_it_does_not_know(_: int) -> None:
 
     async def scenario() -> None:
         async with Cluster(3) as cluster:
-            first, second = await cluster.client(), await cluster.client()
+            first = await cluster.client()
+            second = await cluster.client()
             queue = first.queue("jobs", lease=1)
             await queue.add_many([b"known", b"unknown"])
             job = await queue.take()

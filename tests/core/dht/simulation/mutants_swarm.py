@@ -155,7 +155,8 @@ def main():
     """Prints how many seeds of the whole mix each mutant takes."""
     reports = []
     for mutant in MUTANTS:
-        reports.append(report := hunt(mutant))
+        report = hunt(mutant)
+        reports.append(report)
         caught = "MISSED" if report is None else f"seed {report.seed}: {str(report.findings[0])[:150]}"
         print(f"{mutant.__name__:26} {caught}", flush=True)
     return int(None in reports)

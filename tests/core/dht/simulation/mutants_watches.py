@@ -34,7 +34,8 @@ def repairs_unheard() -> AbstractContextManager[Any]:
     real = Replica.write
 
     def write(self: Replica, mode: Any, *request: Any, **more: Any) -> None:
-        watching, self.feeds = self.feeds, self.feeds if mode == FRESH else None
+        watching = self.feeds
+        self.feeds = self.feeds if mode == FRESH else None
         try:
             real(self, mode, *request, **more)
         finally:
@@ -53,7 +54,8 @@ def one_replica_heard() -> AbstractContextManager[Any]:
 
 
 def one_report_is_told() -> AbstractContextManager[Any]:
-    real, begin = Reconciler.report, Reconciler.__init__
+    real = Reconciler.report
+    begin = Reconciler.__init__
 
     def begun(self: Reconciler, _: Any, *more: Any) -> None:
         begin(self, lambda key: [["any"]], *more)
@@ -125,7 +127,9 @@ def gap_ignored() -> AbstractContextManager[Any]:
 
     def catch_up(self: Subscription, name: str, feed: Feed, now: float) -> None:
         if self.begun:
-            feed.synced, feed.whole_since, feed.proven = True, now, now
+            feed.synced = True
+            feed.whole_since = now
+            feed.proven = now
         else:
             real(self, name, feed, now)
 
@@ -173,7 +177,8 @@ def listed_once() -> AbstractContextManager[Any]:
     real = Subscription._probe
 
     def probe(self: Subscription, name: str, feed: Feed, now: float) -> None:
-        wanted, feed.listing = feed.listing, feed.listing and not feed.probe
+        wanted = feed.listing
+        feed.listing = feed.listing and not feed.probe
         real(self, name, feed, now)
         feed.listing = wanted
 
@@ -228,7 +233,8 @@ def rests_on_any_majority() -> AbstractContextManager[Any]:
         return real(self, key, watch_manager.view.nodes, watch_manager)
 
     def get(self: CacheEntries, key: bytes) -> CachedValue | None:
-        shown, since = self._entries.get(key), self._now() - self.max_stale_s
+        shown = self._entries.get(key)
+        since = self._now() - self.max_stale_s
         if shown is None or shown.began >= since:
             return shown
         heard = [witness.proven >= since for witness, _ in shown.witnesses or ()]

@@ -101,5 +101,7 @@ def test_real_nodes_report_their_measures(capsys: pytest.CaptureFixture[str]) ->
     titles, *lines = capsys.readouterr().out.splitlines()
     records = [int(line.split()[3].replace(",", "")) for line in lines[: checks.SAMPLES]]
     findings = lines[checks.SAMPLES : -1]
-    assert "records" in titles and records[-1] > records[0] + 100
-    assert code == bool(findings) and all(finding.startswith("level: ") for finding in findings)
+    assert "records" in titles
+    assert records[-1] > records[0] + 100
+    assert code == bool(findings)
+    assert all(finding.startswith("level: ") for finding in findings)

@@ -90,7 +90,8 @@ def test_a_timeout_names_the_missing_ranks(missing, is_repeated, keep_s, monkeyp
 @pytest.mark.parametrize("sizes", [(2, 3), (3, 2), (5, 5, 5, 5, 6)])
 def test_ranks_that_disagree_about_the_size_get_an_error(sizes):
     for error in outcomes(*(partial(meet, rank, size) for rank, size in enumerate(sizes))):
-        assert isinstance(error, InvalidRequest) and all(f"size {size}" in error.message for size in sizes)
+        assert isinstance(error, InvalidRequest)
+        assert all(f"size {size}" in error.message for size in sizes)
 
 
 def test_two_processes_with_one_rank_are_reported():
@@ -111,13 +112,15 @@ def test_wait_for_returns_a_value_once_it_exists():
         return await client.wait_for("plan")
 
     *values, error = outcomes(write, lambda c: c.wait_for("plan"), lambda c: c.wait_for("plan", timeout=4))
-    assert values == [b"", b""] and isinstance(error, TimedOut)
+    assert values == [b"", b""]
+    assert isinstance(error, TimedOut)
 
 
 @pytest.mark.heavy
 def test_the_cost_per_rank_does_not_grow():
     small, large = (simulate(partial(barriers.cost, size=size, nodes=12), fan_out=8) for size in (32, 256))
-    assert 0 < large.first_messages < 2 * small.first_messages and large.linked_share < 0.9
+    assert 0 < large.first_messages < 2 * small.first_messages
+    assert large.linked_share < 0.9
     assert large.repeated_messages < min(large.first_messages, 2 * small.repeated_messages)
 
 

@@ -42,7 +42,8 @@ def test_no_call_fails_while_a_single_node_becomes_three(seed: int) -> None:
     async def main(sim: Simulation) -> None:
         cluster = SimCluster(sim, grown(seed))
         cluster.boot("n1")
-        host, grows = cluster.client_host("app"), True
+        host = cluster.client_host("app")
+        grows = True
 
         async def use(client: DHTClient, name: str, call: Callable[[], Awaitable[object]]) -> None:
             while grows:
@@ -83,4 +84,5 @@ def test_no_call_fails_while_a_single_node_becomes_three(seed: int) -> None:
 
     with quiet_logs():
         run_simulation(main, seed=seed)
-    assert min(done.values()) > 100 and len(done) == 6, done
+    assert min(done.values()) > 100, done
+    assert len(done) == 6, done

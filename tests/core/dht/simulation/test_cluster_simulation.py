@@ -52,14 +52,18 @@ from lab.workloads.formation import run_formation
 
 SEEDS = (28, 43, 46, 53, 60, 69, 70, 71, 84, 90, 94, 107, 127, 129, 131)
 """Small clusters of every profile. Together they see every event that must happen."""
-FULL_FIRST, FULL_CHUNK = 10_000_411, 2
+FULL_FIRST = 10_000_411
+FULL_CHUNK = 2
 """This many seeds from here, with small clusters too, see all these events."""
 REPLAYED = (28, 164, 543, 385)
 CHAOTIC = 543
 """All replayed clusters are small. Programs watch the first one, and the last one has locks."""
-RARE_FIRST, RARE_SEEDS_MIN, RARE_SEEDS_MAX = 85, 5, 40
+RARE_FIRST = 85
+RARE_SEEDS_MIN = 5
+RARE_SEEDS_MAX = 40
 """A few seeds from here see every rare event."""
-AIMED_SEEDS_MAX, FORMATION_SEEDS_MAX = 60, 200
+AIMED_SEEDS_MAX = 60
+FORMATION_SEEDS_MAX = 200
 """A mutant is caught within this many seeds of its profile. Seeds of the bootstrap are cheap, so there are
 more."""
 
@@ -86,9 +90,14 @@ def test_no_seed_violates_a_guarantee() -> None:
             counts.update(report.counts)
     assert [name for name in MUST_HAPPEN if not counts[name]] == []
     assert counts["acknowledged"] > 50 * len(SEEDS), "the clusters hardly did anything"
-    assert counts["read repairs"] and counts["restamps"] and counts["wiped"] and counts["formed"] > 2 * len(SEEDS)
-    assert counts["declared dead"] and counts["of these refuted"]
-    assert counts["hints"] > 100 and counts["hints replayed"] > 100
+    assert counts["read repairs"]
+    assert counts["restamps"]
+    assert counts["wiped"]
+    assert counts["formed"] > 2 * len(SEEDS)
+    assert counts["declared dead"]
+    assert counts["of these refuted"]
+    assert counts["hints"] > 100
+    assert counts["hints replayed"] > 100
     assert counts["votes watched"] > 1000
     assert counts["wide batches"] > 10
 
@@ -118,7 +127,8 @@ def test_every_kind_of_membership_change_is_exercised() -> None:
         if tried >= RARE_SEEDS_MIN and all(counts[name] for name in rare):
             break
     assert [name for name in rare if not counts[name]] == []
-    assert counts["differences repaired"] and counts["reclaimed"]
+    assert counts["differences repaired"]
+    assert counts["reclaimed"]
 
 
 @pytest.mark.heavy
@@ -281,7 +291,8 @@ def test_a_hello_with_non_durable_state_is_detected() -> None:
         first = Topology.first("dht", 3, 8, "xxh3", [Member("n1", "d", "n1:7000")])
         second = first.next(first.members, "second", 0)
         watch("n1", "n2", _hello(vote=b"v", topology=first.packed))
-        assert "epoch 1" in cluster.findings[-1].text and len(cluster.findings) == 2
+        assert "epoch 1" in cluster.findings[-1].text
+        assert len(cluster.findings) == 2
         await store.put_meta("topology", second.packed)
         # n1 adopted the second one while this message was in flight.
         watch("n1", "n2", _hello(vote=b"v", topology=first.packed))
@@ -330,7 +341,8 @@ def _register(value: bytes, at: bytes) -> bytes:
 
 
 def test_a_promise_sent_before_it_is_durable_is_detected() -> None:
-    low, high = ballot(5, 1), ballot(6, 1)
+    low = ballot(5, 1)
+    high = ballot(6, 1)
 
     async def body(cluster: SimCluster) -> None:
         disk = cluster.disks["n1"]
@@ -352,7 +364,8 @@ def test_a_promise_sent_before_it_is_durable_is_detected() -> None:
         assert cluster.findings == []
         store.write(RecordBatch(promises={b"k": low}))
         assert await told(low) == 1  # The promise is not synced yet.
-        assert cluster.findings[-1].check == "durable" and "promise" in cluster.findings[-1].text
+        assert cluster.findings[-1].check == "durable"
+        assert "promise" in cluster.findings[-1].text
         await store.apply(RecordBatch())
         assert await told(low) == 0
         cluster.votes.prepare("n2", "n1", RegisterPrepare(4, 1, "", [b"k"], [high]))  # Sent by n2 before its restart.
@@ -401,8 +414,10 @@ def test_an_acceptance_sent_before_it_is_durable_is_detected() -> None:
         watch("n1", "n2", RegisterAccepted(4))
         await store.apply(RecordBatch({b"k": _register(b"w", second)}))
         watch("n1", "n2", RegisterAccepted(4))  # It accepted a later record while this message was in flight.
-        assert len(cluster.findings) == 3 and cluster.votes.checked == 6
-        assert "acceptance" in cluster.findings[-1].text and first.hex() in cluster.findings[-1].text
+        assert len(cluster.findings) == 3
+        assert cluster.votes.checked == 6
+        assert "acceptance" in cluster.findings[-1].text
+        assert first.hex() in cluster.findings[-1].text
 
     _in_cluster(body)
 
@@ -452,11 +467,14 @@ def test_a_cluster_that_cannot_connect_is_described() -> None:
         names = [name for name in cluster.scenario.nodes if name not in cluster.scenario.joiners]
         cluster.network.partition(names[:1])
         finding = await cluster.wait_converged(5.0)
-        assert finding is not None and finding.check == "convergence"
-        assert "n1 waiting for" in finding.text and "n2 waiting for" in finding.text
+        assert finding is not None
+        assert finding.check == "convergence"
+        assert "n1 waiting for" in finding.text
+        assert "n2 waiting for" in finding.text
         cluster.network.heal()
         assert await cluster.wait_converged(20.0) is None
-        assert cluster.converged and cluster.check_topologies() == []
+        assert cluster.converged
+        assert cluster.check_topologies() == []
         assert {name for name, _ in cluster.topologies()} == set(names)
         cluster.sim.hosts["n2"].kill()
         assert not cluster.converged
@@ -516,7 +534,9 @@ def test_one_seed_is_shown_with_its_plan_and_trace(tmp_path: Path, capsys: pytes
     trace = tmp_path / "trace.txt"
     assert command.main(["--seed", f"{CHAOTIC}", "--trace", str(trace)]) == 0
     shown = capsys.readouterr().out
-    assert f"seed {CHAOTIC}: " in shown and "acknowledged" in shown and "healed at" in shown
+    assert f"seed {CHAOTIC}: " in shown
+    assert "acknowledged" in shown
+    assert "healed at" in shown
     assert run_seed(CHAOTIC).hash in shown
     assert trace.stat().st_size > 10_000
     assert command.main(["--seed", f"{CHAOTIC}", "--formation"]) == 0
@@ -536,7 +556,8 @@ def test_many_seeds_print_totals_and_failures_print_a_replay_command(
 ) -> None:
     assert command.main(["--seeds", f"{FULL_CHUNK}", "--first", f"{FULL_FIRST}", "--jobs", "1"]) == 0
     shown = capsys.readouterr().out
-    assert f"{FULL_CHUNK} seeds in" in shown and "in all: " in shown
+    assert f"{FULL_CHUNK} seeds in" in shown
+    assert "in all: " in shown
     assert sum(line.startswith("seed ") for line in shown.splitlines()) == 2 * FULL_CHUNK
     mutant = next(mutant for mutant in MUTANTS if mutant.name == "w-is-one")
     with mutant.plant():

@@ -27,7 +27,8 @@ def test_only_a_disk_fault_excuses_a_failed_background_task(kind: type[Exception
         cluster = await healthy_cluster(sim, 3)
         sim.hosts["n1"].run(cluster.running["n1"].own, fail(), "task")
         await asyncio.sleep(0.1)
-        assert await cluster.wait_converged() is None and not cluster.findings
+        assert await cluster.wait_converged() is None
+        assert not cluster.findings
 
     with nullcontext() if kind is StorageError else pytest.raises(SimulationError, match="injected"):
         simulate(body)

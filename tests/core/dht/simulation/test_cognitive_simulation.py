@@ -16,7 +16,8 @@ from agi.core.dht.cognitive import PlanCache, PlanGraph, Sessions
 from agi.core.dht.errors import DHTError
 from agi.core.dht.testing import FaultDriver, Profile, Scenario, SimCluster, Simulation, quiet_logs, run_simulation
 
-HOSTS, WRITERS = 3, 4
+HOSTS = 3
+WRITERS = 4
 PROFILES = (Profile.CONSENSUS, Profile.POWER, Profile.NETWORK, Profile.CHAOS)
 
 

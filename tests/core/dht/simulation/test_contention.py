@@ -26,18 +26,23 @@ class _Held:
     """The attributes of a lock that `Exclusion` reads."""
 
     def __init__(self, name: str, token: int) -> None:
-        self.name, self.token, self.held = name, token, True
+        self.name = name
+        self.token = token
+        self.held = True
 
 
 def test_two_simultaneous_lock_holders_are_detected() -> None:
     found: list[str] = []
     exclusion = Exclusion(found.append)
-    first, other, second = _Held("a", 1), _Held("b", 2), _Held("a", 3)
+    first = _Held("a", 1)
+    other = _Held("b", 2)
+    second = _Held("a", 3)
     exclusion.enter(cast(Lock, first))
     exclusion.enter(cast(Lock, other))
     first.held = False
     exclusion.enter(cast(Lock, second))
-    assert found == [] and exclusion.entered == 3
+    assert found == []
+    assert exclusion.entered == 3
     first.held = True  # Its lease was over, and must not begin again.
     exclusion.check("b")
     assert found == []
@@ -49,7 +54,8 @@ class _Sets:
     """A client whose `update` conflicts once for each value, and may then fail."""
 
     def __init__(self, values: list[bytes | None], error: DHTError | None) -> None:
-        self.values, self.error = values, error
+        self.values = values
+        self.error = error
 
     async def update(self, key: str, change: Callable[[bytes | None], bytes | None], timeout: float) -> bytes | None:
         after = None
@@ -78,7 +84,9 @@ def test_each_update_attempt_is_a_compare_and_set(error: DHTError | None, outcom
     swaps = history.operations
     assert {op.f for op in swaps} == {Function.CAS}
     assert [op.outcome for op in swaps] == [Completion.FAIL, outcome]
-    assert swaps[0].value == [None, "v1"] and isinstance(swaps[1].value, list) and swaps[1].value[0] == "x,y"
+    assert swaps[0].value == [None, "v1"]
+    assert isinstance(swaps[1].value, list)
+    assert swaps[1].value[0] == "x,y"
 
 
 @pytest.mark.parametrize(("level", "outcome"), [("QUORUM", Completion.FAIL), ("LINEARIZABLE", Completion.OK)])
@@ -108,7 +116,8 @@ def test_a_version_conflict_implies_another_value_unless_that_was_written_twice(
     writes = [op.outcome for op in history.operations if op.f == Function.WRITE]
     assert writes == ([Completion.OK, Completion.INFO] if level == "QUORUM" else [Completion.OK])
     swap = history.operations[-1]
-    assert (swap.f, swap.outcome) == (Function.CAS, outcome) and swap.result in (None, False)
+    assert (swap.f, swap.outcome) == (Function.CAS, outcome)
+    assert swap.result in (None, False)
 
 
 def test_a_set_changes_by_one_member_and_stays_small() -> None:
@@ -121,7 +130,8 @@ def test_a_set_changes_by_one_member_and_stays_small() -> None:
         before = set() if value is None else set(value.split(b","))
         value = work._other(value)
         after = set() if value is None else set(value.split(b","))
-        assert len(before ^ after) == 1 and (value is None or value == b",".join(sorted(after)))
+        assert len(before ^ after) == 1
+        assert value is None or value == b",".join(sorted(after))
         sizes[len(after)] += 1
     assert set(sizes) == set(range(MEMBERS_MAX + 1))
 
@@ -147,7 +157,9 @@ def test_locks_are_acquired_lost_and_eventually_reacquired() -> None:
         report = run_seed(seed, profile=Profile.CONSENSUS)
         assert not report.findings, f"{report}\n{report.plan}"
         counts.update(report.counts)
-    assert counts["locks taken"] > 20 and counts["locks lost"] and counts["late fenced writes"] > 5, counts
+    assert counts["locks taken"] > 20, counts
+    assert counts["locks lost"], counts
+    assert counts["late fenced writes"] > 5, counts
 
 
 def test_an_abandoned_lock_is_free_a_lease_later_but_not_without_a_cluster() -> None:
@@ -159,14 +171,16 @@ def test_an_abandoned_lock_is_free_a_lease_later_but_not_without_a_cluster() -> 
         )
         cluster = SimCluster(sim, scenario)
         assert await cluster.wait_converged() is None
-        host, found = cluster.client_host("app"), list[str]()
+        host = cluster.client_host("app")
+        found = list[str]()
 
         async def app() -> None:
             async with cluster.client(host, sim.stream("app")) as client:
                 await client.connect([f"{name}:7000" for name in scenario.nodes])
                 exclusion = Exclusion(found.append)
                 lock = await client.try_lock("a", ttl=0.5)
-                assert lock is not None and await client.try_lock("a", ttl=0.5) is None
+                assert lock is not None
+                assert await client.try_lock("a", ttl=0.5) is None
                 exclusion.enter(lock)
                 assert lock._renewals is not None
                 lock._renewals.cancel()  # The lease is not renewed any more, as if the holder had been stopped.

@@ -28,7 +28,8 @@ def count_messages(cluster: Cluster) -> Counter[str]:
 @pytest.mark.heavy
 def test_each_operation_costs_what_the_design_page_says() -> None:
     page = (Path(__file__).parents[4] / "docs/design-client.md").read_text(encoding="utf-8")
-    assert (table := costs.table()) in page, table
+    table = costs.table()
+    assert table in page, table
 
 
 @in_virtual_time()
@@ -46,12 +47,14 @@ async def test_a_watch_delivers_a_register_with_a_ttl_without_a_read(cluster: Cl
         assert (await watch.next()).complete
         seen = count_messages(cluster)
         await client.put("k", b"1", ttl_seconds=60, if_absent=True)
-        assert (await watch.next()).value == b"1" and not seen["ReplicaRead"] + seen["Get"]
+        assert (await watch.next()).value == b"1"
+        assert not seen["ReplicaRead"] + seen["Get"]
 
 
 @in_virtual_time(3)
 async def test_a_wide_redis_transaction_needs_no_task_and_no_search_for_parts_per_key(cluster: Cluster) -> None:
-    ask, loop = Caller(await cluster.client()), asyncio.get_running_loop()
+    ask = Caller(await cluster.client())
+    loop = asyncio.get_running_loop()
     for command in ("MULTI", *(f"SET k{number} v" for number in range(300))):
         await ask(command)
     with (
@@ -59,21 +62,25 @@ async def test_a_wide_redis_transaction_needs_no_task_and_no_search_for_parts_pe
         mock.patch.object(Executor, "store_parts") as store_parts,
     ):
         assert len(await ask("EXEC")) == 300
-    assert tasks.call_count < 100 and not store_parts.called
+    assert tasks.call_count < 100
+    assert not store_parts.called
 
 
 @in_virtual_time(3)
 async def test_many_short_pipelines_of_sets_mostly_need_no_consensus(cluster: Cluster) -> None:
     first = Caller(await cluster.client())
-    callers, keys = [Caller.beside(first) for _ in range(20)], set()
+    callers = [Caller.beside(first) for _ in range(20)]
+    keys = set()
     cluster.rule(lambda source, target, message: keys.update(op.key for op in getattr(message, "ops", ())))
     await asyncio.gather(*(ask.together(*(f"SET {key}{n} 1" for key in "abcdef")) for n, ask in enumerate(callers)))
-    assert 0 < len(keys) <= 36 and await first("MGET a19 b19") == [b"1", b"1"]
+    assert 0 < len(keys) <= 36
+    assert await first("MGET a19 b19") == [b"1", b"1"]
 
 
 @in_virtual_time()
 async def test_a_node_with_many_intents_waits_longer_before_it_checks_them(cluster: Cluster) -> None:
-    acceptor, keys = cluster.nodes[0].acceptor, [b"%d" % number for number in range(4 * INTENTS_RESOLVED_PER_S)]
+    acceptor = cluster.nodes[0].acceptor
+    keys = [b"%d" % number for number in range(4 * INTENTS_RESOLVED_PER_S)]
     acceptor.note_transaction_state({key: pack(key, b"", 1, 0, flags=HELD) for key in keys})
     now = acceptor._clock.monotonic()
     for seconds, expected in ((3, []), (5, keys[:1])):

@@ -53,7 +53,8 @@ def test_each_increment_counts_once():
 
 @pytest.mark.heavy
 def test_a_sole_writer_that_compares_entries_counts_twice(monkeypatch):
-    begin, finish = Proposal.__init__, Proposal.finish
+    begin = Proposal.__init__
+    finish = Proposal.finish
 
     def entry(state):
         return repr(newest_of(state)).encode()

@@ -204,7 +204,8 @@ def test_scans_counts_and_expiry_agree_with_a_model() -> None:
                 break
             after = part.items[-1][0]
         assert got == by_token
-        low, high = 1 << 62, 3 << 62
+        low = 1 << 62
+        high = 3 << 62
         expected = [item for item in by_token if low <= int.from_bytes(token(item[0]), "big") <= high]
         assert (await store.scan_tokens(low, high, 1000)).items == expected
         due = [

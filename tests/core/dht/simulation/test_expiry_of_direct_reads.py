@@ -24,7 +24,8 @@ from lab.harness import plan_boots, planned_faults
 
 def read_while_values_expire(profile: Profile, seed: int) -> Counter[str]:
     """Returns how many reads were "direct", "coordinated", and direct but "wrong"."""
-    scenario, counts = Scenario.draw(seed, profile, None), Counter[str]()
+    scenario = Scenario.draw(seed, profile, None)
+    counts = Counter[str]()
     verdicts: dict[int, list[bool]] = {}
     answer = ReplicaRequests._answer_read
 
@@ -35,9 +36,13 @@ def read_while_values_expire(profile: Profile, seed: int) -> Counter[str]:
         answer(self, session, link, request, began, records, error)
 
     async def main(sim: Simulation) -> None:
-        cluster, rng = SimCluster(sim, scenario), sim.stream("reader")
-        driver, host = planned_faults(cluster, scenario), cluster.client_host("reader")
-        connected, healed, closed = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        cluster = SimCluster(sim, scenario)
+        rng = sim.stream("reader")
+        driver = planned_faults(cluster, scenario)
+        host = cluster.client_host("reader")
+        connected = asyncio.Event()
+        healed = asyncio.Event()
+        closed = asyncio.Event()
 
         async def read() -> None:
             client = cluster.client(host, rng)
@@ -45,7 +50,8 @@ def read_while_values_expire(profile: Profile, seed: int) -> Counter[str]:
             connected.set()
             while not healed.is_set():
                 await asyncio.sleep(0.05)
-                key, coordinated = rng.choice(("plain", "register")), start.call_count
+                key = rng.choice(("plain", "register"))
+                coordinated = start.call_count
                 with suppress(DHTError):
                     if await client.get(key, consistency=rng.choice(("ONE", "QUORUM", "QUORUM"))) is None:
                         await client.put(key, b"v", ttl_seconds=3, if_absent=key == "register")
@@ -78,7 +84,8 @@ def read_while_values_expire(profile: Profile, seed: int) -> Counter[str]:
 @pytest.mark.parametrize("profile", [Profile.EXPIRY, Profile.CLOCKS])
 def test_no_direct_read_returns_an_expired_value(profile: Profile) -> None:
     counts = sum((read_while_values_expire(profile, seed) for seed in (113, 385)), Counter[str]())
-    assert counts["direct"] > 20 and not counts["wrong"], counts
+    assert counts["direct"] > 20, counts
+    assert not counts["wrong"], counts
 
 
 @pytest.mark.heavy
@@ -88,7 +95,8 @@ def test_a_client_that_ignores_a_replicas_clock_is_caught(monkeypatch: pytest.Mo
     take_reply = DirectReads.take_reply
 
     def mutant(self: DirectReads, node: Remote, reply: ReplicaReadReply) -> None:
-        if (read := self.in_flight.get(reply.id)) is not None:
+        read = self.in_flight.get(reply.id)
+        if read is not None:
             read.now_ms = reply.now_ms = reply.now_ms if heeds_last else 0
         take_reply(self, node, reply)
 

@@ -31,7 +31,8 @@ DIAGONAL = [(row, FAULTS[index % len(FAULTS)], (3, 8)[index // len(FAULTS) % 2])
 )
 def test_the_failure_of_one_node_fails_no_call(row, fault, nodes):
     cell = measure(row, fault, nodes, seed=1)
-    assert cell.meets_goal and cell.calls, cell
+    assert cell.meets_goal, cell
+    assert cell.calls, cell
 
 
 def simulate(program, *args, seed=1):
@@ -59,12 +60,15 @@ def older_node():
 @pytest.mark.parametrize("seed", range(3))
 def test_increments_apply_once_under_overlapping_faults(seed):
     seen = simulate(count_exactly_once, 2, seed=seed)
-    assert seen["ok"] > 500 and not seen["lost"] and not seen["excess"]
+    assert seen["ok"] > 500
+    assert not seen["lost"]
+    assert not seen["excess"]
 
 
 def test_a_gap_in_the_lineage_leaves_outcomes_unknown(older_node):
     runs = [simulate(count_exactly_once, 2, seed=seed) for seed in range(2)]
-    assert any(seen["unknown"] for seen in runs) and not any(seen["lost"] or seen["excess"] for seen in runs)
+    assert any(seen["unknown"] for seen in runs)
+    assert not any(seen["lost"] or seen["excess"] for seen in runs)
 
 
 @pytest.mark.mutation
@@ -79,7 +83,8 @@ def test_a_lineage_without_the_operations_ids_is_caught():
 @pytest.mark.mutation
 def test_taking_a_gap_for_the_start_of_the_lineage_is_caught(older_node):
     def complete(*args, real=lineage.Lineage.extended):
-        return replace(state := real(*args), done=(Done(b"", 0, 0), *state.done))
+        state = real(*args)
+        return replace(state, done=(Done(b"", 0, 0), *state.done))
 
     with patch.object(lineage.Lineage, "extended", complete):
         assert any(simulate(count_exactly_once, 1, seed=seed)["excess"] for seed in range(10))
@@ -87,7 +92,9 @@ def test_taking_a_gap_for_the_start_of_the_lineage_is_caught(older_node):
 
 def test_an_overwritten_value_does_not_come_back():
     seen = simulate(count_comebacks, 0)
-    assert seen["ok"] > 300 and not seen["comebacks"] and not seen["failed"]
+    assert seen["ok"] > 300
+    assert not seen["comebacks"]
+    assert not seen["failed"]
 
 
 def slow_disks(cluster, sync_s):
@@ -97,13 +104,13 @@ def slow_disks(cluster, sync_s):
 
 def slow_links(cluster, bytes_per_s):
     def carry_slowly(link, size, arrival, deliver):
-        if {*(pair := (link._transport.host, link.other._transport.host))} <= {
-            *cluster.disks
-        } and size >= BULK_VALUE_BYTES:
+        pair = (link._transport.host, link.other._transport.host)
+        if {*pair} <= {*cluster.disks} and size >= BULK_VALUE_BYTES:
             arrival = free_at[pair] = max(arrival, free_at[pair]) + size / bytes_per_s
         carry(link, size, arrival, deliver)
 
-    carry, free_at = cluster.network.carry, Counter()
+    carry = cluster.network.carry
+    free_at = Counter()
     cluster.network.carry = carry_slowly
 
 
@@ -118,12 +125,14 @@ def test_slow_nodes_fail_no_call_that_has_time(slow_down, amount, size, seed):
 
     async def calls(client):
         await client.put("a", bytes(size), if_absent=True)
-        assert await client.get("a") == bytes(size) and await client.incr("n") == 1
+        assert await client.get("a") == bytes(size)
+        assert await client.incr("n") == 1
         assert await client.update("a", lambda value: value + b"1") == bytes(size) + b"1"
         await client.transact(change, timeout=300)
         async with client.lock("l", ttl=600, timeout=300) as lock:
             await client.transact(change, fence=lock, timeout=300)
-        assert await client.get("c") == b"1" and await client.delete("a")
+        assert await client.get("c") == b"1"
+        assert await client.delete("a")
 
     async def program(cluster):
         slow_down(cluster, amount)

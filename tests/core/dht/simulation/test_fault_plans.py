@@ -201,7 +201,8 @@ def test_isolation_fault_targets_the_current_coordinator() -> None:
         await asyncio.sleep(1.0)
         assert reached("n1") == ["n2", "n3", "c1"]
         await asyncio.sleep(1.0)
-        assert reached("n2") == [] and reached("n1") == ["n3", "c1"]
+        assert reached("n2") == []
+        assert reached("n1") == ["n3", "c1"]
         coordinator = "n3"
         await asyncio.sleep(1.0)
         assert reached("n2") == ["n1", "n3", "c1"], (
@@ -230,7 +231,9 @@ def test_swizzle_clogs_and_releases_hosts_one_at_a_time() -> None:
         task = asyncio.create_task(FaultDriver(sim, network, {}, lambda name: None, plan).run())
         await asyncio.sleep(1.5)
         delays = {(a, b): network.policy(a, b, Goodbye())[0] for a, b in (("n1", "n2"), ("n2", "n3"), ("n1", "n3"))}
-        assert delays["n1", "n2"] > 1.4 and delays["n2", "n3"] > 1.4 and delays["n1", "n3"] < 0.2
+        assert delays["n1", "n2"] > 1.4
+        assert delays["n2", "n3"] > 1.4
+        assert delays["n1", "n3"] < 0.2
         await task
 
     simulate(body)
@@ -247,9 +250,11 @@ def test_client_hosts_are_paused_skewed_and_healed_too() -> None:
         driver = FaultDriver(sim, network, {}, booted.append, FaultPlan(5.0, ("n1", "n2"), faults))
         task = asyncio.create_task(driver.run())
         await asyncio.sleep(3)
-        assert sim.hosts["c1"].paused and sim.hosts["c1"].clock.skew_ms == -500
+        assert sim.hosts["c1"].paused
+        assert sim.hosts["c1"].clock.skew_ms == -500
         await task
-        assert not sim.hosts["c1"].paused and sim.hosts["c1"].clock.skew_ms == 0
+        assert not sim.hosts["c1"].paused
+        assert sim.hosts["c1"].clock.skew_ms == 0
         assert set(booted) == {"n1", "n2"}, "clients are started by others"
 
     simulate(body)
@@ -275,15 +280,19 @@ def test_a_client_suffers_partitions_delays_and_message_loss() -> None:
 
         await asyncio.sleep(1.5)
         assert [arrived(*pair) for pair in (("c1", "n1"), ("n2", "c1"), ("c1", "n3"), ("n1", "n2"))] == [0, 0, 100, 100]
-        assert 0.3 < network.policy("n3", "c1", Goodbye())[0] < 0.5 and network.policy("c1", "n3", Goodbye())[0] < 0.2
+        assert 0.3 < network.policy("n3", "c1", Goodbye())[0] < 0.5
+        assert network.policy("c1", "n3", Goodbye())[0] < 0.2
         await asyncio.sleep(1.0)
-        assert arrived("c1", "n1") == 100 and network.policy("n3", "c1", Goodbye())[0] < 0.2
+        assert arrived("c1", "n1") == 100
+        assert network.policy("n3", "c1", Goodbye())[0] < 0.2
         await asyncio.sleep(1.0)
-        assert 10 < arrived("c1", "n1") < 50 and arrived("n1", "c1") == 100
+        assert 10 < arrived("c1", "n1") < 50
+        assert arrived("n1", "c1") == 100
         await asyncio.sleep(2.0)
         assert arrived("c1", "n1") == 0
         await task
-        assert arrived("c1", "n1") == 100 and network.policy("n3", "c1", Goodbye())[0] < 0.2
+        assert arrived("c1", "n1") == 100
+        assert network.policy("n3", "c1", Goodbye())[0] < 0.2
 
     simulate(body)
 
@@ -328,7 +337,8 @@ def test_faults_drop_records_or_the_next_epoch_for_some_hosts() -> None:
         await asyncio.sleep(1.1)
         assert heard(news[1]) == "abc"
         await task
-        assert wiped == ["a", "b"] and driver.counts[FaultKind.WIPE] == 1
+        assert wiped == ["a", "b"]
+        assert driver.counts[FaultKind.WIPE] == 1
 
     simulate(body)
 
@@ -377,7 +387,8 @@ def test_system_entropy_is_seeded_and_restored() -> None:
 
 def test_random_streams_are_independent() -> None:
     async def body(sim: Simulation) -> None:
-        first, second = sim.stream("a"), sim.stream("b")
+        first = sim.stream("a")
+        second = sim.stream("b")
         first.random()
         assert second.random() == sim.stream("b").random() != sim.stream("a").random()
 
@@ -399,7 +410,8 @@ def test_trace_digests_the_schedule_and_writes_all_events(tmp_path: Path) -> Non
     trace.record("send", "a")
     trace.record("send", "b")
     trace.record("drop")
-    assert trace.written and trace.hash() == base
+    assert trace.written
+    assert trace.hash() == base
     with pytest.raises(ValueError, match="address"):
         trace.record("send", repr(object()))
     trace.close()

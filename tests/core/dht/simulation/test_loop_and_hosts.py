@@ -239,7 +239,8 @@ def test_kill_drops_pending_callbacks_timers_and_cleanup() -> None:
 
 def test_teardown_of_leftover_tasks_emits_no_warnings(recwarn: pytest.WarningsRecorder) -> None:
     unraisable: list[object] = []
-    before, sys.unraisablehook = sys.unraisablehook, unraisable.append
+    before = sys.unraisablehook
+    sys.unraisablehook = unraisable.append
 
     async def messy() -> None:
         try:

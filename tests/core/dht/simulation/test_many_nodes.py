@@ -59,7 +59,8 @@ def test_every_public_method_has_a_row_or_a_reason() -> None:
 
 def test_calls_about_named_things_work_with_two_of_sixteen_nodes_down() -> None:
     async def abort_upload(objects: growth.Objects) -> None:
-        await (writer := objects.client.open_writer("aborted")).write(bytes(21 << 20))
+        writer = objects.client.open_writer("aborted")
+        await writer.write(bytes(21 << 20))
         await writer.abort()
 
     calls = growth.CONSTANT_CALLS | {
@@ -71,7 +72,9 @@ def test_calls_about_named_things_work_with_two_of_sixteen_nodes_down() -> None:
 
     async def main(sim):
         cluster = await healthy_cluster(sim, 16)
-        meter, host, ring = growth.Meter(cluster, 16), cluster.client_host("caller"), cluster.newest().ring()
+        meter = growth.Meter(cluster, 16)
+        host = cluster.client_host("caller")
+        ring = cluster.newest().ring()
         shared = Counter(pair for n in range(50_000) for pair in combinations(sorted(ring.preference(b"%d" % n, 3)), 2))
 
         async def call() -> None:
@@ -95,7 +98,8 @@ def test_calls_about_named_things_work_with_two_of_sixteen_nodes_down() -> None:
 def test_clusters_form_under_faults_with_abbreviated_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(greeter, "INLINE_BYTES", 0)
     for seed in range(1, 13):
-        assert not (report := run_formation(seed)).findings, str(report)
+        report = run_formation(seed)
+        assert not report.findings, str(report)
 
 
 @pytest.mark.parametrize("lists_itself", [True, False])
@@ -106,7 +110,10 @@ def test_a_forming_node_fetches_each_list_of_members_once(lists_itself: bool, mo
     peers = {
         me: tuple(address_of(name) for name in scenario.nodes if lists_itself or name != me) for me in scenario.nodes
     }
-    greet, take, whole, restored = greeter.greet, Bootstrap.answered, Counter(), []
+    greet = greeter.greet
+    take = Bootstrap.answered
+    whole = Counter()
+    restored = []
 
     async def counting_greet(transport, address, own, handler):
         link, theirs = await greet(transport, address, own, handler)
@@ -125,19 +132,24 @@ def test_a_forming_node_fetches_each_list_of_members_once(lists_itself: bool, mo
     monkeypatch.setattr(Bootstrap, "answered", checking_take)
     with quiet_logs():
         assert run_simulation(main, seed=1).value is None
-    assert restored and all(restored)
+    assert restored
+    assert all(restored)
     assert max(whole.values()) <= len(("peers", "members_seen", "vote")), whole
 
 
 def whole_topologies(size: int) -> dict[str, int]:
     """Returns the most that any one node sends and receives, by event. The five voters' messages do not count."""
-    scenario, whole, most = healthy_scenario(1, size + 1), Counter(), {}
-    joiner, founders = scenario.nodes[-1], scenario.peers["n1"][:-1]
+    scenario = healthy_scenario(1, size + 1)
+    whole = Counter()
+    most = {}
+    joiner = scenario.nodes[-1]
+    founders = scenario.peers["n1"][:-1]
 
     async def main(sim):
         cluster = SimCluster(sim, replace(scenario, joiners=(joiner,), peers=dict.fromkeys(scenario.nodes, founders)))
         assert await cluster.wait_converged() is None
-        deliver, first = cluster.network.policy, cluster.running["n1"]
+        deliver = cluster.network.policy
+        first = cluster.running["n1"]
 
         def count(source, target, message):
             if isinstance(message, Hello | TopologyUpdate) and message.topology:
@@ -146,7 +158,8 @@ def whole_topologies(size: int) -> dict[str, int]:
 
         async def settle(event):
             await asyncio.sleep(1)
-            assert await cluster.wait_converged() is None and not cluster.findings
+            assert await cluster.wait_converged() is None
+            assert not cluster.findings
             most[event] = max(whole.values(), default=0)
             whole.clear()
 
@@ -176,7 +189,8 @@ def whole_topologies(size: int) -> dict[str, int]:
 
 
 def test_no_node_exchanges_the_member_list_with_every_other() -> None:
-    assert max((most := whole_topologies(32)).values()) <= 16, most
+    most = whole_topologies(32)
+    assert max(most.values()) <= 16, most
 
 
 def test_nodes_that_cannot_use_a_delta_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -192,10 +206,12 @@ def test_nodes_that_cannot_use_a_delta_get_the_whole_topology(monkeypatch: pytes
 def test_members_change_under_faults_with_deltas(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(greeter, "INLINE_BYTES", 0)
     monkeypatch.setattr(deltas, "WHOLE_BYTES_MAX", 0)
-    decode, restored = deltas.TopologyDeltas.decode, []
+    decode = deltas.TopologyDeltas.decode
+    restored = []
     monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda *args: restored.append(decode(*args)) or restored[-1])
     report = run_swarm(seed, Profile.CHAOS, incidents=IncidentPlan(rack_loss=True))
-    assert not report.findings and any(restored), str(report)
+    assert not report.findings, str(report)
+    assert any(restored), str(report)
 
 
 def test_a_cluster_loses_a_rack_and_heals() -> None:
@@ -205,4 +221,5 @@ def test_a_cluster_loses_a_rack_and_heals() -> None:
 @pytest.mark.parametrize("profile", [Calm.STEADY, Profile.CHAOS])
 def test_the_swarm_removes_a_lost_rack(profile: Calm | Profile) -> None:
     report = run_swarm(1, profile, incidents=IncidentPlan(rack_loss=True))
-    assert not report.findings and report.counts["racks removed"] == 1, str(report)
+    assert not report.findings, str(report)
+    assert report.counts["racks removed"] == 1, str(report)

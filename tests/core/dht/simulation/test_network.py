@@ -20,8 +20,10 @@ class _Pair:
 
     def __init__(self, sim: Simulation, **clock: float) -> None:
         self.network = SimNetwork(sim.loop, sim.stream("network"))
-        self.a, self.b = sim.host("a"), sim.host("b", **clock)  # type: ignore[arg-type]
-        self.at_a, self.at_b = Echo(), Echo()
+        self.a = sim.host("a")
+        self.b = sim.host("b", **clock)  # type: ignore[arg-type]
+        self.at_a = Echo()
+        self.at_b = Echo()
         self.link: Any = None
         for host in (self.a, self.b):
             self.network.attach(host)
@@ -53,7 +55,8 @@ def test_handlers_run_as_their_host_and_a_message_survives_its_sender() -> None:
         pair.ask(b"1")
         await asyncio.sleep(1)
         assert pair.at_a.bodies == pair.at_b.bodies == [b"1"]
-        assert 300 < pair.at_b.times[0] < 301 and pair.at_a.times[0] < 1  # Each host has its own clock.
+        assert 300 < pair.at_b.times[0] < 301
+        assert pair.at_a.times[0] < 1  # Each host has its own clock.
         pair.ask(b"2")
         pair.a.kill()
         await asyncio.sleep(1)

@@ -54,7 +54,8 @@ async def add(tx: Transaction) -> None:
 
 async def abandon_commit(cluster: Cluster, replicas: Iterable[int]) -> None:
     """Has these replicas accept a commit of 1 to a and b, whose coordinator then disappears."""
-    keys, records = [b"a", b"b"], []
+    keys = [b"a", b"b"]
+    records = []
     for key, other in (keys, keys[::-1]):
         old = state_of(cluster.held(key.decode())[0])
         version = old.version + 1
@@ -95,7 +96,8 @@ async def overwrite_b_without_n0(cluster: Cluster) -> None:
 
 async def one_key_has_changed_at_the_other_replicas() -> None:
     async with Cluster(3) as cluster:
-        client, runs = await started(cluster), []
+        client = await started(cluster)
+        runs = []
 
         async def add_late(tx: Transaction) -> None:
             await add(tx)
@@ -110,7 +112,8 @@ async def one_key_has_changed_at_the_other_replicas() -> None:
 async def two_coordinators_write_what_the_other_has_read() -> None:
     """Write skew: each transaction sets its own key only while the other's is clear."""
     async with Cluster(3) as cluster:
-        client, runs = await started(cluster), []
+        client = await started(cluster)
+        runs = []
 
         async def set_b() -> None:
             steps = NodeSteps(cluster.node(1))
@@ -187,7 +190,8 @@ async def the_topology_changes_under_a_link() -> None:
 
 async def the_replies_to_a_chosen_commit_are_lost() -> None:
     async with Cluster(3) as cluster:
-        client, lost = await started(cluster), []
+        client = await started(cluster)
+        lost = []
 
         def lose_two(source: str, target: str, message: object) -> Any:
             if type(message) is not RegisterAccepted or len(lost) == 2:
@@ -204,13 +208,15 @@ async def the_replies_to_a_chosen_commit_are_lost() -> None:
 
 async def a_member_is_of_an_older_version() -> None:
     async with Cluster(3) as cluster:
-        client, flags = await started(cluster), []
+        client = await started(cluster)
+        flags = []
         cluster.node(0).peers.all["n2"].hello.reads_linked_records = False
         cluster.rule(
             lambda _, __, sent: flags.extend(r[FLAGS] for r in sent.records) if type(sent) is RegisterAccept else None
         )
         await client.transact(add)
-        assert flags and not any(each & LINKED_FLAG for each in flags), "wrong result"
+        assert flags, "wrong result"
+        assert not any(each & LINKED_FLAG for each in flags), "wrong result"
 
 
 async def a_snapshot_has_half_of_an_aborted_commit() -> None:

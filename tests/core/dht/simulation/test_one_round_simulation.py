@@ -56,7 +56,8 @@ def test_the_model_catches_a_mutant(mutant: Any, name: str) -> None:
 def test_one_round_commits_are_serializable_under_faults(seed: int) -> None:
     report = run_commits(seed)
     assert not report.findings, str(report)
-    assert report.counts["acknowledged"] and report.counts["commits disturbed"]
+    assert report.counts["acknowledged"]
+    assert report.counts["commits disturbed"]
     assert run_commits(seed).hash == report.hash, "a seed replays"
 
 

@@ -32,16 +32,23 @@ def on_cluster(nodes, program):
         return run_simulation(main, seed=1).value
 
 
+def start_rank(cluster, rank):
+    host = new_process(cluster, "rank")
+    return host.spawn(rank(cluster, host))
+
+
 @pytest.mark.smoke
 def test_every_step_succeeds_with_the_default_settings():
     report = simulate(Burst(24, slowdown=2))
-    assert not report.errors and not report.wrong
+    assert not report.errors
+    assert not report.wrong
 
 
 @pytest.mark.smoke
 def test_a_backlog_of_handshakes_repeats_no_work():
     report = simulate(CROWDED)
-    assert not report.errors and not report.wrong
+    assert not report.errors
+    assert not report.wrong
     assert report.handshakes <= 4 * CROWDED.ranks, "three nodes and the key's coordinator"
     assert report.messages["Update"] == CROWDED.ranks
 
@@ -57,14 +64,17 @@ def test_without_notices_a_busy_node_is_taken_for_dead(monkeypatch):
 def test_overloaded_nodes_only_delay_the_ranks(nodes, in_lockstep):
     steps = ["count", "update", "lock", "list", "wait"]
     report = simulate(Burst(128, nodes, steps, slowdown=16, timeout_s=60, in_lockstep=in_lockstep))
-    assert not report.errors and not report.wrong
+    assert not report.errors
+    assert not report.wrong
     assert report.handshakes <= 128 * nodes
 
 
 @pytest.mark.heavy
 def test_the_cost_of_a_barrier_per_rank_hardly_grows():
     few, many = (simulate(Burst(ranks, 16, ["barrier"])) for ranks in (128, 1024))
-    assert not (few.errors or many.errors or many.wrong)
+    assert not (few.errors)
+    assert not (many.errors)
+    assert not (many.wrong)
     assert many.handshakes <= 1.25 * 8 * few.handshakes
     assert many.messages.total() <= 1.5 * 8 * few.messages.total()
 
@@ -73,7 +83,9 @@ def test_the_cost_of_a_barrier_per_rank_hardly_grows():
 def test_a_stalled_coordinator_settles_the_operations_that_have_left_it(step):
     async def program(cluster):
         host = cluster.sim.hosts[cluster.newest().ring().replicas(step.encode())[0]]
-        deliver, loop, requests = cluster.network.policy, asyncio.get_running_loop(), []
+        deliver = cluster.network.policy
+        loop = asyncio.get_running_loop()
+        requests = []
 
         def stall_halfway(source, target, message):
             if isinstance(message, Update):
@@ -82,7 +94,8 @@ def test_a_stalled_coordinator_settles_the_operations_that_have_left_it(step):
                     stalled.set_result(None)
             return deliver(source, target, message)
 
-        cluster.network.policy, stalled = stall_halfway, loop.create_future()
+        cluster.network.policy = stall_halfway
+        stalled = loop.create_future()
         burst = asyncio.ensure_future(run_burst(cluster, Burst(96, 8, [step], slowdown=4, timeout_s=30)))
         await stalled
         host.pause()
@@ -91,7 +104,9 @@ def test_a_stalled_coordinator_settles_the_operations_that_have_left_it(step):
         return await burst, sum(requests)
 
     report, retries = on_cluster(8, program)
-    assert not report.errors and not report.wrong and retries
+    assert not report.errors
+    assert not report.wrong
+    assert retries
 
 
 def on_slow_disks(step, timeout_s):
@@ -108,7 +123,9 @@ def on_slow_disks(step, timeout_s):
 @pytest.mark.parametrize(("step", "requests"), [("count", 1), ("update", 3)])
 def test_clients_wait_in_the_long_queue_of_a_key(step, requests):
     report = on_slow_disks(step, 60)
-    assert not report.errors and not report.wrong and report.seconds > 4 * MOVE_AFTER_S
+    assert not report.errors
+    assert not report.wrong
+    assert report.seconds > 4 * MOVE_AFTER_S
     assert report.messages["Update"] <= 192 * requests
 
 
@@ -120,14 +137,17 @@ def test_without_the_sole_writer_rule_a_long_queue_repeats_work(monkeypatch):
 @pytest.mark.parametrize("step", ["count", "update"])
 def test_calls_without_enough_time_are_refused_cleanly(step):
     report = on_slow_disks(step, None)
-    assert 0 < report.errors.total() < 192 and not report.wrong
+    assert 0 < report.errors.total() < 192
+    assert not report.wrong
     assert not report.errors[step, "OutcomeUnknown"]
 
 
 def test_clients_stay_with_a_coordinator_that_has_refused_them(monkeypatch):
     monkeypatch.setattr(consensus, "WAITING_MAX", 20)
     report = on_slow_disks("count", 60)
-    assert not report.errors and not report.wrong and report.messages["Update"] > 192
+    assert not report.errors
+    assert not report.wrong
+    assert report.messages["Update"] > 192
 
 
 @pytest.mark.parametrize("is_linked", [True, False])
@@ -150,7 +170,7 @@ def test_failover_takes_no_longer_than_documented(fault, is_linked):
         assert cluster.sim.now - began < (MOVE_AFTER_S if is_linked else SILENT_S) + 2 * TICK_S
         await client.close()
 
-    on_cluster(8, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+    on_cluster(8, lambda cluster: start_rank(cluster, rank))
 
 
 @pytest.mark.parametrize("is_linked", [True, False])
@@ -173,7 +193,7 @@ def test_a_client_that_is_cut_off_from_a_busy_coordinator_fails_over(is_linked):
                 await asyncio.sleep(0.5)
         busy.cancel()
 
-    on_cluster(3, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+    on_cluster(3, lambda cluster: start_rank(cluster, rank))
 
 
 def test_scans_that_busy_replicas_refuse_are_retried_until_the_deadline(monkeypatch):
@@ -182,9 +202,10 @@ def test_scans_that_busy_replicas_refuse_are_retried_until_the_deadline(monkeypa
             await client.connect(list(cluster.scenario.addresses))
             monkeypatch.setattr("agi.core.dht.node.handlers.replica_requests.REPLICA_SCANS_MAX", 0)
             asyncio.get_running_loop().call_later(10, monkeypatch.undo)
-            assert await client.scan() == [] and cluster.sim.now > 10
+            assert await client.scan() == []
+            assert cluster.sim.now > 10
 
-    on_cluster(4, lambda cluster: (host := new_process(cluster, "rank")).spawn(rank(cluster, host)))
+    on_cluster(4, lambda cluster: start_rank(cluster, rank))
 
 
 @pytest.mark.parametrize(("nodes", "slow_disks"), [(3, 2), (3, 3), (6, 6)])
@@ -192,7 +213,8 @@ def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
     sync_s = 0.8 * PUT_LATE_S
 
     async def connect(cluster, host):
-        await (client := default_client(cluster, host)).connect(list(cluster.scenario.addresses))
+        client = default_client(cluster, host)
+        await client.connect(list(cluster.scenario.addresses))
         for _ in range(2 * LINK_AFTER_CALLS):
             await client.put("k", b"")
         return client
@@ -203,7 +225,8 @@ def test_slow_disks_hide_no_outcome_of_concurrent_puts(nodes, slow_disks):
         usual = {disk: disk.faults for disk in [*cluster.disks.values()][:slow_disks]}
         for disk, faults in usual.items():
             disk.faults = replace(faults, slow_sync_chance=1.0, slow_sync_s=(sync_s, sync_s))
-        began, puts = cluster.sim.now, []
+        began = cluster.sim.now
+        puts = []
         for host, client in clients.items():
             puts.append(host.spawn(client.put("k", host.name.encode())))
             await asyncio.sleep(0.02)
@@ -262,7 +285,8 @@ def test_a_restarted_job_can_watch_while_the_watches_of_the_killed_one_are_kept(
         for job in ("killed", "restarted"):
             hosts = [cluster.client_host(f"{job}{number}") for number in range(3)]
             for host in hosts:
-                host.boot(partial(rank, cluster, host, watching := asyncio.Future()))
+                watching = asyncio.Future()
+                host.boot(partial(rank, cluster, host, watching))
                 await asyncio.wait_for(watching, 1)
             for host in hosts:
                 host.kill(power_loss=False)

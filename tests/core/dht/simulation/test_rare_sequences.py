@@ -27,7 +27,8 @@ def simulate(program, nodes, factor=3, seed=1, **settings):
     async def main(sim):
         scenario = healthy_scenario(seed, nodes, {**SMALL, "replication.factor": factor, **settings})
         cluster = SimCluster(sim, replace(scenario, factor=factor))
-        cluster.ping_interval_s, cluster.idle_timeout_s = PING_INTERVAL_S, IDLE_TIMEOUT_S
+        cluster.ping_interval_s = PING_INTERVAL_S
+        cluster.idle_timeout_s = IDLE_TIMEOUT_S
         assert await cluster.wait_converged(20) is None
         return await in_new_process(cluster, "client", partial(program, cluster), delay_s=3)
 
@@ -37,8 +38,10 @@ def simulate(program, nodes, factor=3, seed=1, **settings):
 
 def test_calls_wait_for_the_only_survivor_that_has_a_write():
     async def program(cluster, client):
-        topology, hosts = cluster.newest(), cluster.sim.hosts
-        lost, replicas = [name for name in topology.by_id if name not in topology.voters], topology.ring().replicas
+        topology = cluster.newest()
+        hosts = cluster.sim.hosts
+        lost = [name for name in topology.by_id if name not in topology.voters]
+        replicas = topology.ring().replicas
         key = next(key for key in map(str, range(99)) if {*lost} <= {*replicas(key.encode())})
         survivor, *behind = [name for name in replicas(key.encode()) if name not in lost]
         for name in behind:
@@ -102,16 +105,19 @@ def test_garbage_collection_reads_few_large_values_at_a_time():
             await client.put(key, bytes(1 << 20), 1, if_absent=True)
         await asyncio.sleep(900)
 
-    batches, retire = [], KeyAcceptor.retire
+    batches = []
+    retire = KeyAcceptor.retire
     with mock.patch.object(KeyAcceptor, "retire", lambda *given: batches.append(len(given[1])) or retire(*given)):
         simulate(program, 1, factor=1, **{"reclaim.lag_ms": 500})
-    assert sum(batches) == 12 and max(batches) <= 2
+    assert sum(batches) == 12
+    assert max(batches) <= 2
 
 
 def test_a_whole_transcript_can_be_appended_again():
     async def program(cluster, client):
         said = [{"turn_id": str(number), "speaker": "user", "text": "hello"} for number in range(401)]
-        await (sessions := Sessions(client)).create("s")
+        sessions = Sessions(client)
+        await sessions.create("s")
         for first in range(0, 400, 50):
             await sessions.append("s", said[first : first + 50])
         return await sessions.append("s", said)

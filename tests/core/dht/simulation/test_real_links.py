@@ -204,7 +204,8 @@ def test_a_timeout_pauses_while_the_calls_own_value_is_in_transit(call):
         return await in_new_process(cluster, "client", change)
 
     took_s, is_changed = simulate(program, SLOW_CLIENT)
-    assert is_changed and took_s > 4, "twice the timeout"
+    assert is_changed, "twice the timeout"
+    assert took_s > 4, "twice the timeout"
 
 
 @pytest.mark.heavy
@@ -212,7 +213,8 @@ def test_a_timeout_pauses_while_the_calls_own_value_is_in_transit(call):
 @pytest.mark.parametrize("rival", [None, "writes once", "keeps reading"])
 @pytest.mark.parametrize("other_key", [None, "a", "z", "only read"])  # The smallest written key is the anchor.
 def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, rival, sync_s, timeout_s):
-    old, new = VALUE[:300_000], VALUE[1:300_001]
+    old = VALUE[:300_000]
+    new = VALUE[1:300_001]
     runs = []
 
     async def program(cluster):
@@ -242,7 +244,8 @@ def test_a_transaction_commits_although_its_transfers_take_seconds(other_key, ri
     uploaded = simulate(program, Site(client_rate=0.6 * MBIT, client_trip_s=0.02, sync_s=sync_s))
     # A first run has no locks, so it may be taken for abandoned if it has an intent during its upload.
     may_lose = rival == "writes once" or other_key in ("z", "only read")
-    assert set(runs) == {old} and len(runs) <= 1 + may_lose
+    assert set(runs) == {old}
+    assert len(runs) <= 1 + may_lose
     assert uploaded < 1.15 * len(new) * len(runs)
 
 
@@ -303,7 +306,8 @@ def test_a_busy_client_still_times_out_and_then_writes_nothing(call):
         return await in_new_process(cluster, "busy", busy)
 
     took_s, value = simulate(program, SLOW_CLIENT)
-    assert took_s < 4 and value == b"0"
+    assert took_s < 4
+    assert value == b"0"
 
 
 @pytest.mark.parametrize("ttl_s", [None, 30])

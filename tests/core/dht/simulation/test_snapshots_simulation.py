@@ -136,7 +136,8 @@ def is_step(message, step):
 
 @pytest.mark.parametrize("mutant", [contextlib.nullcontext, purge_during_pause])
 async def test_a_tombstone_that_is_reclaimed_during_the_pause_still_hides_the_value(mutant):
-    value, tombstone = pack(b"k", b"old", 1 << 16, 1), pack(b"k", b"", 2 << 16, 1, flags=TOMBSTONE)
+    value = pack(b"k", b"old", 1 << 16, 1)
+    tombstone = pack(b"k", b"", 2 << 16, 1, flags=TOMBSTONE)
     async with on_disks(3) as (cluster, disks, client):
         for i, record in enumerate((value, tombstone, tombstone)):
             await cluster.node(i).replica.merge(OwnWrite.FILL, [b"k"], [record])
@@ -184,12 +185,15 @@ async def test_writes_resume_and_nothing_remains_if_the_client_dies():
         taking.cancel()
         now = asyncio.get_running_loop().time
         began = now()
-        assert await client.get("read", consistency="ALL") == b"1" and now() - began < 0.1
+        assert await client.get("read", consistency="ALL") == b"1"
+        assert now() - began < 0.1
         await client.put("written", b"1", consistency="ALL")
         assert 0.3 < now() - began < 0.6
         with mock.patch.object(cluster.node(1).clock, "monotonic", lambda: now() + UNUSED_S):
             await asyncio.sleep(UNUSED_S / 10)
-        assert not disks[0].checkpoints and not disks[1].checkpoints and disks[2].checkpoints
+        assert not disks[0].checkpoints
+        assert not disks[1].checkpoints
+        assert disks[2].checkpoints
         assert not any(node.snapshots.confirmed_ms for node in cluster.living())
 
 

@@ -55,7 +55,8 @@ def test_a_check_notices_its_mutant(mutant):
     check, kinds, incidents = CHECKED[mutant]
     needed = NEEDED_CONSTANTS.get(mutant)
     report = hunt(mutant, range(1, 41), profile=Calm.STEADY, kinds=kinds, incidents=incidents, constants=needed)
-    assert report is not None and report.findings[0].check == check, str(report)
+    assert report is not None, str(report)
+    assert report.findings[0].check == check, str(report)
 
 
 def test_most_seeds_draw_few_calls_and_each_writer_meets_each_reader():
@@ -134,12 +135,14 @@ def test_constants_are_changed_everywhere_and_restored():
 
 
 def test_the_model_rejects_stale_lost_and_refused_values():
-    now, findings = [0.0], []
+    now = [0.0]
+    findings = []
     world = World(lambda: now[0], lambda check, text: findings.append(text), keys=1, span=1)
 
     def write(*, acknowledged=True):
         now[0] += 1
-        begun = world.begin_write("k", value := world.value(), "put")
+        value = world.value()
+        begun = world.begin_write("k", value, "put")
         now[0] += 1
         if acknowledged:
             world.acknowledge("k", begun)
@@ -151,6 +154,9 @@ def test_the_model_rejects_stale_lost_and_refused_values():
         return not findings
 
     assert allowed(None)
-    replaced, current, unknown = write(), write(), write(acknowledged=False)
-    assert allowed(current) and allowed(unknown)
+    replaced = write()
+    current = write()
+    unknown = write(acknowledged=False)
+    assert allowed(current)
+    assert allowed(unknown)
     assert not any(map(allowed, (None, replaced, current + b"x", world.value())))

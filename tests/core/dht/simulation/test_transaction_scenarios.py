@@ -45,7 +45,8 @@ def before_step(client: DHTClient, kind: int, action: Callable[[Op], Awaitable[o
 
 async def a_commit_arrives_after_the_transaction_was_aborted() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         values = []
 
         async def abort_it(op: Op) -> None:
@@ -60,7 +61,8 @@ async def a_commit_arrives_after_the_transaction_was_aborted() -> None:
 async def the_nodes_clean_up_before_the_client_learns_of_its_commit() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        operate, first = client._steps.operate, True
+        operate = client._steps.operate
+        first = True
 
         async def lose_the_reply(op: Op, seconds: float) -> OpResult:
             nonlocal first
@@ -88,7 +90,8 @@ async def two_transactions_lock_the_same_keys() -> None:
 
         began = steps.monotonic()
         results = await asyncio.gather(lock(), lock(), return_exceptions=True)
-        assert results == [None, None] and steps.monotonic() < began + 0.5, "wrong result"
+        assert results == [None, None], "wrong result"
+        assert steps.monotonic() < began + 0.5, "wrong result"
 
 
 async def a_heartbeat_arrives_after_the_transaction_was_aborted() -> None:
@@ -118,7 +121,8 @@ async def a_key_reaches_its_expiry_time_under_an_intent() -> None:
 
 async def a_copy_catches_up_before_an_intent_is_resolved() -> None:
     async with Cluster(3) as cluster:
-        client, watcher = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        watcher = await cluster.client()
         async with watcher.copy("") as copy:
             before_step(client, RESOLVE, lambda op: asyncio.sleep(1))
             await client.transact(add)
@@ -128,7 +132,8 @@ async def a_copy_catches_up_before_an_intent_is_resolved() -> None:
 
 async def a_group_loses_after_a_member_has_raised() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.put_many({"a": b"0", "b": b"0"})
         commits = 0
 
@@ -150,13 +155,16 @@ async def a_group_loses_after_a_member_has_raised() -> None:
         before_step(client, COMMIT, start_a_group)
         await client.transact(add)
         added, error = await asyncio.gather(*group, return_exceptions=True)
-        assert added == 101 and error.args[0] in (b"100", b"101"), "wrong result"
+        assert added == 101, "wrong result"
+        assert error.args[0] in (b"100", b"101"), "wrong result"
 
 
 async def a_one_phase_commit_is_retried_after_its_name_was_displaced() -> None:
     async with Cluster(1) as cluster:
-        client, other = await cluster.client(), await cluster.client()
-        operate, first = client._steps.operate, True
+        client = await cluster.client()
+        other = await cluster.client()
+        operate = client._steps.operate
+        first = True
 
         async def lose_the_reply(op: Op, seconds: float) -> OpResult:
             nonlocal first
@@ -186,7 +194,8 @@ async def a_client_asks_for_one_phase_although_there_are_three_replicas() -> Non
 async def a_locked_anchor_is_read_between_validation_and_commit() -> None:
     """Write skew: each transaction sets its own key only while the other's is clear."""
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.put_many({"a": b"0", "b": b"0"})
         runs = 0
         rival: list[asyncio.Future[None]] = []
@@ -232,12 +241,14 @@ async def slow_functions_commit_in_turn_and_read_their_own_keys() -> None:
             return await client.transact(change, timeout=20)
 
         counts = await asyncio.gather(*map(commit_slowly, clients * 2), return_exceptions=True)
-        assert set(counts) == {1, 2, 3, 4} and runs == 7, "wrong result"
+        assert set(counts) == {1, 2, 3, 4}, "wrong result"
+        assert runs == 7, "wrong result"
 
 
 async def a_client_stops_in_a_slow_function() -> None:
     async with Cluster(3) as cluster:
-        frozen, other = await cluster.client(), await cluster.client()
+        frozen = await cluster.client()
+        other = await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
         await asyncio.sleep(1.01)
@@ -250,8 +261,10 @@ async def a_client_stops_in_a_slow_function() -> None:
 async def a_function_keeps_its_client_from_sending_heartbeats() -> None:
     """As one does that holds the GIL. Meanwhile another client keeps incrementing the key."""
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
-        running, runs = asyncio.Lock(), 0
+        client = await cluster.client()
+        other = await cluster.client()
+        running = asyncio.Lock()
+        runs = 0
 
         async def wait_for_the_gil(op: Op) -> None:
             async with running:
@@ -269,13 +282,15 @@ async def a_function_keeps_its_client_from_sending_heartbeats() -> None:
         while not slow.done():
             await other.incr("a", timeout=10)
             await asyncio.sleep(0.2)
-        assert slow.exception() is None and runs == 3, "wrong result"
+        assert slow.exception() is None, "wrong result"
+        assert runs == 3, "wrong result"
 
 
 async def a_client_stops_after_it_announced_a_long_silence() -> None:
     """Each waiter times out before that silence has passed."""
     async with Cluster(3) as cluster:
-        frozen, other = await cluster.client(), await cluster.client()
+        frozen = await cluster.client()
+        other = await cluster.client()
         attempt = frozen._steps.new_attempt(0, frozen._steps.monotonic() + 60)
         await attempt.lock_keys([b"a", b"b"])
         await attempt.extend_heartbeat_timeout(8)
@@ -291,7 +306,8 @@ async def a_client_stops_after_it_announced_a_long_silence() -> None:
 
 async def keys_change_between_two_reads() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.transact(add)
         assert await read_around(client, lambda: other.transact(add)) == [(b"2", b"2")], "wrong result"
 
@@ -299,7 +315,9 @@ async def keys_change_between_two_reads() -> None:
 async def read_around(client: DHTClient, between: Callable[[], Awaitable[object]]) -> list[tuple[bytes | None, ...]]:
     """Reads "a" and then "b" in a transaction, whose first run waits for `between` after "a". Returns what the runs of
     its function have seen."""
-    read, go_on, seen = asyncio.Event(), asyncio.Event(), []
+    read = asyncio.Event()
+    go_on = asyncio.Event()
+    seen = []
 
     async def compare(tx: Transaction) -> None:
         first = await tx.get("a")
@@ -317,7 +335,8 @@ async def read_around(client: DHTClient, between: Callable[[], Awaitable[object]
 
 async def the_client_learns_a_version_between_two_reads() -> None:
     async with Cluster(5) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.transact(add)
 
         async def change_both_and_read_one() -> None:
@@ -330,7 +349,8 @@ async def the_client_learns_a_version_between_two_reads() -> None:
 async def a_key_is_absent_again() -> None:
     """The key "b" exists whenever "a" is "both"."""
     async with Cluster(5) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
 
         async def create(tx: Transaction) -> None:
             tx.put("a", b"both")
@@ -349,9 +369,11 @@ async def a_key_is_absent_again() -> None:
 async def an_absent_key_comes_and_goes_during_validation(level: Consistency = Consistency.QUORUM) -> None:
     """One of "a" and "b" exists at all times, but each is absent whenever the transaction reads it."""
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         await other.put("a", b"")
-        last_version, one_at_a_time = client._steps.last_version, asyncio.Lock()
+        last_version = client._steps.last_version
+        one_at_a_time = asyncio.Lock()
 
         async def hide(key: bytes) -> None:
             await other.put("b" if key == b"a" else "a", b"", consistency=level)

@@ -20,7 +20,8 @@ ONE_OF_EACH = ("undecided-shown", "dropped-unasked", "forgotten-early")
 def test_transactions_are_serializable_under_faults(seed: int) -> None:
     report = run_transactions(seed)
     assert not report.findings, str(report)
-    assert report.counts["acknowledged"] > 20 and report.counts["transact"] > 10
+    assert report.counts["acknowledged"] > 20
+    assert report.counts["transact"] > 10
     assert run_transactions(seed).hash == report.hash, "a seed replays"
 
 

@@ -61,7 +61,9 @@ async def export(checkpoints, name, target):
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
 async def test_checkpoint_has_all_writes_before_its_barrier_whatever_happens_to_the_files(tmp_path, obstacle):
-    rng, model, expected = random.Random(1), {}, {}
+    rng = random.Random(1)
+    model = {}
+    expected = {}
     async with opened(tmp_path / "store") as store:
 
         @contextlib.asynccontextmanager
@@ -89,7 +91,8 @@ async def test_checkpoint_has_all_writes_before_its_barrier_whatever_happens_to_
 
 
 async def test_checkpoints_during_flushes_and_compactions(tmp_path):
-    rng, model = random.Random(2), {}
+    rng = random.Random(2)
+    model = {}
     async with opened(tmp_path / "store") as store:
         tables = LiveTables(manifest_of(tmp_path / "store"))
         for number in range(8):

@@ -5,7 +5,7 @@ import shutil
 
 import pytest
 from contract.storage_harness import inserts, rec
-from test_rocksdb_faults import opened
+from storage.rocksdb_faults_support import opened
 
 from agi.core.dht.errors import FolderUnusable, StorageCorrupt, StorageError
 from agi.core.dht.storage.rocksdb.manifest import records as manifest_records

@@ -26,8 +26,8 @@ from contract.storage_harness import (
     redis_server,
     token_of,
 )
+from storage.damaged_tables_support import ALONE, damage, is_readable
 from structlog.testing import capture_logs
-from test_damaged_tables import ALONE, damage, is_readable
 from waiting import until
 
 from agi.core.dht.errors import KeyFileUnusable, StorageCorrupt
@@ -94,7 +94,8 @@ async def test_existing_plaintext_is_encrypted_in_the_background(
     """Meanwhile both kinds of record are served. The plaintext versions are removed from RocksDB's files too."""
     monkeypatch.setattr(RocksStore, "large_bytes", large_bytes)
     monkeypatch.setattr(value_files, "FILE_BYTES", 50_000)
-    folder, content = tmp_path / "data", many(2000)
+    folder = tmp_path / "data"
+    content = many(2000)
     async with opened(folder, None) as store:
         await store.apply(inserts(content))
         replaced = {key: rec(key, b"value of %b, again" % key, hlc=5000) for key in list(content)[500:700]}
@@ -116,7 +117,8 @@ async def test_encryption_pass_resumes_once_a_damaged_table_has_healed(
     tmp_path: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(encrypt_existing, "DAMAGE_PAUSE_S", 0.01)
-    folder, content = tmp_path / "data", many(600)
+    folder = tmp_path / "data"
+    content = many(600)
     async with opened(folder, None) as store:
         await store.apply(inserts(content))
         store._open_engine().flush()
@@ -140,10 +142,12 @@ async def test_encrypting_large_records_needs_little_space(
     tmp_path: Path, key_file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(value_files, "FILE_BYTES", 100_000)
-    folder, content = tmp_path / "data", {key: rec(key, key * 900) for key in many(200)}
+    folder = tmp_path / "data"
+    content = {key: rec(key, key * 900) for key in many(200)}
     async with opened(folder, None) as store:
         await store.apply(inserts(content))
-    begin, most = value_files.ValueFiles._begin, 0
+    begin = value_files.ValueFiles._begin
+    most = 0
 
     def watched(self: value_files.ValueFiles, number: int) -> None:
         nonlocal most
@@ -185,7 +189,8 @@ async def test_wrong_or_missing_key_raises_a_specific_error(tmp_path: Path, key_
     folder = tmp_path / "data"
     async with opened(folder, key_file) as store:
         await store.apply(inserts({b"k": rec(b"k")}))
-    right, other = read_keys(key_file)[0], new_key()
+    right = read_keys(key_file)[0]
+    other = new_key()
     write_keys(tmp_path / "other.key", [other])
     for file, message in (
         (None, f"encrypted with key {right.id}: set dht.storage.key_file"),
@@ -222,7 +227,8 @@ async def test_redis_server_receives_no_plaintext_value(tmp_path: Path, key_file
 async def test_plaintext_cannot_be_reenabled_without_the_key(tmp_path: Path, key_file: Path) -> None:
     async with opened(tmp_path / "data", key_file) as store:
         kept = await data_keys.load(store)
-        assert kept is not None and kept.whole
+        assert kept is not None
+        assert kept.whole
         await data_keys.save(store, data_keys.StoredDataKeys(kept.keys, False))
     with pytest.raises(StorageCorrupt, match="data key 1 failed authentication"):
         async with opened(tmp_path / "data", key_file):
@@ -230,7 +236,8 @@ async def test_plaintext_cannot_be_reenabled_without_the_key(tmp_path: Path, key
 
 
 async def test_running_store_accepts_a_new_key(tmp_path: Path, key_file: Path) -> None:
-    folder, [old] = tmp_path / "data", read_keys(key_file)
+    folder = tmp_path / "data"
+    [old] = read_keys(key_file)
     new = new_key()
     async with opened(folder, key_file) as store:
         cipher = store._cipher
@@ -296,7 +303,8 @@ def test_key_file_must_be_private_to_its_owner(tmp_path: Path, key_file: Path) -
     link = tmp_path / "link"
     link.symlink_to(key_file)
     write_keys(link, [key])
-    assert link.is_symlink() and read_keys(key_file) == [key]
+    assert link.is_symlink()
+    assert read_keys(key_file) == [key]
     shutil.rmtree(tmp_path)
     with pytest.raises(KeyFileUnusable, match="cannot write"):
         write_keys(key_file, [key])
@@ -343,7 +351,9 @@ def rotate_until_killed(folder: Path, key_file: Path, stored: int, rng: random.R
 
 async def test_kill_during_key_rotation_loses_nothing(tmp_path: Path, key_file: Path) -> None:
     """The file only ever has the newest key and the one before it."""
-    folder, rng, stored = tmp_path / "data", random.Random(5), 0
+    folder = tmp_path / "data"
+    rng = random.Random(5)
+    stored = 0
     for _ in range(3):
         stored = await asyncio.to_thread(rotate_until_killed, folder, key_file, stored, rng)
         async with opened(folder, key_file) as store:
@@ -352,7 +362,8 @@ async def test_kill_during_key_rotation_loses_nothing(tmp_path: Path, key_file: 
 
 
 async def test_the_remnants_in_an_emptied_store_are_scrubbed(tmp_path: Path, key_file: Path) -> None:
-    folder, secret = tmp_path / "data", b"7f3a9c1e5b2d8046"
+    folder = tmp_path / "data"
+    secret = b"7f3a9c1e5b2d8046"
     content = {b"small": rec(b"small", secret), b"large": rec(b"large", secret + random.Random(1).randbytes(100_000))}
     async with opened(folder, None) as store:
         await store.apply(inserts(content))

@@ -26,12 +26,15 @@ pytestmark = [pytest.mark.real_time, pytest.mark.posix]
 
 class Site:
     def __init__(self, root: Path) -> None:
-        self.now, self.renews, self.shared = 0.0, False, root / "shared"
+        self.now = 0.0
+        self.renews = False
+        self.shared = root / "shared"
         self.shared.mkdir()
         self.leases: list[HostLease] = []
 
     def acquire(self, host: str) -> HostLease:
-        if not (mount := self.shared.with_name(host)).exists():
+        mount = self.shared.with_name(host)
+        if not mount.exists():
             mount.symlink_to(self.shared)
         self.leases.append(HostLease(mount))
         return self.leases[-1]
@@ -59,10 +62,13 @@ def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
 
 
 def test_a_second_host_is_refused_until_the_first_closes(site: Site) -> None:
-    first, site.renews = site.acquire("a"), True
+    first = site.acquire("a")
+    site.renews = True
     with pytest.raises(FolderUnusable, match=rf"process {os.getpid()} on \S+ has this directory open"):
         Engine(site.shared, MIB)
-    assert in_use(site.shared) and not first.is_lost and len([*site.shared.iterdir()]) == 1
+    assert in_use(site.shared)
+    assert not first.is_lost
+    assert len([*site.shared.iterdir()]) == 1
     first.release()
     Engine(site.shared, MIB).close()
     assert site.now < 1
@@ -78,7 +84,8 @@ def test_an_idle_holder_renews(site: Site, monkeypatch: pytest.MonkeyPatch) -> N
 def test_a_crash_on_this_host_costs_no_wait(site: Site) -> None:
     site.acquire("shared")
     Engine(site.shared, MIB).close()
-    assert site.now == 0 and not site.files()
+    assert site.now == 0
+    assert not site.files()
 
 
 def test_a_reader_does_not_wait_for_a_lease(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +93,8 @@ def test_a_reader_does_not_wait_for_a_lease(site: Site, monkeypatch: pytest.Monk
     site.acquire("crashed")
     record_holder(str(site.shared), address="127.0.0.1:1")
     monkeypatch.setattr(system, "may_write", lambda _: False)
-    assert is_read_only(str(site.shared)) and site.now == 0
+    assert is_read_only(str(site.shared))
+    assert site.now == 0
 
 
 def test_a_start_that_times_out_names_the_lease(site: Site) -> None:
@@ -96,11 +104,15 @@ def test_a_start_that_times_out_names_the_lease(site: Site) -> None:
 
 
 def test_a_silent_host_is_displaced_after_ten_seconds(site: Site) -> None:
-    frozen, lock = Engine(site.shared, MIB), (site.shared / "LOCK").stat()
+    frozen = Engine(site.shared, MIB)
+    lock = (site.shared / "LOCK").stat()
     successor = site.acquire("b")
-    assert site.now == pytest.approx(10, abs=0.3) and frozen.seems_displaced and frozen.displaced
+    assert site.now == pytest.approx(10, abs=0.3)
+    assert frozen.seems_displaced
+    assert frozen.displaced
     frozen.close()
-    assert not successor.is_lost and os.path.samestat(lock, (site.shared / "LOCK").stat())
+    assert not successor.is_lost
+    assert os.path.samestat(lock, (site.shared / "LOCK").stat())
 
 
 def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: Site) -> None:
@@ -109,7 +121,8 @@ def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: S
     with mock.patch.object(host_lease, "open_shared", side_effect=OSError(errno.EMFILE, "Too many open files")):
         os.utime(file, (0, 0))
         site.now += 2 * SILENT_S
-        assert not lease.is_lost and file.stat().st_mtime
+        assert not lease.is_lost
+        assert file.stat().st_mtime
         file.unlink()
         site.now += VALID_S
         assert lease.is_lost
@@ -117,7 +130,8 @@ def test_a_holder_without_file_descriptors_renews_and_notices_a_takeover(site: S
 
 @pytest.mark.parametrize("is_taken", [False, True])
 def test_an_unreachable_lease_is_in_doubt_until_its_file_is_back(site: Site, is_taken: bool) -> None:
-    lease, failure = site.acquire("a"), OSError(errno.EIO, "Input/output error")
+    lease = site.acquire("a")
+    failure = OSError(errno.EIO, "Input/output error")
     with mock.patch.object(os, "utime", side_effect=failure):
         site.now += 2 * SILENT_S
         assert not lease.is_lost, "the file is still there"
@@ -127,22 +141,26 @@ def test_an_unreachable_lease_is_in_doubt_until_its_file_is_back(site: Site, is_
     ):
         assert not lease.is_in_doubt
         site.now += 10 * SILENT_S
-        assert not lease.is_lost and lease.is_in_doubt
+        assert not lease.is_lost
+        assert lease.is_in_doubt
         lease.stop_waiting()
         with pytest.raises(OSError, match="cannot be read"):
             lease.await_certainty()
     if is_taken:
         site.acquire("b")
     lease.await_certainty()
-    assert lease.is_lost == is_taken and not lease.is_in_doubt
+    assert lease.is_lost == is_taken
+    assert not lease.is_in_doubt
 
 
 def test_a_renewal_just_before_the_takeover_is_waited_out(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    first, acquire = site.acquire("a"), HostLease._acquire
+    first = site.acquire("a")
+    acquire = HostLease._acquire
     assert not in_use(site.shared)
     monkeypatch.setattr(HostLease, "_acquire", lambda self: (acquire(self), first.is_lost)[0])
     site.acquire("b")
-    assert first.is_lost and site.now < SILENT_S + VALID_S + 1
+    assert first.is_lost
+    assert site.now < SILENT_S + VALID_S + 1
 
 
 @pytest.mark.parametrize("after_crash", [False, True])
@@ -162,4 +180,5 @@ def test_one_of_two_racing_hosts_wins(site: Site, monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(HostLease, "_create", overtaken)
     with pytest.raises(FolderUnusable):
         site.acquire("b")
-    assert not site.leases[-1].is_lost and len(site.files()) == 1
+    assert not site.leases[-1].is_lost
+    assert len(site.files()) == 1

@@ -81,7 +81,8 @@ def start(disk: Disk, folder: Path) -> RecordCount:
 
 def new(count: RecordCount, keys: Iterable[bytes]) -> set[bytes]:
     """The keys that the filter reports as absent."""
-    known, found = count.known, set()
+    known = count.known
+    found = set()
     for key in keys if known is not None else ():
         at = int.from_bytes(token_of(key)[5:])
         if not known[at >> 3] >> (at & 7) & 1:  # type: ignore[index]
@@ -93,7 +94,8 @@ def new(count: RecordCount, keys: Iterable[bytes]) -> set[bytes]:
 def test_filter_never_reports_a_stored_key_as_absent(
     tmp_path_factory: pytest.TempPathFactory, actions: list[tuple[str, set[bytes]]], is_short: bool
 ) -> None:
-    disk, folder = Disk(is_short=is_short), tmp_path_factory.mktemp("store")
+    disk = Disk(is_short=is_short)
+    folder = tmp_path_factory.mktemp("store")
     count = start(disk, folder)
     for action, keys in actions:
         inserts = sorted(keys - disk.names)
@@ -133,7 +135,8 @@ def test_filter_never_reports_a_stored_key_as_absent(
     while count._reached is not None:
         count._step()
     assert count.now(disk.engine) == Count(len(disk.names), True)
-    assert not new(count, disk.names) and new(count, [b"another"])
+    assert not new(count, disk.names)
+    assert new(count, [b"another"])
 
 
 async def test_filter_is_correct_after_a_shutdown_and_a_kill(tmp_path: Path) -> None:
@@ -144,8 +147,10 @@ async def test_filter_is_correct_after_a_shutdown_and_a_kill(tmp_path: Path) -> 
     await store.close()
     await store.open()
     known = store._count.known
-    assert store._count._counting is None and known is not None, "it takes the bits of the last process"
-    assert sum(map(int.bit_count, known)) == len(KEYS) and len(known) == key_filter.BYTES
+    assert store._count._counting is None, "it takes the bits of the last process"
+    assert known is not None, "it takes the bits of the last process"
+    assert sum(map(int.bit_count, known)) == len(KEYS)
+    assert len(known) == key_filter.BYTES
     assert store.read([*KEYS, b"new"]) == [*records.values(), None]
     store.write(RecordBatch({b"new": pack(b"new", b"v", 1 << 40, 1)}, [b"new"]))
     # A copy of a live directory is what a killed process leaves. Windows would not copy LOCK.
@@ -154,7 +159,8 @@ async def test_filter_is_correct_after_a_shutdown_and_a_kill(tmp_path: Path) -> 
     store = RocksStore(tmp_path / "b", token_of)
     await store.open()
     try:
-        assert store._count.known is not None and None not in store.headers([*KEYS, b"new"])
+        assert store._count.known is not None
+        assert None not in store.headers([*KEYS, b"new"])
     finally:
         await store.close()
 

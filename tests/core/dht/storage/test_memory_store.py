@@ -56,7 +56,9 @@ async def test_size_accounting_matches_process_memory(shape: tuple[int, int, int
 
 
 async def test_size_counts_every_byte_of_keys_and_records() -> None:
-    store, rng, held = MemoryStore(token_of), random.Random(1), dict[bytes, bytes]()
+    store = MemoryStore(token_of)
+    rng = random.Random(1)
+    held = dict[bytes, bytes]()
     await store.open()
     for number in range(2000):
         keys = {b"%d" % rng.randrange(300) for _ in range(rng.randint(1, 4))}
@@ -126,9 +128,11 @@ async def test_full_cluster_fails_fast_and_serves_reads_and_deletes() -> None:
             slowest = max(slowest, CLOCK.monotonic() - began)
         assert len(errors) > 30
         assert {type(error) for error in errors} <= {StorageFull, OutcomeUnknown}
-        assert isinstance(errors[-1], StorageFull) and "storage.memory_max_mb" in str(errors[-1])
+        assert isinstance(errors[-1], StorageFull)
+        assert "storage.memory_max_mb" in str(errors[-1])
         assert slowest < 2.5  # half of a call's timeout
-        assert await client.get("first") == b"v" and len(await client.get("k0")) == 1 << 20
+        assert await client.get("first") == b"v"
+        assert len(await client.get("k0")) == 1 << 20
         for number in range(3):
             with pytest.raises(StorageFull):
                 await client.put(f"once{number}", bytes(1 << 20), if_absent=True)
@@ -212,7 +216,8 @@ async def test_scans_finish_while_new_keys_keep_arriving(per_turn: int) -> None:
     def write(keys: list[bytes]) -> None:
         store.write(RecordBatch({key: rec(key, b"") for key in keys}, keys))
 
-    store, old = MemoryStore(token_of), [b"a%04d" % at for at in range(2000)]
+    store = MemoryStore(token_of)
+    old = [b"a%04d" % at for at in range(2000)]
     await store.open()
     write(old)
     scans = asyncio.gather(*(store.scan(b"a", b"b", 3000, 1 << 20) for _ in range(2)))
@@ -220,4 +225,5 @@ async def test_scans_finish_while_new_keys_keep_arriving(per_turn: int) -> None:
         write([b"z%d:%d" % (turn, at) for at in range(per_turn)])
         await asyncio.sleep(0)
     is_done = scans.done()
-    assert [[key for key, _ in page.items] for page in await scans] == [old, old] and is_done
+    assert [[key for key, _ in page.items] for page in await scans] == [old, old]
+    assert is_done

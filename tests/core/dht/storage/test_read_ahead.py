@@ -20,7 +20,8 @@ from agi.core.dht.storage.rocksdb import cold_reads, read_ahead
 from agi.core.dht.storage.rocksdb.store import RocksStore
 
 pytestmark = pytest.mark.real_time
-KEYS, PAGE = 3000, 20
+KEYS = 3000
+PAGE = 20
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +36,8 @@ class Scanned:
     """A store without caches, a model of its contents, and a count of its point lookups."""
 
     def __init__(self, store: RocksStore) -> None:
-        self.store, self.rng = store, random.Random(1)
+        self.store = store
+        self.rng = random.Random(1)
         self.model: dict[bytes, bytes] = {}
         self.lookups = 0
 
@@ -79,7 +81,8 @@ async def filled(folder: Path, cipher: RecordCipher | None = None) -> AsyncItera
     await store.open()
     try:
         await until(lambda: cipher is None or cipher.whole, "the store is encrypted")
-        scanned, engine = Scanned(store), store._open_engine()
+        scanned = Scanned(store)
+        engine = store._open_engine()
         scanned.put([b"%05d" % number for number in range(KEYS)])
         scanned.put(scanned.some(3), store.large_bytes)
         engine.flush()
@@ -88,7 +91,8 @@ async def filled(folder: Path, cipher: RecordCipher | None = None) -> AsyncItera
             scanned.lookups += 1
             return engine.db.get(place)
 
-        engine.get, engine._choose_get = get, lambda: None  # type: ignore[method-assign]
+        engine.get = get
+        engine._choose_get = lambda: None  # type: ignore[method-assign]
         yield scanned
     finally:
         await store.close()
@@ -103,7 +107,8 @@ async def test_a_long_scan_needs_few_lookups_and_sees_every_write(
 
         def write(_: list[bytes]) -> None:
             scanned.put(scanned.some(2))
-            scanned.purge(gone := scanned.some(1))
+            gone = scanned.some(1)
+            scanned.purge(gone)
             assert scanned.store.read(gone) == [None]
 
         await scanned.scan(*bounds, reverse=reverse, each=write)

@@ -54,9 +54,11 @@ def test_only_headers_of_large_records_are_cached() -> None:
     cache.put(large | {b"small": b"s"})
     assert cache.heads == {key: record[:HEADER] for key, record in large.items()}
     cache.put({b"0": b"small now"})
-    assert b"0" not in cache.heads and look(cache, b"0") == b"small now"
+    assert b"0" not in cache.heads
+    assert look(cache, b"0") == b"small now"
     cache.put({b"0": b"x" * (RECORD_BYTES_MAX + 1)})
-    assert cache.heads[b"0"] == b"x" * HEADER and look(cache, b"0") is None
+    assert cache.heads[b"0"] == b"x" * HEADER
+    assert look(cache, b"0") is None
     cache.drop([b"0"])
     assert b"0" not in cache.heads
     for number in range(200):
@@ -108,14 +110,17 @@ def test_a_long_scan_displaces_nothing_that_is_in_use() -> None:
     for number in range(1000):
         cache.put_scanned(b"scanned %d" % number, b"s" * 100)
     assert all(look(cache, key) == record for key, record in in_use.items())
-    assert look(cache, b"scanned 999") is not None and look(cache, b"scanned 0") is None
+    assert look(cache, b"scanned 999") is not None
+    assert look(cache, b"scanned 0") is None
     assert len(cache) <= 400
 
 
 def test_cache_never_returns_a_stale_record() -> None:
     rng = random.Random(1)
-    cache, store = RecordCache(40 * (ENTRY_OVERHEAD_BYTES + 10)), dict[bytes, bytes]()
-    found, large = 0, bytes(RECORD_BYTES_MAX)
+    cache = RecordCache(40 * (ENTRY_OVERHEAD_BYTES + 10))
+    store = dict[bytes, bytes]()
+    found = 0
+    large = bytes(RECORD_BYTES_MAX)
     for turn in range(20_000):
         key = b"%d" % rng.randrange(30)
         shown = look(cache, key)

@@ -20,7 +20,7 @@ from contract.storage_harness import (
     redis_server,
     token_of,
 )
-from test_redis_store import opened, raw
+from storage.redis_store_support import opened, raw
 from waiting import result_of, until
 
 from agi.core.dht.errors import StorageError
@@ -106,7 +106,8 @@ async def test_safe_settings_at_startup_alone_are_not_trusted(server: RedisServe
 
 @pytest.mark.parametrize("last", ["record", "promise", "fact"])
 async def test_server_restarted_with_an_older_state_is_detected(tmp_path: Path, last: str) -> None:
-    folder, copy = tmp_path / "data", tmp_path / "copy"
+    folder = tmp_path / "data"
+    copy = tmp_path / "copy"
     folder.mkdir()
     told: list[StorageError] = []
     with redis_server(folder, *SAFE) as server:
@@ -257,5 +258,6 @@ async def test_the_other_nodes_refuse_one_whose_server_went_back_in_time(
             server.restart()
             node = await cluster.up(1, wait=False)
             await until(lambda: all(why in node.peers.all[name].last_error for name in ("n0", "n2")))
-            assert not node.peers.connected and node.waiting_for
+            assert not node.peers.connected
+            assert node.waiting_for
             assert await client.get("paid") == b"1"

@@ -24,7 +24,7 @@ from contract.storage_harness import (
     redis_server,
     token_of,
 )
-from redis.asyncio import Redis
+from storage.redis_store_support import opened, raw
 from structlog.testing import capture_logs
 from waiting import HANG_S, until
 
@@ -47,28 +47,9 @@ def server(tmp_path: Path) -> Iterator[RedisServer]:
         yield server
 
 
-@asynccontextmanager
-async def opened(url: str, prefix: str = "node", **options: Any) -> AsyncIterator[RedisStore]:
-    store = RedisStore(url, prefix, token_of, **options)
-    await store.open()
-    try:
-        yield store
-    finally:
-        await store.close()
-
-
 def set_timeout(store: RedisStore, seconds: float) -> None:
     """A short timeout is only for the calls that must fail, because a busy machine can delay the server's answers."""
     store._timeout_s = store._server._timeout_s = seconds
-
-
-@asynccontextmanager
-async def raw(url: str) -> AsyncIterator[Redis]:
-    client = Redis.from_url(url)
-    try:
-        yield client
-    finally:
-        await client.aclose()
 
 
 class Link:
@@ -199,7 +180,8 @@ async def test_write_is_invisible_until_the_server_has_it(server: RedisServer) -
         link.broken = False
         set_timeout(store, HANG_S)
         await until(lambda: stored == [None])
-        assert store.read([b"a", b"b"]) == [rec(b"a", hlc=2), rec(b"b")] and store.stuck() == ""
+        assert store.read([b"a", b"b"]) == [rec(b"a", hlc=2), rec(b"b")]
+        assert store.stuck() == ""
 
 
 async def test_a_full_server_refuses_writes_and_serves_reads(server: RedisServer) -> None:
@@ -412,7 +394,8 @@ async def test_restart_that_lost_writes_is_detected(server: RedisServer) -> None
             await store.get(b"a")
         with pytest.raises(StorageError, match="appendfsync always"):
             await store.apply(inserts({b"b": rec(b"b")}))
-        assert len(told) == 1 and "may have lost acknowledged writes" in str(told[0])
+        assert len(told) == 1
+        assert "may have lost acknowledged writes" in str(told[0])
     async with opened(server.url) as store:  # The server came back empty, without the node's identity.
         assert await store.count() == Count(0, True)
 
@@ -543,7 +526,8 @@ async def test_data_of_earlier_versions_loads_intact(
                 store = RedisStore(server.url, "node", token_of)
                 await store.open()
                 await store.close()
-            assert logs[0]["event"] == "reads_records" and logs[0]["of"] == len(content)
+            assert logs[0]["event"] == "reads_records"
+            assert logs[0]["of"] == len(content)
             async with opened(server.url) as store:
                 assert await all_by_key(store, 500) == sorted(content.items())
                 assert await all_promises(store) == {b"a": promise(1)}
@@ -560,7 +544,8 @@ async def test_stats_include_the_server(server: RedisServer) -> None:
         stats = await store.stats()
         assert (stats.records, stats.exact) == (1000, True)
         assert 50_000 < stats.bytes < stats.engine["used_bytes"]
-        assert stats.engine["server_bytes"] > 500_000 and stats.engine["server_bytes_max"] == 0
+        assert stats.engine["server_bytes"] > 500_000
+        assert stats.engine["server_bytes_max"] == 0
 
 
 def test_a_bad_url_is_a_configuration_error() -> None:

@@ -62,9 +62,11 @@ def test_a_store_leaves_free_what_its_reserve_may_not_take(reserve, free, expect
 def test_restoring_takes_at_most_half_and_remembers_a_quota_for_a_while() -> None:
     state = ReserveState(fitted=96 * MIB).released(96 * MIB)
     plan = state.restoration(96 * MIB, 0, is_compacting=False)
-    assert plan == (32 * MIB, 40 * MIB) and state.restoration(96 * MIB, 0, is_compacting=True).needed == 72 * MIB
+    assert plan == (32 * MIB, 40 * MIB)
+    assert state.restoration(96 * MIB, 0, is_compacting=True).needed == 72 * MIB
     assert [state.missing_bytes(plan, free * MIB, 96 * MIB, 0) // MIB for free in (30, 40)] == [10, 0]
-    assert plan.within(40 * MIB) == (20 * MIB, 20 * MIB) and plan.within(999 * MIB) == plan
+    assert plan.within(40 * MIB) == (20 * MIB, 20 * MIB)
+    assert plan.within(999 * MIB) == plan
     state = state.after_attempt(plan, 30 * MIB, 96 * MIB, now=0)
     cases = (96, 1), (86, 1), (96, QUOTA_VALID_S)
     assert [state.missing_bytes(plan, 999 * MIB, used * MIB, now) // MIB for used, now in cases] == [10, 0, 0]

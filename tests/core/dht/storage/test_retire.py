@@ -73,10 +73,13 @@ async def test_other_files_are_neither_moved_nor_deleted(tmp_path: Path, name: s
 
 @pytest.mark.posix
 async def test_a_symlink_keeps_leading_to_its_disk(tmp_path: Path) -> None:
-    (disk := tmp_path / "disk").mkdir()
-    (link := tmp_path / "data").symlink_to(disk)
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    link = tmp_path / "data"
+    link.symlink_to(disk)
     await (await filled(link)).set_aside()
-    assert link.is_symlink() and [path.name for path in disk.iterdir()] == ["removed-1"]
+    assert link.is_symlink()
+    assert [path.name for path in disk.iterdir()] == ["removed-1"]
 
 
 @pytest.mark.parametrize("moves", [0, 1, 3, 6])

@@ -16,10 +16,10 @@ from unittest import mock
 
 import pytest
 from contract.storage_harness import all_by_key, all_promises, inserts, many, promise, rec, token_of
-from replica.test_replica import OK, Bench
-from replica.test_replica import record as record_at
-from test_rocksdb_faults import as_root, exact_count, opened, run, until
-from waiting import HANG_S
+from replica.replica_support import OK, Bench
+from replica.replica_support import record as record_at
+from storage.rocksdb_faults_support import as_root, exact_count, opened, run
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import FolderUnusable, StorageError, StorageFull
 from agi.core.dht.protocol.formats.record import TOMBSTONE
@@ -416,7 +416,8 @@ async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: P
     async with opened(tmp_path / "a") as store:
         await store.apply(inserts(content))
         await store.apply(RecordBatch(purges=list(content)[::4]))
-        files, synced = store._large.files, store._collector._synced
+        files = store._large.files
+        synced = store._collector._synced
         files.finish()
         before = files.path(1).read_bytes()
         if shared:
@@ -426,7 +427,8 @@ async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: P
             sizes.append(sum(path.stat().st_size for path in tmp_path.glob("a/*.dat")))
             await synced()
 
-        store._collector._synced, store._collector._short = measured, lambda: True
+        store._collector._synced = measured
+        store._collector._short = lambda: True
         assert await store._collector.collect(1, len(before))
         assert (tmp_path / "snapshot").read_bytes() == before if shared else max(sizes) < 1.1 * len(before)
         assert files.size == len(before) * 3 // 4
@@ -497,7 +499,8 @@ def test_a_reserve_that_a_quota_refuses_stays_empty(tmp_path: Path, monkeypatch:
 @pytest.mark.parametrize("data_bytes", [0, 100 << 20])
 def test_a_resize_that_the_full_disk_has_overtaken_leaves_the_reserve_in_use(data_bytes: int, tmp_path: Path) -> None:
     held = reserve.Reserve(tmp_path)
-    assert held.fit(30 << 20) and held.release()
+    assert held.fit(30 << 20)
+    assert held.release()
     assert not held.fit(data_bytes)
     assert held.in_use
 
@@ -535,7 +538,8 @@ async def test_a_store_that_has_filled_its_quota_can_be_emptied_after_a_restart(
 ) -> None:
     monkeypatch.setattr(reserve.system, "disk_space", lambda _: (1 << 40, 1 << 41, None))
     monkeypatch.setattr(reserve, "STEP_BYTES", 8 << 20)
-    rng, groups = random.Random(1), list[list[bytes]]()
+    rng = random.Random(1)
+    groups = list[list[bytes]]()
 
     async def write(store: RocksStore, batch: RecordBatch) -> None:
         await until(lambda: not store.defers_writes, "writes may continue")
@@ -670,10 +674,14 @@ def test_a_reserve_grows_once_on_any_file_system(defect: str, tmp_path: Path, mo
         monkeypatch.setattr(os, "posix_fallocate", mock.Mock(side_effect=OSError(errno.EOPNOTSUPP, "unsupported")))
     else:
         monkeypatch.setattr(reserve.system, "allocated_bytes", lambda _: 0)
-    monkeypatch.setattr(reserve.system, "write_at", writes := mock.Mock(wraps=reserve.system.write_at))
+    writes = mock.Mock(wraps=reserve.system.write_at)
+    monkeypatch.setattr(reserve.system, "write_at", writes)
     held = reserve.Reserve(tmp_path)
-    assert held.fit(4 << 20) and held.fit(24 << 20) and held.fit(24 << 20)
-    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 8 << 20 and writes.call_count == 8
+    assert held.fit(4 << 20)
+    assert held.fit(24 << 20)
+    assert held.fit(24 << 20)
+    assert (tmp_path / "reserve").stat().st_blocks * 512 >= 8 << 20
+    assert writes.call_count == 8
 
 
 @pytest.mark.parametrize("is_low", [False, True])
@@ -681,7 +689,8 @@ async def test_a_closed_local_store_keeps_its_reserve_only_on_a_low_disk(
     is_low: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: is_low)
-    await (store := UnreplicatedStore(tmp_path, token_of)).open()
+    store = UnreplicatedStore(tmp_path, token_of)
+    await store.open()
     store.write(inserts({b"k": rec(b"k", bytes(3 << 20))}))
     await store._keeper.check()
     assert (tmp_path / "reserve").exists()
@@ -694,7 +703,8 @@ async def test_a_refusal_says_how_much_space_is_missing_now(tmp_path: Path, monk
         pass
     (tmp_path / "reserve").touch()
     monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: free_mb << 20)
-    free_mb, missing = 4, []
+    free_mb = 4
+    missing = []
     async with opened(tmp_path) as store:
         for free_mb in (4, 10):  # noqa: B007  # The patch reads it.
             await store._keeper.check()
@@ -771,7 +781,8 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
 async def test_a_burst_wakes_the_task_that_grows_the_reserve_of_a_low_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    step, path = 1 << 20, tmp_path / "reserve"
+    step = 1 << 20
+    path = tmp_path / "reserve"
     for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     monkeypatch.setattr(reserve, "STEP_BYTES", step)
@@ -878,7 +889,8 @@ async def test_a_full_store_opens_without_automatic_compactions(
         (tmp_path / DAMAGED).write_text("{}")
     (tmp_path / "reserve").touch()
     monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: 4 << 20)
-    await (store := kind(tmp_path, token_of)).open()
+    store = kind(tmp_path, token_of)
+    await store.open()
     assert store.shortage is not None
     await store.close()
     assert {*re.findall(r"disable_auto_compactions=(\w+)", max(tmp_path.glob("OPTIONS-*")).read_text())} == {"true"}
@@ -888,7 +900,8 @@ async def test_a_full_store_opens_without_automatic_compactions(
 async def test_a_store_is_fully_encrypted_only_after_a_successful_compaction(
     small_disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    compact, secret = encrypt_existing._compact, os.urandom(16)
+    compact = encrypt_existing._compact
+    secret = os.urandom(16)
 
     def without_room(*given: Any, **more: Any) -> None:
         monkeypatch.setattr(encrypt_existing, "_compact", compact)

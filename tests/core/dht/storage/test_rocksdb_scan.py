@@ -50,7 +50,8 @@ async def test_consecutive_keys_in_token_order_are_read_and_purged_without_looku
         records = {key: pack(key, bytes(size), 1 << 40, 1) for key, size in sizes.items()}
         store.write(RecordBatch(records, list(records)))
         store._cache.clear()
-        engine, lookups = store._open_engine(), list[bytes]()
+        engine = store._open_engine()
+        lookups = list[bytes]()
         engine.get = lambda place: lookups.append(place) or engine.db.get(place)
         run = [keys[at] for at in islice(accumulate(cycle(gaps)), 40)]
         run.insert(20, keys[-1])  # A key outside the run.
@@ -89,7 +90,8 @@ async def test_a_page_is_read_again_only_after_a_write(tmp_path: Path, monkeypat
     try:
         records = {b"%d" % n: pack(b"%d" % n, b"v", 1 << 40, 1) for n in range(300)}
         store.write(RecordBatch(records, list(records)))
-        monkeypatch.setattr(scan, "walk", walk := Mock(wraps=scan.walk))
+        walk = Mock(wraps=scan.walk)
+        monkeypatch.setattr(scan, "walk", walk)
         keys = [key for key, _ in (await store.read_tokens(0, LAST, 100, None, 1 << 20, values=False)).items]
         store.write(RecordBatch(purges=keys))
         assert walk.call_count == 1
@@ -103,7 +105,8 @@ async def test_a_page_is_read_again_only_after_a_write(tmp_path: Path, monkeypat
 
 
 async def test_token_order_scan_does_not_fill_the_block_cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, rng = RocksStore(tmp_path / "a", token_bytes("xxh3")), random.Random(1)
+    store = RocksStore(tmp_path / "a", token_bytes("xxh3"))
+    rng = random.Random(1)
     await store.open()
     records = {b"%d" % n: pack(b"%d" % n, rng.randbytes(1000), (1 << 40) + n, 1) for n in range(2000)}
     store.write(RecordBatch(records, list(records)))
@@ -121,14 +124,17 @@ async def test_a_scan_does_not_skip_the_purged_keys_beyond_its_range(
         options.set_max_skippable_internal_keys(50)  # The scan fails if it skips more.
         return walk(family, start, options)
 
-    token_of, records = token_bytes("xxh3"), {key: pack(key, b"", 1 << 40, 1) for key in map(int.to_bytes, range(256))}
-    store, key = RocksStore(tmp_path, token_of), min(map(int.to_bytes, range(100, 150)), key=token_of)
+    token_of = token_bytes("xxh3")
+    records = {key: pack(key, b"", 1 << 40, 1) for key in map(int.to_bytes, range(256))}
+    store = RocksStore(tmp_path, token_of)
+    key = min(map(int.to_bytes, range(100, 150)), key=token_of)
     await store.open()
     try:
         store.write(RecordBatch(records, list(records)))
         store.write(RecordBatch(purges=[other for other in records if other != key]))
         monkeypatch.setattr(scan, "walk", limited)
-        token, end = int.from_bytes(token_of(key)), key + b"\0"
+        token = int.from_bytes(token_of(key))
+        end = key + b"\0"
         pages = [await store.scan(key, end, 9, 999)]
         pages += [await store.scan_tokens(token, token, 9), await store.list_tokens(token, token, 9)]
         pages += [await store.read_tokens(token, token, 9, None, 999, values=True)]

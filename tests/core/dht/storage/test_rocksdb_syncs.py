@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 from contract.storage_harness import all_by_key, all_hints, all_promises, copy_store, hint, inserts, many, promise, rec
-from test_rocksdb_faults import exact_count, opened, until
-from waiting import HANG_S
+from storage.rocksdb_faults_support import exact_count, opened
+from waiting import HANG_S, until
 
 from agi.core.dht.errors import Overloaded, StorageError
 from agi.core.dht.storage import sync_thread, unsynced
@@ -62,7 +62,8 @@ async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
         await store.apply(inserts({b"a": rec(b"a")}))
         engine = store._engine
         assert engine is not None
-        whole, engine.db = engine.db, Broken(engine.db)
+        whole = engine.db
+        engine.db = Broken(engine.db)
         with pytest.raises(StorageError, match="sync failed"):
             await store.apply(inserts({b"b": rec(b"b")}))
         engine.db = whole  # The disk seems healthy again, but its content is unknown.
@@ -75,7 +76,8 @@ async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
         assert store.read([b"a"]) == [rec(b"a")]
         assert [key for key, _ in await all_by_key(store, 10)] == [b"a", b"b"]
         assert (await store.stats()).engine["refuses_writes"] == 1
-        assert len(told) == 1 and "the store rejects writes" in str(told[0])
+        assert len(told) == 1
+        assert "the store rejects writes" in str(told[0])
     async with opened(tmp_path / "a") as store:
         assert store.read([b"a", b"c"]) == [rec(b"a"), None]
 
@@ -91,7 +93,8 @@ async def test_stalled_sync_is_reported_until_it_completes(tmp_path: Path, monke
     monkeypatch.setattr("agi.core.dht.storage.rocksdb.store.SYNC_TIMEOUT_S", 0.05)
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
         engine = store._engine
-        assert engine is not None and store.stuck() == ""
+        assert engine is not None
+        assert store.stuck() == ""
         engine.db = Hung(engine.db)
         synced = asyncio.Event()
         store.sync(lambda error: synced.set())
@@ -173,7 +176,8 @@ async def test_writes_dropped_by_a_network_file_system_are_rewritten(
 
 def test_unsynced_writes_are_kept_within_a_bound(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(unsynced, "KEPT_BYTES_MAX", 100)
-    kept, batches = Unsynced(), [RecordBatch() for _ in range(4)]
+    kept = Unsynced()
+    batches = [RecordBatch() for _ in range(4)]
     for batch in batches:
         kept.add(batch, 40)
     assert [batch is batches[at] for at, (batch, _) in enumerate(kept.batches(), 2)] == [True, True]
@@ -264,7 +268,8 @@ async def test_a_failed_sync_fails_those_queued_behind_it(tmp_path: Path) -> Non
     async with opened(tmp_path / "a", WalSync.NONE) as store:
         engine = store._engine
         assert engine is not None
-        whole, engine.db = engine.db, Broken(engine.db)
+        whole = engine.db
+        engine.db = Broken(engine.db)
         ended: list[Exception | None] = []
         for number in range(2):
             store.write(RecordBatch(promises={b"a": promise(number)}))
@@ -320,7 +325,8 @@ async def test_a_store_that_refuses_writes_refuses_hints(tmp_path: Path) -> None
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
         engine = store._engine
         assert engine is not None
-        whole, engine.db = engine.db, Broken(engine.db)
+        whole = engine.db
+        engine.db = Broken(engine.db)
         with pytest.raises(StorageError, match="sync failed"):
             await store.apply(inserts({b"b": rec(b"b")}))
         engine.db = whole

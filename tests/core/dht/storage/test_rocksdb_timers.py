@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
-from test_rocksdb_faults import opened
+from storage.rocksdb_faults_support import opened
 
 from agi.core.dht.errors import StorageFull
 from agi.core.dht.storage.base import WalSync
@@ -22,7 +22,8 @@ async def test_an_interval_store_plans_each_sync_one_interval_ahead(tmp_path: Pa
         async with opened(tmp_path, WalSync.INTERVAL, wal_sync_interval_ms=20) as store:
             await asyncio.sleep(0.05)
     delays = [call.args[0] for call in later.call_args_list if call.args[1] == store._syncer._interval_sync]
-    assert len(delays) > 1 and set(delays) == {0.02}
+    assert len(delays) > 1
+    assert set(delays) == {0.02}
 
 
 @pytest.mark.real_time

@@ -27,8 +27,10 @@ pytestmark = pytest.mark.linux
 )
 def test_file_system_type_comes_from_the_mount_table(tmp_path: Path, mounts: list[str], kind: str, other: str) -> None:
     """On 9p, statfs(2) reports the server's type, so a shared directory would pass for a local one."""
-    (directory := tmp_path / "my data").mkdir()
-    number, path = directory.stat().st_dev, Path(str(directory).replace(" ", r"\040"))
+    directory = tmp_path / "my data"
+    directory.mkdir()
+    number = directory.stat().st_dev
+    path = Path(str(directory).replace(" ", r"\040"))
     device = f"{os.major(number)}:{os.minor(number)}"
     table = "".join(f"2 1 {mount} source rw\n" for mount in mounts)
     files = {Path("/proc/self/mountinfo"): table.format(device=device, path=path, kind=kind, other=other).encode()}

@@ -124,7 +124,8 @@ def test_finder_files_do_not_count_as_foreign(tmp_path: Path) -> None:
     names = [".DS_Store", "._.DS_Store", ".fseventsd"]
     for name in names:
         (tmp_path / name).touch()
-    assert is_unused(tmp_path) and not other_file([*names, "Icon\r"])
+    assert is_unused(tmp_path)
+    assert not other_file([*names, "Icon\r"])
     (tmp_path / ".git").touch()
     assert not is_unused(tmp_path)
 
@@ -179,7 +180,8 @@ def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_pa
                 with socket.socket(socket.AF_UNIX) as sock:
                     sock.setblocking(False)
                     sock.connect(path)
-        (timer := threading.Timer(0.2, os.kill, [node, signal.SIGCONT])).start()
+        timer = threading.Timer(0.2, os.kill, [node, signal.SIGCONT])
+        timer.start()
         waiting.callback(timer.join)  # The node exits when the client closes.
         assert asyncio.run(local_mode._served_at(str(tmp_path))) == f"unix:{tmp_path / SOCKET}"
 
@@ -187,7 +189,8 @@ def test_node_with_a_full_backlog_is_not_mistaken_for_one_on_another_host(tmp_pa
 @pytest.mark.real_time
 @pytest.mark.posix
 async def test_socket_with_a_long_path_is_served_after_its_short_path_has_expired(tmp_path: Path) -> None:
-    (folder := tmp_path / ("d" * 120)).mkdir()
+    folder = tmp_path / ("d" * 120)
+    folder.mkdir()
     with system.short_path(str(folder / SOCKET)) as short:
         sock = system.bind_local(Path(short))
     loop = asyncio.get_running_loop()

@@ -44,11 +44,13 @@ enforced = not_under_wine("Wine does not enforce restricted tokens")
 def as_another_user() -> Iterator[None]:
     """Gives this thread only the access that every signed-in user has, by disabling the user's own identifier and that
     of the administrators in its token."""
-    security, pointer = ctypes.WinDLL("advapi32"), ctypes.c_void_p
+    security = ctypes.WinDLL("advapi32")
+    pointer = ctypes.c_void_p
     disabled = (pointer * 4)()  # two pairs of an identifier and its attributes
     for index, name in enumerate((windows_api.own_sid(), "S-1-5-32-544")):
         assert security.ConvertStringSidToSidW(name, ctypes.byref(disabled, 16 * index))
-    token, restricted = pointer(), pointer()
+    token = pointer()
+    restricted = pointer()
     assert security.OpenProcessToken(pointer(-1), 0xF01FF, ctypes.byref(token))
     assert security.CreateRestrictedToken(token, 1, 2, disabled, 0, None, 0, None, ctypes.byref(restricted))
     assert security.ImpersonateLoggedOnUser(restricted)
@@ -61,7 +63,8 @@ def as_another_user() -> Iterator[None]:
 @pytest.fixture
 def public(tmp_path: Path) -> Path:
     """A directory whose new files every user may read, like those directly below the root of a drive."""
-    security, descriptor = ctypes.WinDLL("advapi32"), ctypes.c_void_p()
+    security = ctypes.WinDLL("advapi32")
+    descriptor = ctypes.c_void_p()
     parse = security.ConvertStringSecurityDescriptorToSecurityDescriptorW
     assert parse("D:(A;OICI;FA;;;WD)", 1, ctypes.byref(descriptor), None)
     assert security.SetFileSecurityW(str(tmp_path), 4, descriptor)
@@ -70,7 +73,9 @@ def public(tmp_path: Path) -> Path:
 
 def other_users_of(path: Path) -> set[str]:
     """Returns those in a file's access list, apart from this user, the administrators and the system."""
-    security, descriptor, text = ctypes.WinDLL("advapi32"), ctypes.create_string_buffer(4096), ctypes.c_wchar_p()
+    security = ctypes.WinDLL("advapi32")
+    descriptor = ctypes.create_string_buffer(4096)
+    text = ctypes.c_wchar_p()
     assert security.GetFileSecurityW(str(path), 4, descriptor, len(descriptor), ctypes.byref(ctypes.c_ulong()))
     assert security.ConvertSecurityDescriptorToStringSecurityDescriptorW(descriptor, 1, 4, ctypes.byref(text), None)
     allowed = set(re.findall(r"\(A;[^)]*;([\w-]+)\)", text.value))
@@ -105,7 +110,8 @@ def test_another_user_cannot_read_keys_or_list_a_new_store(public: Path) -> None
     write_file(public / "key", b"secret", 0o600)
     write_file(public / "certificate", b"known", 0o644)
     system.make_private_directory(public / "state")
-    assert system.may_write(public / "state") and (public / "key").read_bytes() == b"secret"
+    assert system.may_write(public / "state")
+    assert (public / "key").read_bytes() == b"secret"
     with as_another_user():
         assert (public / "certificate").read_bytes() == b"known"
         assert not system.may_write(public / "state")
@@ -116,15 +122,20 @@ def test_another_user_cannot_read_keys_or_list_a_new_store(public: Path) -> None
 
 @enforced
 def test_another_user_cannot_wake_a_node_on_standby() -> None:
-    with system.listen_by_name(name := f"agi-dht-test-{os.getpid()}"), as_another_user():
+    name = f"agi-dht-test-{os.getpid()}"
+    with system.listen_by_name(name), as_another_user():
         assert standby.wake(name) is None
 
 
 def test_a_node_on_standby_reports_through_a_pipe() -> None:
-    waiting = standby.listen(name := f"agi-dht-test-{os.getpid()}")
-    assert waiting is not None and standby.listen(name) is None
-    source, sink = standby.wake(name), standby.wait(waiting)
-    assert source is not None and sink is not None
+    name = f"agi-dht-test-{os.getpid()}"
+    waiting = standby.listen(name)
+    assert waiting is not None
+    assert standby.listen(name) is None
+    source = standby.wake(name)
+    sink = standby.wait(waiting)
+    assert source is not None
+    assert sink is not None
     os.write(sink, b"report\n")
     os.close(sink)
     assert system.read_report(source, time.monotonic() + PATIENCE_S) == b"report\n"
@@ -201,7 +212,8 @@ def test_closed_connection_is_detected() -> None:
     with ours:
         assert not system.has_ended(ours)
         theirs.close()
-        assert ours.recv(1) == b"" and system.has_ended(ours)
+        assert ours.recv(1) == b""
+        assert system.has_ended(ours)
 
 
 def test_a_file_is_replaced_once_its_reader_has_finished(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -214,7 +226,8 @@ def test_a_file_is_replaced_once_its_reader_has_finished(tmp_path: Path, monkeyp
 
 
 def test_an_open_value_file_can_be_deleted(tmp_path: Path) -> None:
-    (path := tmp_path / "values").write_bytes(b"\r\n\x1a")
+    path = tmp_path / "values"
+    path.write_bytes(b"\r\n\x1a")
     file = system.open_file(path, os.O_RDONLY)
     path.unlink()
     assert system.read_at(file, 3, 0) == b"\r\n\x1a"

@@ -184,15 +184,19 @@ def test_violation_shows_the_smallest_prefix_and_the_possible_values() -> None:
         "r read; e write 5; r ok 1; e ok; r read; r ok 5; r read; r ok 9"
     )
     (violation,) = check(history.operations).violations
-    assert violation.failing.number == 4 and violation.shortest
+    assert violation.failing.number == 4
+    assert violation.shortest
     assert [op.number for op in violation.prefix] == [0, 1, 2, 3, 4, 5]
     assert violation.prefix[5].outcome is Completion.PENDING, "as it was then"
     assert set(violation.states) == {"value 2", "value 3"}, "4 and 5 are possible, but never observed"
     assert violation.window_ns == (9_000_000, 11_000_000)
     shown = violation.describe(2)
-    assert "register 'k'" in shown and "window: 9.000000 to 11.000000 ms" in shown
-    assert "... 4 before these" in shown and "> #4 process r: read -> 1, ok" in shown
-    assert "#3" not in shown and "#5 process e: write 5, pending" in shown
+    assert "register 'k'" in shown
+    assert "window: 9.000000 to 11.000000 ms" in shown
+    assert "... 4 before these" in shown
+    assert "> #4 process r: read -> 1, ok" in shown
+    assert "#3" not in shown
+    assert "#5 process e: write 5, pending" in shown
 
 
 def test_violation_window_starts_at_the_earliest_overlapping_operation() -> None:
@@ -209,9 +213,11 @@ def test_long_history_reports_the_failing_operation() -> None:
     for lie in lies:
         lie.result = "never written"
     (violation,) = check(history.operations).violations
-    assert violation.failing.number == lies[0].number and violation.shortest
+    assert violation.failing.number == lies[0].number
+    assert violation.shortest
     assert len(violation.prefix) < lies[1].number
-    assert violation.states and violation.window_ns[1] == lies[0].returned_ns
+    assert violation.states
+    assert violation.window_ns[1] == lies[0].returned_ns
 
 
 # --- against every order
@@ -221,7 +227,10 @@ class Thing:
     """A register and a lock as a plain program has them. `run` returns each possible result with the state after it."""
 
     def __init__(self, value: Any = None, fence: float = float("-inf"), token: int = -9, held: bool = False) -> None:
-        self.value, self.fence, self.token, self.held = value, fence, token, held
+        self.value = value
+        self.fence = fence
+        self.token = token
+        self.held = held
 
     @property
     def key(self) -> Hashable:
@@ -443,7 +452,8 @@ def atomic(
         process = rng.randrange(processes)
         if process not in running:
             if len(history) < count:
-                f, key = rng.choice(fs), f"k{rng.randrange(keys)}"
+                f = rng.choice(fs)
+                key = f"k{rng.randrange(keys)}"
                 old = store[key].value if key in store and rng.random() < 0.7 else rng.randrange(values)
                 value: Any = {"write": rng.randrange(values), "cas": [old, rng.randrange(values)], "incr": 1}.get(f)
                 running[process] = [history.invoke(process, f, key, value)]
@@ -562,7 +572,8 @@ def test_one_slow_operation_among_thousands_is_checked_quickly() -> None:
     slow.ok()
     history.invoke("a", "read", "k").ok("late")
     result, took_s = timed(history.operations)
-    assert result.verdict is Verdict.LINEARIZABLE and took_s < 5
+    assert result.verdict is Verdict.LINEARIZABLE
+    assert took_s < 5
 
 
 def test_reaching_the_limit_gives_an_unknown_verdict() -> None:
@@ -616,7 +627,8 @@ def recorded_register(path: Path) -> list[RecordedOperation]:
         numbers = [int(number) for number in re.findall(r"\d+", shown)]
         value: Any = numbers if shown.startswith("[") else numbers[0] if numbers else None
         if (kind, f) == ("fail", "cas"):  # The answer says that the key had another value.
-            kind, value = "ok", False
+            kind = "ok"
+            value = False
         told = {"process": int(process), "type": kind, "f": f, "key": "register", "value": value, "time": time_ns}
         lines.append(json.dumps(told))
     return OperationHistory.parse(lines, path.name).operations
@@ -635,7 +647,10 @@ def recorded_text(path: Path) -> list[RecordedOperation]:
         else:
             assert kind == "ok", line
             op = running.pop(process)
-            op.outcome, op.result, op.returned, op.returned_ns = Completion.OK, value, at, at
+            op.outcome = Completion.OK
+            op.result = value
+            op.returned = at
+            op.returned_ns = at
     return operations
 
 
@@ -663,7 +678,9 @@ def test_recorded_histories_get_their_verdicts() -> None:
 
 
 def test_the_command_prints_each_verdict(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    right, wrong, no_history = tmp_path / "right.jsonl", tmp_path / "wrong.jsonl", tmp_path / "no.jsonl"
+    right = tmp_path / "right.jsonl"
+    wrong = tmp_path / "wrong.jsonl"
+    no_history = tmp_path / "no.jsonl"
     told(RIGHT["cas"]).write(right)
     told(WRONG["stale"], key="cart").write(wrong)
     no_history.write_text('{"process": 1}\n')
@@ -674,15 +691,19 @@ def test_the_command_prints_each_verdict(tmp_path: Path, capsys: pytest.CaptureF
     assert f"{right}: linearizable (1 objects, 3 operations" in capsys.readouterr().out
     assert main([str(right), str(wrong)]) == 1
     out = capsys.readouterr().out
-    assert f"{right}: linearizable" in out and f"{wrong}: violation" in out
+    assert f"{right}: linearizable" in out
+    assert f"{wrong}: violation" in out
     assert "register 'cart': nothing explains #2 process b: read -> 1, ok [5.000000, 6.000000] ms" in out
-    assert "window: 5.000000 to 6.000000 ms" in out and "possible before it: value 2" in out
-    assert "smallest failing prefix: 3 operations" in out and "> #2" in out
+    assert "window: 5.000000 to 6.000000 ms" in out
+    assert "possible before it: value 2" in out
+    assert "smallest failing prefix: 3 operations" in out
+    assert "> #2" in out
     assert main(["--limit", "20", str(right), str(hard)]) == 2
     assert "register 'k0': search limit reached" in capsys.readouterr().out
     assert main([str(right), str(no_history), str(tmp_path / "missing")]) == 2
     caught = capsys.readouterr()
-    assert f"{no_history}:1: the event is missing the fields: type" in caught.err and "missing" in caught.err
+    assert f"{no_history}:1: the event is missing the fields: type" in caught.err
+    assert "missing" in caught.err
     assert f"{right}: linearizable" in caught.out
     assert main([str(no_history), str(wrong)]) == 1, "a violation is certain, whatever else there is"
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from cluster import CLOCK, Cluster
-from test_progress import add
+from transactions.progress_support import add
 
 
 @pytest.mark.parametrize("key", ["a", "b"])
@@ -18,7 +18,8 @@ async def test_a_frozen_client_delays_others_briefly(
     key: str, running_s: float, latency_s: float, most_s: float
 ) -> None:
     async with Cluster(3) as cluster:
-        frozen, other = await cluster.client(), await cluster.client()
+        frozen = await cluster.client()
+        other = await cluster.client()
         cluster.rule(lambda src, dst, message: (latency_s,))
         for _ in range(30):  # The nodes learn the latency.
             await other.put("warm", b"", consistency="ALL")

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from cluster import Cluster
-from test_progress import add
+from transactions.progress_support import add
 
 from agi.core.dht import DHTClient, Fence, FenceRejected, WrongFence
 from agi.core.dht.client import Transaction
@@ -50,7 +50,8 @@ async def test_a_former_holders_transaction_is_refused(nodes: int, successor: st
 
 async def test_the_lock_of_another_store_fences_a_transaction_as_it_does_a_put(nodes: int) -> None:
     async with Cluster(1) as coordination, Cluster(nodes) as cluster:
-        locks, client = await coordination.client(), await cluster.client()
+        locks = await coordination.client()
+        client = await cluster.client()
         former = await fence_of_a_turn(locks)
         await client.transact(add, fence=former)
         await client.transact(add, fence=await fence_of_a_turn(locks))
@@ -62,7 +63,8 @@ async def test_the_lock_of_another_store_fences_a_transaction_as_it_does_a_put(n
 
 async def test_transaction_is_refused_if_its_lock_is_taken_over_during_the_commit(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         former = await fence_of_a_turn(client)
 
         operate = client._steps.operate
@@ -94,11 +96,13 @@ async def test_no_former_holder_changes_a_key_that_a_transaction_has_read(nodes:
 
 async def test_a_former_holders_write_just_before_the_fence_causes_a_rerun(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         former = await fence_of_a_turn(client)
 
         async def overtaken(tx: Transaction) -> bytes | None:
-            if (value := await tx.get("a")) is None:
+            value = await tx.get("a")
+            if value is None:
                 await other.put("a", b"late", fence=former)
             return value
 
@@ -122,7 +126,8 @@ async def test_reading_a_key_does_not_bind_it_to_the_lock(nodes: int) -> None:
 
 async def test_renewals_do_not_disturb_a_slow_fenced_function(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
-        client, runs = await cluster.client(), []
+        client = await cluster.client()
+        runs = []
 
         async def slow(tx: Transaction) -> None:
             runs.append(await add(tx))
@@ -137,7 +142,8 @@ async def test_renewals_do_not_disturb_a_slow_fenced_function(nodes: int) -> Non
 async def test_a_refused_transaction_claims_no_key(nodes: int, failure: str) -> None:
     async with Cluster(nodes) as cluster:
         client = await cluster.client()
-        fence, other = await fence_of_a_turn(client), await fence_of_a_turn(client, "other")
+        fence = await fence_of_a_turn(client)
+        other = await fence_of_a_turn(client, "other")
         await (fence_of_a_turn(client) if failure == "former holder" else client.put("c", b"", fence=other))
 
         async def write(tx: Transaction) -> None:
@@ -157,7 +163,8 @@ async def test_a_fence_leaves_no_token_on_the_keys_of_a_queue(nodes: int) -> Non
         client = await cluster.client()
         queue = client.queue("jobs")
         await queue.add(b"job")
-        job, written = await queue.take(), list[bytes]()
+        job = await queue.take()
+        written = list[bytes]()
 
         async def finish(tx: Transaction) -> None:
             await queue.add(b"next")
@@ -173,12 +180,14 @@ async def test_a_fence_leaves_no_token_on_the_keys_of_a_queue(nodes: int) -> Non
             for key, record in zip(written, await node.store.get_many(written), strict=True)
             if state_of(record).fence
         }
-        assert len(written) == 3 and fenced == {b"result"}
+        assert len(written) == 3
+        assert fenced == {b"result"}
 
 
 async def test_a_rerun_does_not_lock_the_record_of_a_lock(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
-        client, runs = await cluster.client(), list[set[bytes]]()
+        client = await cluster.client()
+        runs = list[set[bytes]]()
 
         async def report(tx: Transaction) -> None:
             runs.append({*tx._attempt._intent_keys})

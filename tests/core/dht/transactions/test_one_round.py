@@ -147,7 +147,8 @@ async def test_what_does_not_fit_commits_in_two_phases() -> None:
         await copy(client, [*"pqr"], ["e", "f"])
         await copy(client, [], [f"k{number}" for number in range(LINKED_KEYS_MAX + 1)])
         await copy(client, [], ["g", "h"], bytes(LINKED_BYTES_MAX // 2))
-        assert commits(cluster) == 0 and not any(map(is_register, cluster.held("plain")))
+        assert commits(cluster) == 0
+        assert not any(map(is_register, cluster.held("plain")))
         await copy(client, [*"pq"], ["i"])
         assert commits(cluster) == 1
 
@@ -155,7 +156,9 @@ async def test_what_does_not_fit_commits_in_two_phases() -> None:
 @pytest.mark.parametrize("reads_linked_records", [True, False])
 async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_records: bool) -> None:
     async with Cluster(3) as cluster:
-        client, watcher, flags = await cluster.client(), await cluster.client(host="watcher"), set()
+        client = await cluster.client()
+        watcher = await cluster.client(host="watcher")
+        flags = set()
 
         def note(source: str, target: str, message: object) -> None:
             if type(message) is Changes:
@@ -176,7 +179,8 @@ async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_record
 
 @pytest.mark.real_time
 async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_keys(tmp_path, monkeypatch) -> None:
-    certificates, received = Certificates(tmp_path), []
+    certificates = Certificates(tmp_path)
+    received = []
     certificates.make("ann", "narrow")
 
     def noting(send):
@@ -199,7 +203,8 @@ async def test_a_reader_with_a_narrow_role_does_not_learn_a_transactions_other_k
             assert await ann.get("shared") == b"2"
             await live.catch_up()
             assert live.get("shared") == b"2"
-    assert any(record[FLAGS] & HELD for record in received) and not any(b"secret" in record for record in received)
+    assert any(record[FLAGS] & HELD for record in received)
+    assert not any(b"secret" in record for record in received)
 
 
 def test_a_rollback_restores_the_content_but_never_reuses_the_version() -> None:

@@ -10,6 +10,7 @@ from functools import partial
 import msgspec
 import pytest
 from cluster import Cluster
+from transactions.progress_support import add
 from waiting import until
 
 from agi.core.dht.client import Transaction
@@ -30,13 +31,6 @@ from agi.core.dht.protocol.wire.messages import Get, Op, OpResult, ReplicaRead, 
 from agi.core.dht.ring import token_bytes
 from agi.core.dht.storage.memory import MemoryStore
 from agi.core.dht.transactions.attempt import RECHECK_BYTES
-
-
-async def add(tx: Transaction, keys: tuple[str, ...] = ("a", "b")) -> int:
-    found = await tx.get_many(keys)
-    for key, value in found.items():
-        tx.put(key, b"%d" % (int(value or 0) + 1), keep_ttl=True)
-    return int(found[keys[0]] or 0) + 1
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
@@ -61,7 +55,8 @@ async def test_one_clients_transactions_on_the_same_keys_share_commits(nodes: in
 
 async def test_a_slow_function_does_not_delay_its_group_and_runs_once_if_it_is_first() -> None:
     async with Cluster(3) as cluster:
-        client, runs = await cluster.client(), []
+        client = await cluster.client()
+        runs = []
 
         async def slow(tx: Transaction) -> None:
             runs.append(await tx.get("b"))
@@ -73,7 +68,8 @@ async def test_a_slow_function_does_not_delay_its_group_and_runs_once_if_it_is_f
         await asyncio.sleep(0)
         assert await client.transact(lambda tx: tx.get("b"), timeout=0.5) == b"1"
         await running
-        assert runs == [b"1"] and await client.get("b") == b"slow"
+        assert runs == [b"1"]
+        assert await client.get("b") == b"slow"
 
 
 @pytest.mark.parametrize("one_by_one", [False, True])
@@ -93,8 +89,10 @@ async def test_a_group_shares_its_commit_on_a_slow_network(one_by_one: bool) -> 
 
 async def test_a_slow_function_does_not_keep_the_locks_of_its_group() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
-        is_slow, runs = asyncio.Event(), itertools.count()
+        client = await cluster.client()
+        other = await cluster.client()
+        is_slow = asyncio.Event()
+        runs = itertools.count()
 
         async def slow_after_a_conflict(tx: Transaction) -> None:
             await add(tx, ("a",))
@@ -117,11 +115,13 @@ async def test_a_slow_function_does_not_keep_the_locks_of_its_group() -> None:
 
 async def test_the_large_values_of_its_group_do_not_cost_a_function_its_snapshot() -> None:
     async with Cluster(3) as cluster:
-        client, seen = await cluster.client(), []
+        client = await cluster.client()
+        seen = []
         await client.put_many({"a": b"0", "b": b"0", "large": bytes(2 * RECHECK_BYTES)})
 
         async def compare(tx: Transaction) -> None:
-            if (a := await tx.get("a")) == b"0":
+            a = await tx.get("a")
+            if a == b"0":
                 await client.put_many({"a": b"1", "b": b"1"})
             seen.append((a, await tx.get("b")))
 
@@ -136,7 +136,8 @@ async def test_the_large_values_of_its_group_do_not_cost_a_function_its_snapshot
 @pytest.mark.parametrize("nodes", [1, 3])
 async def test_reader_is_not_blocked_by_locks_on_which_a_writer_of_its_client_times_out(nodes: int) -> None:
     async with Cluster(nodes) as cluster:
-        client, steps = await cluster.client(), (await cluster.client())._steps
+        client = await cluster.client()
+        steps = (await cluster.client())._steps
         slow = steps.new_attempt(0, steps.monotonic() + 20)
         await slow.lock_keys([b"a", b"b"])
         writer = asyncio.ensure_future(client.transact(add, timeout=3))
@@ -153,7 +154,8 @@ async def test_closing_the_client_aborts_its_transactions_with_accurate_outcomes
     async with Cluster(nodes) as cluster:
         other = await cluster.client()
         for iterations in range(45):
-            client, keys = await cluster.client(), (f"a{iterations}", f"b{iterations}")
+            client = await cluster.client()
+            keys = (f"a{iterations}", f"b{iterations}")
             calls = [client.transact(partial(add, keys=keys)) for _ in range(4)]
             running = asyncio.gather(*calls, return_exceptions=True)
             for _ in range(iterations):
@@ -198,18 +200,22 @@ async def test_value_that_does_not_fit_at_the_anchor_fails_only_its_own_transact
         tx.put(key, bytes(size))
 
     async with Cluster(3, store=lambda _: Store(token_bytes("xxh3"))) as cluster:
-        client, sizes = await cluster.client(), {"x": 1, "y": 1, "big": 20_000, "z": 1}
+        client = await cluster.client()
+        sizes = {"x": 1, "y": 1, "big": 20_000, "z": 1}
         calls = [client.transact(partial(change, key=key, size=size), timeout=2) for key, size in sizes.items()]
         x, y, big, z = await asyncio.gather(*calls, return_exceptions=True)
-        assert (x, y, z) == (None,) * 3 and isinstance(big, StorageFull if refused_by == "coordinator" else DHTError)
+        assert (x, y, z) == (None,) * 3
+        assert isinstance(big, StorageFull if refused_by == "coordinator" else DHTError)
         assert await client.get_many(["count", "big"]) == {"count": b"3", "big": None}
 
 
 async def test_a_wide_transaction_commits_beside_small_ones() -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        other = await cluster.client()
         cluster.rule(lambda src, dst, message: (0.01,))  # Locking the keys one by one would take over 7 s.
-        keys, small = tuple(f"k{n:03}" for n in range(128)), 0
+        keys = tuple(f"k{n:03}" for n in range(128))
+        small = 0
         wide = asyncio.ensure_future(client.transact(partial(add, keys=keys), timeout=4))
         while not wide.done():
             await other.transact(partial(add, keys=keys[small * 2 % 128 :][:2]), timeout=10)
@@ -246,7 +252,8 @@ async def test_function_that_loops_on_inconsistent_reads_is_rerun(monkeypatch: p
 
 async def test_repeated_reads_yield_to_the_event_loop() -> None:
     async with Cluster(1) as cluster:
-        client, ran = await cluster.client(), asyncio.Event()
+        client = await cluster.client()
+        ran = asyncio.Event()
 
         async def spin(tx: Transaction) -> None:
             await tx.get("a")
@@ -260,7 +267,9 @@ async def test_repeated_reads_yield_to_the_event_loop() -> None:
 
 async def test_transaction_timeout_is_distinct_from_the_functions_own_timeout_error() -> None:
     async with Cluster(3) as cluster:
-        client, own, values = await cluster.client(), TimeoutError("the model did not answer"), itertools.count()
+        client = await cluster.client()
+        own = TimeoutError("the model did not answer")
+        values = itertools.count()
 
         async def call_a_model(tx: Transaction) -> None:
             raise own
@@ -282,7 +291,8 @@ async def test_transaction_timeout_is_distinct_from_the_functions_own_timeout_er
 
 async def test_a_task_that_outlives_the_function_may_start_a_transaction() -> None:
     async with Cluster(1) as cluster:
-        client, ended = await cluster.client(), asyncio.Event()
+        client = await cluster.client()
+        ended = asyncio.Event()
 
         async def afterwards(tx: Transaction) -> int:
             await ended.wait()
@@ -315,17 +325,22 @@ async def test_keep_ttl_preserves_the_expiry_in_a_transaction(nodes: int) -> Non
         await asyncio.gather(*(client.transact(change) for _ in range(4)))
         a, b, deleted, own = (await client.get_entries(["a", "b", "deleted", "own"])).values()
         assert (a.value, a.expires_at) == (b"4", before.expires_at)
-        assert not b.expires_at and not deleted.expires_at and own.expires_at > a.expires_at
+        assert not b.expires_at
+        assert not deleted.expires_at
+        assert own.expires_at > a.expires_at
 
 
 @pytest.mark.parametrize("expiring", ["a", "b"])
 async def test_a_function_that_reads_its_own_expired_key_from_outside_runs_again(expiring: str) -> None:
     async with Cluster(3) as cluster:
-        client, other, runs = await cluster.client(), await cluster.client(), itertools.count(1)
+        client = await cluster.client()
+        other = await cluster.client()
+        runs = itertools.count(1)
 
         async def change(tx: Transaction) -> None:
             await add(tx)
-            if (run := next(runs)) == 1:  # The conflict makes the next run lock its keys.
+            run = next(runs)
+            if run == 1:  # The conflict makes the next run lock its keys.
                 await other.put(expiring, b"5", ttl_seconds=100)
             elif run == 2:
                 cluster.pass_time(200_000)
@@ -337,7 +352,8 @@ async def test_a_function_that_reads_its_own_expired_key_from_outside_runs_again
 
 async def test_a_key_that_expires_during_the_first_run_causes_a_rerun() -> None:
     async with Cluster(3) as cluster:
-        client, seen = await cluster.client(), []
+        client = await cluster.client()
+        seen = []
         await client.put("a", b"5", ttl_seconds=100)
 
         async def change(tx: Transaction) -> None:
@@ -367,7 +383,8 @@ async def test_a_single_node_commits_in_one_phase_and_checks_the_read_set() -> N
             assert await cache.get("b") is None
             await client.transact(add)
             assert await cache.get("b") == b"1"
-        assert commits.committed == 1 and not cluster.held("b")[0][FLAGS] & HELD
+        assert commits.committed == 1
+        assert not cluster.held("b")[0][FLAGS] & HELD
         await client.transact(copy)
         assert await client.get("b") == b"changed"
 
@@ -435,7 +452,8 @@ async def test_keys_that_all_replicas_report_alike_are_read_once(nodes: int, rea
 @pytest.mark.parametrize(("function_s", "delay_s"), [(0, 0.001), (0.02, 0.001), (0.2, 0.001), (0, 0.01)])
 async def test_queued_transactions_starve_no_other_coordinator(function_s: float, delay_s: float) -> None:
     async with Cluster(3) as cluster:
-        clients, counts = [await cluster.client(host=f"c{i}") for i in range(5)], []
+        clients = [await cluster.client(host=f"c{i}") for i in range(5)]
+        counts = []
         cluster.rule(lambda *_: (delay_s,))
 
         async def change(tx: Transaction) -> int:

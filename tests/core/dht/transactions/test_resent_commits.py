@@ -51,10 +51,12 @@ async def test_a_commit_whose_reply_is_lost_is_not_repeated(setting: str) -> Non
 @pytest.mark.parametrize("before", [None, b"old"])
 async def test_a_delayed_commit_stays_refused_after_its_retry_has_met_a_lock(before: bytes | None) -> None:
     async with Cluster(3) as cluster:
-        client, other = await cluster.client(host="c0"), await cluster.client()
+        client = await cluster.client(host="c0")
+        other = await cluster.client()
         if before:
             await client.put_many({"a": before, "b": before})
-        holder, runs = other._steps.new_attempt(0, other._steps.monotonic() + 10), itertools.count()
+        holder = other._steps.new_attempt(0, other._steps.monotonic() + 10)
+        runs = itertools.count()
         await holder.lock_keys([b"a"])
         asyncio.get_running_loop().call_later(0.8, holder.release)
 

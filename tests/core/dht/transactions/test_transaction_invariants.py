@@ -18,7 +18,8 @@ from agi.core.dht.protocol.wire.messages import Op, OpResult, TransactionStep
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 
 pytestmark = [pytest.mark.usefixtures("two_phases"), pytest.mark.violates]
-FIRST, SECOND = b"1" * 16, b"2" * 16
+FIRST = b"1" * 16
+SECOND = b"2" * 16
 START = State(10, b"old", 0, 1)
 WITH_INTENT = replace(START, intent=Intent(FIRST, b"anchor", 5, 5, b"new"))
 WRITES = {b"a": NewValue(b"1"), b"b": NewValue(b"1")}
@@ -51,14 +52,18 @@ def test_an_abort_cannot_leave_a_marker_that_a_commit_would_pass() -> None:
 
 
 def test_arbitrary_requests_violate_nothing() -> None:
-    rng, state, accepted = random.Random(1), START, set()
+    rng = random.Random(1)
+    state = START
+    accepted = set()
     for number in range(10_000):
         kind = rng.randrange(FORGET + 1)
-        version, since = rng.choice((0, state.version)), rng.choice((0, state.version, state.version + 9))
+        version = rng.choice((0, state.version))
+        since = rng.choice((0, state.version, state.version + 9))
         step = TransactionStep(rng.choice((FIRST, SECOND)), b"key", version, since, rng.choice(([], [FIRST, SECOND])))
         step.committed, step.keeps, step.deletes, step.waits, step.beat = (rng.random() < 0.3 for _ in range(5))
         op = Op(b"%016d" % number, b"key", kind, value=b"1", version=version, ttl_ms=rng.choice((0, 3)))
-        op.retry, op.tx = rng.random() < 0.3, step if kind >= WRITE_INTENT else None
+        op.retry = rng.random() < 0.3
+        op.tx = step if kind >= WRITE_INTENT else None
         if transactions.blocking_intent(op, state, number) is None:
             state, result = apply(op, b"key", state, number, lambda above: above + 1)
             accepted.add((kind, result.error is None))

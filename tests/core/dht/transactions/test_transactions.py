@@ -48,7 +48,8 @@ async def test_transaction_writes_all_keys_or_none() -> None:
         assert await client.transact(move) == "moved"
         assert await client.get_many(["a", "b", "new", "gone"]) == {"a": b"4", "b": b"1", "new": b"", "gone": None}
         entry = await client.get_entry("b")
-        assert entry is not None and entry.expires_at
+        assert entry is not None
+        assert entry.expires_at
 
         async def fail(tx: Transaction) -> None:
             tx.put("a", b"3")
@@ -120,7 +121,8 @@ async def _add(tx: Transaction, keys: list[str]) -> None:
 async def test_contending_transactions_all_succeed() -> None:
     """A read-only transaction over all keys also completes, although others keep changing them."""
     async with Cluster(3) as cluster:
-        client, keys = await cluster.client(), [f"k{i}" for i in range(6)]
+        client = await cluster.client()
+        keys = [f"k{i}" for i in range(6)]
         await client.transact(lambda tx: _add(tx, keys), timeout=20)
         done = asyncio.gather(*(client.transact(partial(_add, keys=keys[i % 5 :][:2]), timeout=20) for i in range(40)))
         found = await client.transact(lambda tx: tx.get_many(keys), timeout=20)
@@ -131,7 +133,8 @@ async def test_contending_transactions_all_succeed() -> None:
 
 async def test_dead_client_delays_others_only_briefly() -> None:
     async with Cluster(3) as cluster:
-        dying, client = await cluster.client(), await cluster.client()
+        dying = await cluster.client()
+        client = await cluster.client()
         await client.put_many({"a": b"1", "b": b"1"})
         attempt = Attempt(dying._steps, dying._core.pace()[0], dying._steps.monotonic() + 5, 0.1, None)
         await attempt.lock_keys([b"a", b"b"])
@@ -267,7 +270,8 @@ async def test_an_unknown_outcome_before_commit_is_not_raised_to_the_caller() ->
 async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
     """More of them wait than one round takes."""
     async with Cluster(3) as cluster:
-        client, order = await cluster.client(), list[int]()
+        client = await cluster.client()
+        order = list[int]()
 
         async def take(number: int) -> None:
             await asyncio.sleep(number * 0.003)
@@ -283,7 +287,8 @@ async def test_transactions_lock_a_contended_key_in_arrival_order() -> None:
 
 async def test_node_that_queues_a_transaction_is_not_treated_as_dead() -> None:
     async with Cluster(3) as cluster:
-        others, client = await cluster.client(), await cluster.client(host="patient")
+        others = await cluster.client()
+        client = await cluster.client(host="patient")
         asked: list[str] = []
 
         def rule(src: str, dst: str, message: Message) -> None:

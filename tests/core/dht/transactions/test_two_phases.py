@@ -20,7 +20,9 @@ from agi.core.dht.transactions.known_versions import KnownVersions
 
 DELAY_S = 0.004
 """The latency of every message. The virtual time that code takes adds up to less than one of these."""
-READ, ROUND, PREPARE = 2, 4, 2
+READ = 2
+ROUND = 4
+PREPARE = 2
 """The message delays of a direct read, of a client's operation under a cached ballot, and of a prepare phase."""
 
 
@@ -49,7 +51,8 @@ def pair(cluster: Cluster, fits: Callable[[list[int], list[int]], bool] = lambda
 async def delays(cluster: Cluster, call: Callable[[], Awaitable[object]]) -> int:
     """Returns the number of sequential messages of a call, once earlier cleanup has finished."""
     await asyncio.sleep(0.2)
-    loop, remove = asyncio.get_running_loop(), cluster.rule(lambda *_: [DELAY_S])
+    loop = asyncio.get_running_loop()
+    remove = cluster.rule(lambda *_: [DELAY_S])
     began = loop.time()
     await call()
     remove()
@@ -58,7 +61,8 @@ async def delays(cluster: Cluster, call: Callable[[], Awaitable[object]]) -> int
 
 @pytest.mark.parametrize("is_stored", [False, True])
 async def test_the_anchor_is_prepared_beside_the_intents(cluster: Cluster, is_stored: bool) -> None:
-    client, keys = await cluster.client(), pair(cluster)
+    client = await cluster.client()
+    keys = pair(cluster)
     if is_stored:
         await client.put_many(dict.fromkeys(keys, b"0"))
     assert await delays(cluster, partial(client.transact, partial(add, keys))) == 2 * READ + PREPARE + 2 * ROUND
@@ -68,7 +72,9 @@ async def test_the_anchor_is_prepared_beside_the_intents(cluster: Cluster, is_st
 
 @pytest.mark.parametrize(("change", "reads"), [(add, 1), (add_one_by_one, 2)])
 async def test_keys_that_the_client_wrote_last_need_no_recheck(cluster: Cluster, change, reads: int) -> None:
-    client, other, keys = await cluster.client(), await cluster.client(), pair(cluster)
+    client = await cluster.client()
+    other = await cluster.client()
+    keys = pair(cluster)
     transfer = partial(client.transact, partial(change, keys))
     await transfer()
     assert await delays(cluster, transfer) == reads * READ + 2 * ROUND
@@ -78,14 +84,17 @@ async def test_keys_that_the_client_wrote_last_need_no_recheck(cluster: Cluster,
 
 
 async def test_unchanged_keys_are_read_once_from_the_second_time_on(cluster: Cluster) -> None:
-    client, keys = await cluster.client(), pair(cluster)
+    client = await cluster.client()
+    keys = pair(cluster)
     await client.put_many(dict.fromkeys(keys, b"0"))
     look = partial(client.transact, lambda tx: tx.get_many(keys))
     assert [await delays(cluster, look) for _ in range(3)] == [2 * READ, READ, READ]
 
 
 async def test_completing_a_job_does_not_recheck_the_earlier_reads(cluster: Cluster) -> None:
-    client, keys, read = await cluster.client(), pair(cluster), []
+    client = await cluster.client()
+    keys = pair(cluster)
+    read = []
     await client.transact(partial(add, keys))
     await client.queue("jobs").add(b"job")
     job = await client.queue("jobs").take()
@@ -98,13 +107,15 @@ async def test_completing_a_job_does_not_recheck_the_earlier_reads(cluster: Clus
         await job.done(tx=tx)
 
     await client.transact(work)
-    assert read and not {key.encode() for key in keys}.intersection(read)
+    assert read
+    assert not {key.encode() for key in keys}.intersection(read)
 
 
 @pytest.mark.parametrize("is_same_coordinator", [False, True])
 async def test_a_commit_takes_no_ballot_from_another_coordinator(is_same_coordinator: bool) -> None:
     async with Cluster(5) as cluster:
-        client, prepares = await cluster.client(), []
+        client = await cluster.client()
+        prepares = []
         keys = pair(cluster, lambda a, b: {*a} == {*b} and (a[0] == b[0]) == is_same_coordinator)
         await asyncio.gather(*map(client.incr, keys))
         cluster.rule(
@@ -133,7 +144,8 @@ async def test_promises_without_a_write_are_released_by_their_coordinator() -> N
         await announce(cluster, "key")
         assert promises(cluster) == 3
         await asyncio.sleep(HOLD_S)
-        assert promises(cluster) == 0 and await client.get("key") == b"old"
+        assert promises(cluster) == 0
+        assert await client.get("key") == b"old"
         assert not any(node.ready_coordinator().proposer.rounds_of(b"key") for node in cluster.living())
 
 
@@ -150,7 +162,8 @@ async def test_a_nearly_full_store_prepares_nothing_early() -> None:
             store._bytes_max = REQUIRED_FREE_BYTES // 2
         await announce(cluster, "key")
         await asyncio.sleep(HOLD_S)
-        assert promises(cluster) == 0 and cluster.held("key") == [None] * 5
+        assert promises(cluster) == 0
+        assert cluster.held("key") == [None] * 5
 
 
 async def plain_put(cluster: Cluster, other: DHTClient, key: str) -> None:
@@ -165,9 +178,12 @@ async def put_at_another_coordinator(cluster: Cluster, other: DHTClient, key: st
 @pytest.mark.parametrize("write", [plain_put, put_at_another_coordinator])
 async def test_a_write_between_the_early_prepare_and_the_commit_is_not_lost(write) -> None:
     async with Cluster(5) as cluster:
-        client, other, keys = await cluster.client(), await cluster.client(), pair(cluster)
+        client = await cluster.client()
+        other = await cluster.client()
+        keys = pair(cluster)
         await client.put_many(dict.fromkeys(keys, b"0"))
-        operate, commits = client._steps.operate, itertools.count()
+        operate = client._steps.operate
+        commits = itertools.count()
 
         async def overtaken(op: Op, seconds: float) -> OpResult:
             if op.kind == COMMIT and not next(commits):

@@ -48,7 +48,8 @@ async def test_a_broken_link_is_detected_and_reconnected() -> None:
             before = list(peer.links)
             cluster.network.cut(peer.links[-1])  # Breaking one link reconnects the whole pool.
             await until(lambda old=before, now=peer: "n1" in node.peers.connected and not set(now.links) & set(old))
-            assert all(link.closed for link in before) and peer.last_error == ""
+            assert all(link.closed for link in before)
+            assert peer.last_error == ""
             assert await client.put("k", b"1", consistency="ALL") > 0
 
 
@@ -97,7 +98,8 @@ async def test_a_unix_socket_is_used_only_if_it_reaches_the_same_process(
     links = await more_links(first, hello, connect, 3, unix=unix)
     assert [link.peer.partition(":")[0] for link in made] == expected
     assert {link.peer for link in links} == {f"unix:{path}" if expected[-1] == "unix" else "tcp:1"}
-    assert len(links) == 3 and not any(link.close.called for link in links)
+    assert len(links) == 3
+    assert not any(link.close.called for link in links)
     assert first.close.called == (first not in links)
     if there == "another":
         made[0].close.assert_called_once_with()
@@ -107,11 +109,13 @@ async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
     async with Cluster(3) as cluster:
         before = cluster.node(1).data_address
         await cluster.down(1)
-        assert "n1" in cluster.node(0).peers.all and "n1" not in cluster.node(0).peers.connected
+        assert "n1" in cluster.node(0).peers.all
+        assert "n1" not in cluster.node(0).peers.connected
         assert cluster.node(0).peers.all["n1"].last_error
         await cluster.up(1)
         hello = cluster.node(0).peers.all["n1"].hello
-        assert hello is not None and hello.data_address == cluster.node(1).data_address != before
+        assert hello is not None
+        assert hello.data_address == cluster.node(1).data_address != before
 
 
 async def test_a_silent_peer_is_disconnected() -> None:
@@ -147,9 +151,11 @@ async def test_all_nodes_keep_serving_after_losing_two_of_twelve(monkeypatch: py
         monkeypatch.setattr("agi.core.dht.node.node.SETTLE_S", 3600.0)  # how long a start waits for all quorums
         await cluster.down(0)
         started = await cluster.up(0)
-        assert "n10, n11 missing" in started.waiting_for and not started.serving
+        assert "n10, n11 missing" in started.waiting_for
+        assert not started.serving
         await cluster.up(11)
-        assert started.waiting_for == "" and started.serving
+        assert started.waiting_for == ""
+        assert started.serving
 
 
 async def test_a_majority_without_any_quorum_is_not_ready() -> None:
@@ -281,7 +287,8 @@ async def test_an_unknown_disk_is_accepted_with_an_epoch_that_lists_it() -> None
         ]
         newer = base.next(renewed, "n1 has another disk", 1)
         known = cluster.node(1).hello()
-        known.disk_id, known.topology = "new", newer.packed
+        known.disk_id = "new"
+        known.topology = newer.packed
         with pytest.raises(UnknownDisk):
             await cluster.wire(0, hello=known)  # This is the state that this node knew.
         await until(lambda: cluster.node(0).known_topology.digest == newer.digest)
@@ -345,7 +352,8 @@ async def test_frames_are_routed_to_links_by_size() -> None:
 async def test_the_first_put_waits_for_peers_that_are_slow_to_store_a_new_cluster(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    store_topology, delays_s = Ledger.store_topology, iter([0.0, 3.0, 3.0])
+    store_topology = Ledger.store_topology
+    delays_s = iter([0.0, 3.0, 3.0])
 
     async def slow(ledger: Ledger, topology: Topology, addresses: list[str] | None = None) -> None:
         await asyncio.sleep(next(delays_s))
@@ -373,7 +381,8 @@ async def test_a_node_of_a_new_cluster_stops_waiting_for_lost_peers(monkeypatch:
 async def test_a_renewal_leaves_no_links_behind(monkeypatch: pytest.MonkeyPatch, breaks: bool) -> None:
     monkeypatch.setattr(peers, "seconds_until_expiry", lambda identity, links: 60.0)
     async with Cluster(2) as cluster:
-        peer, renewing = cluster.node(0).peers.connected["n1"], asyncio.Event()
+        peer = cluster.node(0).peers.connected["n1"]
+        renewing = asyncio.Event()
         session = next(each for each in cluster.node(1).sessions if each.name == "n0")
         before = peer.links
 

@@ -48,7 +48,8 @@ async def test_an_unresolvable_name_raises_connect_failed(monkeypatch: pytest.Mo
 
 @pytest.mark.real_time
 async def test_a_hanging_lookup_times_out_and_is_not_duplicated(monkeypatch: pytest.MonkeyPatch) -> None:
-    asked, go_on = [], threading.Event()
+    asked = []
+    go_on = threading.Event()
 
     def slow(host: str, *_: object, **__: object) -> list[tuple[object, ...]]:
         asked.append(host)
@@ -69,4 +70,5 @@ async def test_a_hanging_lookup_times_out_and_is_not_duplicated(monkeypatch: pyt
     finally:
         go_on.set()
     assert await waiting == ["10.0.0.1:7000"]
-    assert await names.resolve("slow:7000") == ["10.0.0.1:7000"] and asked == ["slow", "quick", "slow"]
+    assert await names.resolve("slow:7000") == ["10.0.0.1:7000"]
+    assert asked == ["slow", "quick", "slow"]

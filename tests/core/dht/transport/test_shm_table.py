@@ -39,7 +39,8 @@ def test_readers_get_what_was_put(tmp_path: Path) -> None:
     for key, value in ((b"plan:1", b""), (b"plan:2", b"two"), (b"plan:1", b"one")):
         writer.put(key, value)
         assert reader.get(key) == value
-    assert reader.get(b"plan:2") == b"two" and reader.get(b"plan:") is None
+    assert reader.get(b"plan:2") == b"two"
+    assert reader.get(b"plan:") is None
     assert oct((tmp_path / "table").stat().st_mode & 0o777) == "0o600"
     assert list(tmp_path.iterdir()) == [tmp_path / "table"]
 
@@ -68,7 +69,8 @@ def test_a_table_without_a_heartbeat_always_misses(tmp_path: Path, monkeypatch: 
     assert reader.get(b"k") is None
     writer.confirm(True)
     writer.close()
-    assert reader.get(b"k") is None and not writer.path.exists()
+    assert reader.get(b"k") is None
+    assert not writer.path.exists()
 
 
 def test_new_values_evict_old_ones_without_key_confusion(tmp_path: Path) -> None:
@@ -124,7 +126,8 @@ while found < 20_000:
 def test_another_process_never_reads_a_torn_entry(tmp_path: Path) -> None:
     writer = _writer(tmp_path, size=64 * 1024)
     with subprocess.Popen([sys.executable, "-c", READS, writer.path], stdout=subprocess.PIPE) as reading:
-        assert reading.stdout is not None and reading.stdout.readline() == b"ready\n"
+        assert reading.stdout is not None
+        assert reading.stdout.readline() == b"ready\n"
         i = 0
         while reading.poll() is None:
             i += 1

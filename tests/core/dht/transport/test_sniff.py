@@ -31,10 +31,12 @@ def greeting(*names: str) -> bytes:
 
 def in_records(whole: bytes, size: int) -> bytes:
     """Splits a ClientHello into records of at most this size."""
-    message, at = b"", 0
+    message = b""
+    at = 0
     while at < len(whole):
         end = at + 5 + int.from_bytes(whole[at + 3 : at + 5])
-        message, at = message + whole[at + 5 : end], end
+        message = message + whole[at + 5 : end]
+        at = end
     pieces = [message[at : at + size] for at in range(0, len(message), size)]
     return b"".join(whole[:3] + len(piece).to_bytes(2) + piece for piece in pieces)
 
@@ -81,7 +83,9 @@ def test_a_malformed_client_hello_has_no_alpn_names() -> None:
 )
 def test_alpn_selects_the_handler(names: tuple[str, ...], handler: str) -> None:
     port = PortMux(secured=True)
-    port.links, port.http, port.grpc = Mock(), Mock(), Mock()
+    port.links = Mock()
+    port.http = Mock()
+    port.grpc = Mock()
     assert port.choose(greeting(*names)) is getattr(port, handler)
 
 
@@ -114,7 +118,8 @@ def test_a_tls_record_whose_length_resembles_a_frame_is_tls() -> None:
 @pytest.mark.posix
 @pytest.mark.parametrize("iterations", range(6))
 async def test_closing_a_listener_leaks_no_connection_that_is_just_arriving(iterations):
-    listening, accepted = socket.create_server(("127.0.0.1", 0)), []
+    listening = socket.create_server(("127.0.0.1", 0))
+    accepted = []
     accept = socket.socket.accept
 
     def recording(sock):

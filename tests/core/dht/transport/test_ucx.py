@@ -63,7 +63,8 @@ def numbers(handler: Recorder) -> list[int]:
 
 @pytest.mark.real_time
 async def test_large_frames_use_ucx_once_both_sides_support_it(ucx_transport: Callable[..., UcxTransport]) -> None:
-    one, other = ucx_transport(), ucx_transport(bytes_min=50_000)
+    one = ucx_transport()
+    other = ucx_transport(bytes_min=50_000)
     async with linked(one, other) as (link, near, far):
         sizes = [10, 60_000, 49_000, 3_000_000, 20, 50_001]
         for number, size in enumerate(sizes):
@@ -96,7 +97,8 @@ async def test_after_a_failure_new_links_use_tcp_for_a_while(
     ucx_transport: Callable[..., UcxTransport], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ucx_links, "AWAITED_S", 0.3)
-    one, other = ucx_transport(bytes_min=1), ucx_transport(bytes_min=1)
+    one = ucx_transport(bytes_min=1)
+    other = ucx_transport(bytes_min=1)
 
     def fail(endpoint: int, header: bytes, data: bytes) -> int:
         one._ucx._inbox.events.append(Sent(7, -80))
@@ -111,7 +113,8 @@ async def test_after_a_failure_new_links_use_tcp_for_a_while(
             link.send(large(1, 100_000))
             await near.until(lambda: near.closed)
             [error] = near.errors(link)
-            assert isinstance(error, LinkClosed) and "UCX could not move a message" in str(error)
+            assert isinstance(error, LinkClosed)
+            assert "UCX could not move a message" in str(error)
             assert numbers(far) == []
     for number, after_s in enumerate((0.0, ucx_links.DISTRUST_S)):
         monkeypatch.setattr(asyncio.get_running_loop(), "time", _later(after_s))
@@ -128,7 +131,8 @@ async def test_where_ucx_does_not_reach_the_other_side_tcp_takes_over(
     monkeypatch.setattr(ucx_links, "AWAITED_S", 0.3)
     monkeypatch.setattr(ucx_links, "STALLED_S", 0.1)
     monkeypatch.setattr(ucx_links, "KEPT_S", 0.2)
-    one, other = ucx_transport(bytes_min=1), ucx_transport(bytes_min=1)
+    one = ucx_transport(bytes_min=1)
+    other = ucx_transport(bytes_min=1)
     if "UCX_REACHES_NOBODY" not in os.environ:  # scripts/rdma_guest has a network that drops it all.
         monkeypatch.setattr(one._ucx, "send", lambda endpoint, header, data: 7)
     async with linked(one, other) as (link, near, far):
@@ -188,7 +192,8 @@ async def test_ucx_and_tls_are_mutually_exclusive() -> None:
 async def test_a_steady_stream_does_not_count_as_unread(
     ucx_transport: Callable[..., UcxTransport], growth: int
 ) -> None:
-    one, other = ucx_transport(bytes_min=1000, ping_interval_s=1000), ucx_transport(bytes_min=1000)
+    one = ucx_transport(bytes_min=1000, ping_interval_s=1000)
+    other = ucx_transport(bytes_min=1000)
     loop = asyncio.get_running_loop()
     async with linked(one, other) as (link, _, _):
         for number in range(base.UNREAD_PINGS + 2):

@@ -45,12 +45,14 @@ class Calls:
                 self.failures.append(f"{what}: {found!r} instead of {result!r}")
 
     async def work(self, number: int) -> None:
-        client, name = self.client, f"{self.name}:{number}"
+        client = self.client
+        name = f"{self.name}:{number}"
         before = None
         for turn in itertools.count():
             if self.stopped.is_set():
                 return
-            key, value = f"{name}:{turn % 50}", b"%d" % turn
+            key = f"{name}:{turn % 50}"
+            value = b"%d" % turn
             await self.expect("put", client.put(key, value))
             await self.expect("get", client.get(key), value)
             await self.expect("compare_and_set", client.compare_and_set(f"{name}:decided", before, value))

@@ -34,7 +34,8 @@ def refused(then: str, now: str) -> Iterator[str]:
     `describe.call_of`."""
     if then.startswith("async ") != now.startswith("async "):
         yield f"was {then}, is {now}"
-    before, after = _signature(then).parameters, _signature(now).parameters
+    before = _signature(then).parameters
+    after = _signature(now).parameters
     for place, (name, old) in enumerate(before.items()):
         new = after.get(name)
         if old.kind in (old.VAR_POSITIONAL, old.VAR_KEYWORD):

@@ -50,10 +50,17 @@ async def write(client: DHTClient) -> None:
 
 async def read(client: DHTClient) -> dict[str, Any]:
     """Returns all records, as JSON can hold them."""
-    sessions, skills, plans = Sessions(client), SkillRegistry(client), PlanCache(client, ttl_seconds=None)
-    film, plan = await client.get_large("a film"), await plans.find({"task": "make tea"})
-    grasp, state = await skills.current("grasp"), await AgentStates(client).get("a1")
-    assert film is not None and plan is not None and grasp is not None and state is not None
+    sessions = Sessions(client)
+    skills = SkillRegistry(client)
+    plans = PlanCache(client, ttl_seconds=None)
+    film = await client.get_large("a film")
+    plan = await plans.find({"task": "make tea"})
+    grasp = await skills.current("grasp")
+    state = await AgentStates(client).get("a1")
+    assert film is not None
+    assert plan is not None
+    assert grasp is not None
+    assert state is not None
     return {
         "film": {"bytes": len(film), "sha256": hashlib.sha256(film).hexdigest()},
         "sessions": {name: [_shown(turn) for turn in await sessions.turns(name)] for name in SESSIONS},

@@ -43,7 +43,8 @@ async def test_released_backup_restores_into_a_directory_and_into_a_cluster(tmp_
         await check(await cluster.client(timeout=30))
     await command("restore", folder, "--into", tmp_path / "state")
     async with Cluster(1, store=lambda _: RocksStore(tmp_path / "state", token_bytes("xxh3"))) as alone:
-        await check(client := await alone.client(timeout=30))
+        client = await alone.client(timeout=30)
+        await check(client)
         name = (await client.snapshot(folder, max_pause=5))["name"]
     with contextlib.closing(BackupDirectory(folder).open()) as directory:
         assert [each.info.name for each in directory.survey()[0]][1:] == [expected["latest"], name]

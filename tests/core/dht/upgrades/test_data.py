@@ -57,7 +57,8 @@ async def test_current_nodes_read_all_data_acknowledged_by_a_released_version(ve
         assert await client.get_many(expected["absent"], consistency="ALL") == dict.fromkeys(expected["absent"])
         for name, lock in expected["locks"].items():
             status = await client.lock_status(name)
-            assert status is not None and {"token": status.token, "holder": status.holder} == lock
+            assert status is not None
+            assert {"token": status.token, "holder": status.holder} == lock
 
         assert await client.incr("counter:up") == 44
         assert await client.put("plain:0", b"today's") > expected["entries"]["plain:0"]["version"]

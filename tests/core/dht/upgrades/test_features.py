@@ -85,7 +85,8 @@ def test_delayed_jobs_and_jobs_of_crashed_workers_are_delivered(client: SyncDHTC
     queue = client.queue(name)
     queue.repair()  # Otherwise the next periodic sweep finds the crashed worker, seconds later.
     job = queue.take(timeout=30)
-    assert job is not None and job.body == body
+    assert job is not None
+    assert job.body == body
     job.done()
 
 
@@ -117,11 +118,16 @@ def test_chunked_redis_lists_and_streams_keep_their_members_and_groups(cluster: 
 def test_pickled_results_still_load(directory: Path) -> None:
     """A pickle contains the module path of its class, so these paths have to stay importable."""
     results = pickle.loads((directory / "results.pickle").read_bytes())
-    hit, item, scores = results["Hit"], results["CollectionItem"], results["Scores"]
-    assert type(hit) is Hit and (hit.key, hit.score, hit.entry.key) == ("tea", 1.0, "notes:tea")
-    assert type(item) is CollectionItem and (item.value, list(item.vectors[0])) == (b"London", [0.0, 1.0, 0.0])
+    hit = results["Hit"]
+    item = results["CollectionItem"]
+    scores = results["Scores"]
+    assert type(hit) is Hit
+    assert (hit.key, hit.score, hit.entry.key) == ("tea", 1.0, "notes:tea")
+    assert type(item) is CollectionItem
+    assert (item.value, list(item.vectors[0])) == (b"London", [0.0, 1.0, 0.0])
     assert results["NewItem"] == NewItem([0.0, 1.0, 0.0], b"London", {"kind": "place", "year": 2024})
-    assert type(scores) is Scores and scores == {b"low": 1.0, b"high": 2.5}
+    assert type(scores) is Scores
+    assert scores == {b"low": 1.0, b"high": 2.5}
     assert (results["QueueStatus"].waiting, results["DeadJob"].body) == (MEMBERS + 2, b"poison")
 
 

@@ -6,8 +6,8 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from upgrades.test_upgrade import Mixed, run_python
 from upgrades.unpacked import ROLLING, VERSIONS, package
+from upgrades.upgrade_support import Mixed, run_python
 
 from agi.core.dht import DHTClient, Transaction
 from agi.core.dht.protocol.formats.record import verify
@@ -73,4 +73,5 @@ async def test_released_clients_read_and_watch_keys_that_are_linked(tmp_path: Pa
                 await client.transact(add)
                 await asyncio.wait([reader], timeout=0.05)
             seen = await reader
-            assert len(seen) >= 40 and seen == sorted(seen), version
+            assert len(seen) >= 40, version
+            assert seen == sorted(seen), version

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from upgrades.test_upgrade import run_python
-from upgrades.unpacked import package
+from upgrades.matched_text_support import run_released
 
 from agi.core.dht.ring.topology import NOTE_REMOVED, Member, Topology
 
@@ -19,17 +16,15 @@ print(json.dumps([[each.digest, each.forsaken, each.note.endswith(": n2 is remov
 """
 
 
-async def run_released(program: str, *arguments: str) -> Any:
-    """Runs a program with version 0.7.1, and returns the JSON that it prints."""
-    return await run_python(package("0.7.1"), program, *arguments)
-
-
 async def test_released_nodes_read_the_same_meaning_from_topology_notes() -> None:
     base = Topology.first("dht", 3, 8, "md5", [Member(f"n{i}", f"d{i}", f"h:{7000 + i}") for i in range(3)])
     removal = base.next(base.members, f"n2{NOTE_REMOVED}", 0)
-    cancelled, retryable = removal.undone(0, "by order"), removal.undone(0)
-    assert removal.is_removal and not base.is_removal
+    cancelled = removal.undone(0, "by order")
+    retryable = removal.undone(0)
+    assert removal.is_removal
+    assert not base.is_removal
     assert cancelled.cancels_removal_of("n2")
-    assert not cancelled.cancels_removal_of("n1") and not retryable.cancels_removal_of("n2")
+    assert not cancelled.cancels_removal_of("n1")
+    assert not retryable.cancels_removal_of("n2")
     found = await run_released(RELEASED_NOTES, cancelled.packed.hex(), retryable.packed.hex())
     assert found == [[cancelled.digest, True, True], [retryable.digest, False, True]]

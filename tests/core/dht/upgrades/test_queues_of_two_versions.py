@@ -6,8 +6,8 @@ import asyncio
 import itertools
 
 import pytest
-from upgrades.test_upgrade import Mixed
 from upgrades.unpacked import package
+from upgrades.upgrade_support import Mixed
 from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient

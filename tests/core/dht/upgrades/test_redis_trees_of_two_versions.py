@@ -9,8 +9,8 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
-from upgrades.test_upgrade import Mixed
 from upgrades.unpacked import package
+from upgrades.upgrade_support import Mixed
 from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient
@@ -42,14 +42,16 @@ async def test_large_collections_stay_safe_beside_a_released_node(tmp_path: Path
     async def has_no_orphans() -> bool:
         return not await keys(chunk_prefix("gone"))
 
-    cluster = Mixed(tmp_path, old := package("0.7.1"), None)
+    old = package("0.7.1")
+    cluster = Mixed(tmp_path, old, None)
     cluster._settings |= {"replication.factor": "2", "expiry.parts_interval_ms": "1000"}
     cluster._per_node = per_node = {node: {"redis.port": "0"} for node in range(2)}
     async with cluster, DHTClient(timeout=60) as client:
         await client.connect(cluster.addresses)
         await until(has_two_ports, timeout_s=2 * HANG_S, every_s=0.2)
         await ask(1, "HSET", "h", *(word for pair in FIELDS.items() for word in pair))
-        assert await ask(0, "HLEN", "h") == len(FIELDS) and not await keys(NODE_PREFIX)
+        assert await ask(0, "HLEN", "h") == len(FIELDS)
+        assert not await keys(NODE_PREFIX)
 
         del per_node[0]
         await cluster.change(0, old)

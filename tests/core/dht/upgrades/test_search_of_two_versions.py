@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 from filter_model import holds, random_fields, random_filter
-from upgrades.test_matched_text import run_released
-from upgrades.test_upgrade import Mixed, run_python
+from upgrades.matched_text_support import run_released
 from upgrades.unpacked import package
+from upgrades.upgrade_support import Mixed, run_python
 
 from agi.core.dht import DHTClient, Hit, NewItem, OlderNode
 
@@ -25,7 +25,8 @@ with SyncDHTClient.open(sys.argv[1], timeout=30) as client:
 
 
 async def test_filters_and_pages_are_exact_with_two_older_nodes(tmp_path: Path) -> None:
-    old, rng = package("0.7.1"), random.Random(5)
+    old = package("0.7.1")
+    rng = random.Random(5)
     model = {f"{n:02}": random_fields(rng) for n in range(60)}
     async with Mixed(tmp_path, None, old, old) as cluster, DHTClient(timeout=30) as client:
         await client.connect(cluster.addresses)
@@ -63,4 +64,5 @@ async def test_a_call_that_older_replicas_cannot_serve_fails_as_each_client_expe
             async with asyncio.timeout(30):  # Neither the client nor the coordinator retries until the timeout.
                 await items.count(where={"x": "a"})
         kind, message = await run_python(package("0.8.0"), RELEASED_COUNT, cluster.addresses[0])
-        assert kind == "ProtocolMismatch" and message.endswith("to list or count items: finish the upgrade")
+        assert kind == "ProtocolMismatch"
+        assert message.endswith("to list or count items: finish the upgrade")

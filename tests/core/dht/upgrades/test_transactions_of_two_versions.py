@@ -6,9 +6,9 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from upgrades.test_matched_text import run_released
-from upgrades.test_upgrade import Mixed
+from upgrades.matched_text_support import run_released
 from upgrades.unpacked import package
+from upgrades.upgrade_support import Mixed
 
 from agi.core.dht import DHTClient, OutcomeUnknown, Transaction
 

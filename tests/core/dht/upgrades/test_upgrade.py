@@ -10,17 +10,15 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
-from end_to_end.process_harness import ONE_CLOCK
 from upgrades import calls
 from upgrades.unpacked import ROLLING, VERSIONS, package
+from upgrades.upgrade_support import Mixed, _with, run_python
 from waiting import HANG_S, until
 
 from agi.core.dht import DHTClient, OlderNode
 from agi.core.dht.client.api.membership import ChangeMonitor
-from agi.core.dht.local import LocalCluster
 from agi.core.dht.transport.handshake import UPGRADE_PATH
 
 pytestmark = pytest.mark.heavy
@@ -41,42 +39,6 @@ with SyncDHTClient() as client:
     client.put("k", b"v", consistency="ALL")
     print(json.dumps(client.topology()["members"][0]["data_address"]))
 """
-
-
-def _with(package: Path | None, command: list[str]) -> list[str]:
-    """Returns the command with that package in place of today's."""
-    return command if package is None else ["env", f"PYTHONPATH={package}", *command]
-
-
-async def run_python(package: Path, program: str, *arguments: str) -> Any:
-    """Runs a program with that package, and returns the JSON that it prints."""
-    command = _with(package, [sys.executable, "-c", program, *arguments])
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    try:
-        async with asyncio.timeout(60):
-            out, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    return json.loads(out)
-
-
-class Mixed(LocalCluster):
-    """A cluster in which each node runs the package that `runs` has for it. None means today's."""
-
-    def __init__(self, folder: Path, *runs: Path | None, repairs: bool = True) -> None:
-        super().__init__(len(runs), folder, settings=ONE_CLOCK | ({} if repairs else {"repair.interval_ms": "0"}))
-        self.runs = list(runs)
-
-    def command(self, i: int) -> list[str]:
-        return _with(self.runs[i], super().command(i))
-
-    async def change(self, i: int, package: Path | None) -> None:
-        """Stops a node as for an upgrade, and starts it with that package."""
-        assert await self.stop_node(i) == 0
-        self.runs[i] = package
-        await self.start_node(i)
 
 
 class Outdated(Mixed):
@@ -111,7 +73,8 @@ async def _calling(package: Path | None, name: str, addresses: list[str]) -> Asy
         stdout=asyncio.subprocess.PIPE,
     )
     try:
-        yield (told := Caller(process))
+        told = Caller(process)
+        yield told
         async with asyncio.timeout(60):
             out, _ = await process.communicate(b"")  # This ends its stdin.
         told |= json.loads(out)
@@ -137,7 +100,8 @@ async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_p
                 await client.wait_healthy(60)
             await cluster.change(0, old)
             await client.wait_healthy(60)
-        assert released["package"].startswith(str(old)) and not today["package"].startswith(str(old))
+        assert released["package"].startswith(str(old))
+        assert not today["package"].startswith(str(old))
         assert (released["failures"], today["failures"]) == ([], [])
         assert min(released["calls"], today["calls"]) > CALLS_MIN
 
@@ -145,11 +109,13 @@ async def test_rolling_upgrade_and_one_rollback_fail_no_call(version: str, tmp_p
 @pytest.mark.long
 async def test_data_moves_between_old_and_new_nodes(tmp_path: Path) -> None:
     """Scheduled repair is off, so that it cannot complete what rebalancing has missed."""
-    old, items = package(VERSIONS[-1]), {f"k{number}": b"%d" % number for number in range(3000)}
+    old = package(VERSIONS[-1])
+    items = {f"k{number}": b"%d" % number for number in range(3000)}
     async with Mixed(tmp_path, old, old, repairs=False) as cluster, DHTClient(timeout=30) as client:
         await client.connect(cluster.addresses)
         await client.put_many(items, consistency="ALL")
-        await client.delete_many(deleted := list(items)[::7], consistency="ALL")
+        deleted = list(items)[::7]
+        await client.delete_many(deleted, consistency="ALL")
         for runs in (None, old):  # First a new node streams from old ones, then an old node from both versions.
             cluster.runs.append(runs)
             name = f"n{await cluster.add_node()}"
@@ -175,7 +141,8 @@ async def test_clients_before_0_7_keep_working_while_current_nodes_restart(versi
                 await cluster.change(i, None)
                 await client.wait_healthy(60)
         assert released["package"].startswith(str(old))
-        assert released["failures"] == [] and released["calls"] > CALLS_MIN
+        assert released["failures"] == []
+        assert released["calls"] > CALLS_MIN
 
 
 @pytest.mark.long
@@ -189,7 +156,8 @@ async def test_a_cluster_before_0_7_is_upgraded_through_0_8_without_a_failed_cal
             await released.make_calls()
             await cluster.change(i, step)
             await cluster.wait_ready()
-    assert released["failures"] == [] and released["calls"] > CALLS_MIN
+    assert released["failures"] == []
+    assert released["calls"] > CALLS_MIN
 
 
 @pytest.mark.long

@@ -25,7 +25,8 @@ class World:
     """A reader with two witnesses, and a clock."""
 
     def __init__(self) -> None:
-        self.now, self.suspended_s = 10.0, 500.0
+        self.now = 10.0
+        self.suspended_s = 500.0
         self.kept = CacheEntries(STALE_S, 10_000, lambda: self.now, lambda: self.now + self.suspended_s)
         self.nodes = [Node(), Node()]
 
@@ -89,7 +90,8 @@ def test_one_report_of_a_newer_record_invalidates() -> None:
 
 def test_read_does_not_restore_a_value_invalidated_meanwhile() -> None:
     world = World()
-    early, late = world.kept.begin(KEY, 1), world.kept.begin(KEY, 1)
+    early = world.kept.begin(KEY, 1)
+    late = world.kept.begin(KEY, 1)
     world.kept.on_change(KEY, _record(2))
     world.kept.end(early, _record(1), world.nodes)
     assert world.shown is None
@@ -168,7 +170,8 @@ def test_absent_key_is_cached_too() -> None:
     world = World()
     world.kept.end(world.kept.begin(KEY, 1), None, world.nodes)
     found = world.kept.get(KEY)
-    assert found is not None and found.value is None
+    assert found is not None
+    assert found.value is None
     world.kept.on_change(KEY, _record(1))
     assert world.kept.get(KEY) is None
 
@@ -189,6 +192,7 @@ def test_new_values_evict_the_oldest() -> None:
         key = b"%03d" % number
         world.kept.end(world.kept.begin(key, 1), pack(key, b"x" * 100, 1, 1), world.nodes)
     assert len(world.kept) == 10_000 // (ENTRY_BYTES + 103)
-    assert world.kept.get(b"000") is None and world.kept.get(b"099") is not None
+    assert world.kept.get(b"000") is None
+    assert world.kept.get(b"099") is not None
     world.kept.clear()
     assert len(world.kept) == 0

@@ -30,11 +30,13 @@ DATA = {f"k{number}": b"v" for number in range(50)}
 async def test_a_slow_reader_misses_nothing_during_a_rolling_restart(taken: int) -> None:
     """The reader takes some events after each restart, which may resume the watch (W9)."""
     async with Cluster(3) as cluster:
-        client, writer = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        writer = await cluster.client()
         client._core.live().watch_manager.intervals = WatchIntervals(ready_max=10)
         for node in cluster.living():
             node.feeds.pace = FeedPace(batch_keys=5)
-        written, seen = {f"k{number:03}": b"v" for number in range(200)}, {}
+        written = {f"k{number:03}": b"v" for number in range(200)}
+        seen = {}
         async with client.watch(prefix="k") as watch:
             assert (await watch.next(10)).complete
             await writer.put_many(written)
@@ -104,7 +106,8 @@ async def test_a_copy_opens_while_a_zone_is_down_during_a_join() -> None:
         for i in (0, 3):
             await cluster.down(i)
         async with client.copy("k") as copy:
-            assert dict(copy) == DATA and not client._core.live().cluster.steady
+            assert dict(copy) == DATA
+            assert not client._core.live().cluster.steady
 
 
 async def test_a_copy_waits_for_a_majority_of_every_key() -> None:
@@ -201,7 +204,8 @@ async def test_unreadable_chunks_end_a_copy_only_while_it_opens() -> None:
         return LOST if is_read and message.keys[0].startswith(CHUNK_PREFIX.encode()) else None
 
     async with Cluster(3) as cluster:
-        client, value = await cluster.client(timeout=1), bytes(UNCHUNKED_BYTES_MAX + 1)
+        client = await cluster.client(timeout=1)
+        value = bytes(UNCHUNKED_BYTES_MAX + 1)
         async with client.copy("k") as running:
             heal = cluster.rule(lose_chunks)
             await client.put_large("k", value)

@@ -15,7 +15,8 @@ SPANS = st.one_of(KEYS.map(of_prefix), KEYS.filter(bool).map(of_key))
 
 
 def _found(ranges: Ranges, key: bytes) -> list[tuple[bytes, bytes]]:
-    found, at = [], ranges.around(key)
+    found = []
+    at = ranges.around(key)
     while at is not None:
         found.append((at.start, at.end))
         at = at.outer
@@ -26,7 +27,8 @@ def _found(ranges: Ranges, key: bytes) -> list[tuple[bytes, bytes]]:
 def test_key_finds_all_enclosing_ranges_innermost_first(
     steps: list[tuple[tuple[bytes, bytes], bool]], keys: list[bytes]
 ) -> None:
-    ranges, known = Ranges(), dict[tuple[bytes, bytes], Range]()
+    ranges = Ranges()
+    known = dict[tuple[bytes, bytes], Range]()
     for span, adds in steps:
         if adds and span not in known:
             known[span] = ranges.add(*span)
@@ -39,7 +41,8 @@ def test_key_finds_all_enclosing_ranges_innermost_first(
             assert all(outer[0] <= inner[0] and inner[1] <= outer[1] for inner, outer in pairwise(found))
     for span in list(known):
         ranges.remove(known.pop(span))
-    assert ranges.bounds == [] and ranges.inner == [None], "nothing of them is kept"
+    assert ranges.bounds == [], "nothing of them is kept"
+    assert ranges.inner == [None], "nothing of them is kept"
 
 
 @pytest.mark.parametrize(

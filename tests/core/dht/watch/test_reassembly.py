@@ -20,7 +20,8 @@ async def test_an_older_deletion_counts_unless_the_newer_value_is_reported(
     is_deleted: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reassembly, "reassemble", AsyncMock(return_value=(pack(b"k", b"", 5, 1)[:HEADER], b"new")))
-    manager, copy = Mock(intervals=WatchIntervals(), clock=CLOCK), CopiedValues()
+    manager = Mock(intervals=WatchIntervals(), clock=CLOCK)
+    copy = CopiedValues()
     listener = reassembly.Reassembler(manager, copy, AsyncMock(), 1.0)
     for version, value in ((1, MARK), (3, None)):
         listener.on_change(b"k", version, value)

@@ -51,9 +51,11 @@ def _gone(version: int) -> bytes:
 
 def test_delivery_needs_two_reports_and_a_third_adds_nothing(told: Told) -> None:
     told.report("a", _put(1))
-    assert told.events == [] and told.reconciler.to_read(SETTLE_S) == [KEY]
+    assert told.events == []
+    assert told.reconciler.to_read(SETTLE_S) == [KEY]
     told.report("bc", _put(1))
-    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == []
+    assert told.events == [(1, b"1")]
+    assert told.reconciler.to_read(9) == []
     told.report("ab", _gone(2))
     assert told.events == [(1, b"1"), (2, None)]
 
@@ -91,7 +93,8 @@ def test_a_moving_key_needs_both_replica_sets_and_one_epoch(told: Told) -> None:
     assert told.events == [(1, b"1")]
     told.sets = (NODES,)
     told.report("abc", _put(2), sure=False)
-    assert told.events == [(1, b"1")] and told.reconciler.to_read(0) == [KEY]
+    assert told.events == [(1, b"1")]
+    assert told.reconciler.to_read(0) == [KEY]
 
 
 def test_read_supersedes_earlier_reports_but_not_later_ones(told: Told) -> None:
@@ -106,7 +109,8 @@ def test_read_supersedes_earlier_reports_but_not_later_ones(told: Told) -> None:
 def test_read_that_found_nothing_does_not_undo_a_later_delivery(told: Told) -> None:
     told.report("ab", _put(1), 2.0)
     told.reconciler.settled(KEY, None, began=1.0)
-    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == [KEY]
+    assert told.events == [(1, b"1")]
+    assert told.reconciler.to_read(9) == [KEY]
     told.reconciler.settled(KEY, None, began=3.0)
     assert told.events[-1][1] is None, "its tombstone was reclaimed"
     told.report("abc", _put(1), 4.0)
@@ -134,9 +138,11 @@ def test_a_value_confirmed_after_its_deletion_was_omitted_is_read_again(told: To
             intent = Intent(bytes(16), b"anchor", 0, 0, b"1")
             told.report("c", register_of(KEY, ballot(1, 1), State(intent=intent)), 3.0)
         told.report("c", _put(1), 4.0)
-    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == [KEY]
+    assert told.events == [(1, b"1")]
+    assert told.reconciler.to_read(9) == [KEY]
     told.reconciler.settled(KEY, _gone(2), began=5.0)
-    assert told.events[-1] == (2, None) and told.reconciler.to_read(9) == []
+    assert told.events[-1] == (2, None)
+    assert told.reconciler.to_read(9) == []
 
 
 def test_register_is_delivered_based_on_its_votes(told: Told) -> None:
@@ -149,7 +155,8 @@ def test_register_is_delivered_based_on_its_votes(told: Told) -> None:
     assert told.events == [(1, b"1")], "the same write under consensus is no change"
     told.report("a", vote(6, 2, b"2"))
     told.report("b", unvoted(vote(6, 2, b"2")))
-    assert len(told.events) == 1 and told.reconciler.to_read(9) == [KEY]
+    assert len(told.events) == 1
+    assert told.reconciler.to_read(9) == [KEY]
     told.report("c", vote(6, 2, b"2"))
     assert told.events[1:] == [(2, b"2")]
     told.report("ab", vote(7, 3, None))
@@ -160,10 +167,12 @@ def test_large_value_is_fetched_after_its_header_is_reported(told: Told) -> None
     record = _put(1)
     header = record[:FLAGS] + bytes((VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]
     told.report("abc", header)
-    assert told.events == [] and told.reconciler.to_read(0) == [KEY]
+    assert told.events == []
+    assert told.reconciler.to_read(0) == [KEY]
     told.reconciler.settled(KEY, record, 1.0)
     told.report("c", header)
-    assert told.events == [(1, b"1")] and told.reconciler.to_read(9) == []
+    assert told.events == [(1, b"1")]
+    assert told.reconciler.to_read(9) == []
 
 
 def test_large_register_is_reread_only_until_a_majority_has_reported_it(told: Told) -> None:
@@ -187,7 +196,8 @@ def test_expired_key_is_reread_until_gone_and_costs_no_memory(told: Told) -> Non
     told.reconciler.expired(10_999 + EXPIRED_REREAD_MS, 2.0)
     assert told.reconciler.to_read(9) == [KEY], "the node's clock was behind"
     told.reconciler.settled(KEY, shrink(KEY, _put(999, expires_ms=10_999)), 3.0)
-    assert told.events[-1] == (999, None) and not told.reconciler._expires
+    assert told.events[-1] == (999, None)
+    assert not told.reconciler._expires
 
 
 def test_expiry_reads_are_rescheduled_after_a_fast_clock_is_corrected(told: Told) -> None:
@@ -216,10 +226,12 @@ def test_expired_key_that_awaits_its_read_is_rescheduled_ever_less_often(
 ) -> None:
     record = _put(1, expires_ms=10_000)
     told.report("ab", record)
-    monkeypatch.setattr(heapq, "heappush", pushes := Mock(wraps=heapq.heappush))
+    pushes = Mock(wraps=heapq.heappush)
+    monkeypatch.setattr(heapq, "heappush", pushes)
     for turn in range(100):
         told.reconciler.expired(10_000 + turn * EXPIRED_REREAD_MS, 0.0)
-    assert pushes.call_count == 10 and told.reconciler.to_read(0) == [KEY]
+    assert pushes.call_count == 10
+    assert told.reconciler.to_read(0) == [KEY]
     told.reconciler.settled(KEY, record, 1.0)
     told.reconciler.expired(10_000 + 200 * EXPIRED_REREAD_MS, 2.0)
     assert told.reconciler.to_read(2) == [KEY], "it was still live"
@@ -232,7 +244,8 @@ def test_an_earlier_read_does_not_settle_a_report_without_a_record(told: Told, r
     told.reconciler.settled(KEY, _put(1), began=2.0)
     assert told.reconciler.to_read(9) == [KEY]
     told.reconciler.settled(KEY, _put(2), began=4.0)
-    assert told.events[-1] == (2, b"2") and told.reconciler.to_read(9) == []
+    assert told.events[-1] == (2, b"2")
+    assert told.reconciler.to_read(9) == []
 
 
 @pytest.mark.parametrize("ended_by", ["a report", "a read"])
@@ -245,12 +258,15 @@ def test_catching_up_awaits_the_newest_report(told: Told, older: str, ended_by: 
         told.report("bc", first, 3.0)
     else:
         told.reconciler.settled(KEY, _put(1), began=1.5)
-    assert told.events == [(1, b"1")] and told.reconciler.awaited and told.reconciler.to_read(3.0) == [KEY]
+    assert told.events == [(1, b"1")]
+    assert len(told.reconciler.awaited) > 0
+    assert told.reconciler.to_read(3.0) == [KEY]
     if ended_by == "a report":
         told.report("bc", second, 4.0)
     else:
         told.reconciler.settled(KEY, _put(1), began=4.0)
-    assert not told.reconciler.awaited and not told.reconciler.due
+    assert not told.reconciler.awaited
+    assert not told.reconciler.due
 
 
 def test_a_rescan_does_not_revive_a_forgotten_expiry(told: Told) -> None:
@@ -262,7 +278,8 @@ def test_a_rescan_does_not_revive_a_forgotten_expiry(told: Told) -> None:
     told.report("abc", record, 3.0)
     assert told.reconciler.to_read(3.0) == [KEY]
     told.reconciler.settled(KEY, shrink(KEY, record), 3.0)
-    assert told.events == [(1, b"1"), (1, None)] and told.reconciler.to_read(9) == []
+    assert told.events == [(1, b"1"), (1, None)]
+    assert told.reconciler.to_read(9) == []
 
 
 def test_deleted_keys_are_forgotten(told: Told) -> None:
@@ -271,7 +288,8 @@ def test_deleted_keys_are_forgotten(told: Told) -> None:
     told.reconciler.forget(2.0)
     assert told.reconciler.gone == 1
     told.reconciler.forget(2.1)
-    assert told.reconciler.gone == 0 and not told.reconciler.known
+    assert told.reconciler.gone == 0
+    assert not told.reconciler.known
 
 
 def test_read_from_before_a_deletion_delivers_nothing_older(told: Told) -> None:
@@ -298,19 +316,24 @@ def test_any_order_of_reports_converges_on_the_newest_state(rng: random.Random, 
     assert versions == sorted(set(versions))
     value = None if writes[-1][FLAGS] else b"%d" % count
     assert (told.events[-1][1] if told.events else None) == value
-    assert not told.reconciler.heard and not told.reconciler.due
+    assert not told.reconciler.heard
+    assert not told.reconciler.due
 
 
 def test_overruled_report_is_tracked_until_something_as_new_is_delivered(told: Told) -> None:
     told.report("a", _put(5))
     told.reconciler.settled(KEY, _put(4), 1.0)
-    assert told.events == [(4, b"4")] and list(told.reconciler.overruled) == [KEY]
+    assert told.events == [(4, b"4")]
+    assert list(told.reconciler.overruled) == [KEY]
     twin = told.reconciler.copy(lambda *event: None)
-    assert told.reconciler.to_read(2.9) == [] and told.reconciler.to_read(3.1) == [KEY]
+    assert told.reconciler.to_read(2.9) == []
+    assert told.reconciler.to_read(3.1) == [KEY]
     told.reconciler.settled(KEY, _put(4), 3.1)
-    assert told.reconciler.to_read(5.0) == [] and told.reconciler.to_read(5.2) == [KEY]
+    assert told.reconciler.to_read(5.0) == []
+    assert told.reconciler.to_read(5.2) == [KEY]
     told.report("ab", _put(5))
-    assert told.events[-1] == (5, b"5") and not told.reconciler.overruled
+    assert told.events[-1] == (5, b"5")
+    assert not told.reconciler.overruled
     assert twin.overruled
     other = Told().reconciler
     other.learn(twin)
@@ -321,19 +344,20 @@ def test_a_read_at_all_ends_the_rereads_of_earlier_reports_only(told: Told) -> N
     reconciler = told.reconciler
     told.report("a", _put(5))
     reconciler.settled(KEY, None, 1.0)
-    assert (
-        reconciler.keys_to_verify(10.9) == []
-        and reconciler.keys_to_verify(11.0) == [KEY]
-        and not reconciler.keys_to_verify(11.1)
-    )
+    assert reconciler.keys_to_verify(10.9) == []
+    assert reconciler.keys_to_verify(11.0) == [KEY]
+    assert not reconciler.keys_to_verify(11.1)
     told.report("a", _put(6), 11.2)
     reconciler.settled(KEY, None, 11.3)
     reconciler.verified(KEY, 11.0, 11.4)
-    assert reconciler.overruled and reconciler.keys_to_verify(22.0) == [KEY]
+    assert reconciler.overruled
+    assert reconciler.keys_to_verify(22.0) == [KEY]
     reconciler.verified(KEY, 22.0, 22.1)
-    assert not reconciler.overruled and reconciler.to_read(22.2) == [KEY]  # The read may have spread the value.
+    assert not reconciler.overruled
+    assert reconciler.to_read(22.2) == [KEY]  # The read may have spread the value.
     reconciler.settled(KEY, _put(6), 22.2)
-    assert told.events == [(6, b"6")] and reconciler.to_read(99) == reconciler.keys_to_verify(99) == []
+    assert told.events == [(6, b"6")]
+    assert reconciler.to_read(99) == reconciler.keys_to_verify(99) == []
 
 
 def test_reconcilers_that_delivered_the_same_state_can_merge(told: Told) -> None:
@@ -355,4 +379,5 @@ def test_reconcilers_that_delivered_the_same_state_can_merge(told: Told) -> None
     for node in "ab":
         twin.report(node, KEY, _put(8), 0.0)
         twin.report(node, KEY, _put(10), 0.0)
-    assert events == [(KEY, 10, b"10")] and told.events[-1] == (6, None)
+    assert events == [(KEY, 10, b"10")]
+    assert told.events[-1] == (6, None)

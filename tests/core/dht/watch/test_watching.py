@@ -66,7 +66,8 @@ async def _beginning(watch: Watch) -> dict[str, bytes | None]:
 
 
 async def test_watch_yields_a_snapshot_and_then_each_change(cluster: Cluster) -> None:
-    client, other = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    other = await cluster.client()
     await client.put("plan:1", b"a")
     await client.put("plan:2", b"b" * 10_000)
     await client.put("plan:3", b"1", if_absent=True)
@@ -82,7 +83,8 @@ async def test_watch_yields_a_snapshot_and_then_each_change(cluster: Cluster) ->
         assert await watch.next(10) == WatchEvent("plan:3", b"2", version)
         await other.delete("plan:1")
         event = await watch.next(10)
-        assert (event.key, event.value) == ("plan:1", None) and event.version > 0
+        assert (event.key, event.value) == ("plan:1", None)
+        assert event.version > 0
         await other.put("plan:2", b"c" * 10_000)
         assert (await watch.next(10)).value == b"c" * 10_000
 
@@ -143,13 +145,16 @@ async def test_copy_stays_up_to_date(cluster: Cluster) -> None:
     client = await cluster.client()
     await client.put_many({f"config:{i}": b"%d" % i for i in range(600)})
     async with client.copy("config:") as copy:
-        assert len(copy) == 600 and copy["config:7"] == b"7" and "config:x" not in copy
+        assert len(copy) == 600
+        assert copy["config:7"] == b"7"
+        assert "config:x" not in copy
         await client.put("config:7", b"new")
         await copy.changed(10)
         assert copy["config:7"] == b"new"
         await client.delete("config:8")
         await copy.changed(10)
-        assert "config:8" not in copy and len(list(copy)) == 599
+        assert "config:8" not in copy
+        assert len(list(copy)) == 599
         with pytest.raises(TimedOut):
             await copy.changed(0.2)
     with pytest.raises(InvalidRequest, match="closed"):
@@ -157,7 +162,8 @@ async def test_copy_stays_up_to_date(cluster: Cluster) -> None:
 
 
 async def test_a_copy_catches_up_with_everything_that_was_acknowledged(cluster: Cluster) -> None:
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     async with client.copy("") as copy, client.copy("") as other:
         slow = cluster.rule(lambda src, dst, message: (0.2,) if isinstance(message, Changes) else None)
         for number in range(5):
@@ -180,7 +186,8 @@ async def test_a_copy_catches_up_with_everything_that_was_acknowledged(cluster: 
 
 
 async def test_nothing_is_missed_while_a_node_restarts_and_links_break(cluster: Cluster) -> None:
-    client, writer = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    writer = await cluster.client()
     async with client.copy("") as copy:
         for round_ in range(3):
             await cluster.down(round_)
@@ -197,7 +204,8 @@ async def test_nothing_is_missed_while_a_node_restarts_and_links_break(cluster: 
 
 
 async def test_lost_report_is_resent_although_later_ones_arrive(cluster: Cluster) -> None:
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     client._core.live().watch_manager.intervals = WatchIntervals(took_s=0.05)
     for node in cluster.living():
         node.feeds.pace = FeedPace(again_s=1.0)
@@ -223,7 +231,8 @@ async def test_lost_report_is_resent_although_later_ones_arrive(cluster: Cluster
 
 async def test_key_removal_report_does_not_overtake_an_earlier_report(cluster: Cluster) -> None:
     """The key was deleted, and its tombstone reclaimed, while its first report was in flight (W10)."""
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     async with client.copy("") as copy:
         slow = cluster.rule(lambda src, dst, message: (0.5,) if isinstance(message, Changes) else None)
         await writer.put("k", b"v")
@@ -239,7 +248,8 @@ async def test_key_removal_report_does_not_overtake_an_earlier_report(cluster: C
 
 async def test_replica_reports_records_that_repair_delivers(cluster: Cluster) -> None:
     """The write was on n0 and n1, which the watcher cannot reach (W1)."""
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     async with client.watch("k") as watch:
         await _beginning(watch)
         cluster.rule(lambda src, dst, message: LOST if isinstance(message, Changes) and src != "n2" else None)
@@ -254,7 +264,8 @@ async def test_replica_reports_records_that_repair_delivers(cluster: Cluster) ->
 async def test_nodes_that_join_later_are_subscribed_to() -> None:
     """The watch began with one node, which stops responding (W12)."""
     async with Cluster(1) as cluster:
-        client, writer = await cluster.client(0, host="watcher"), await cluster.client(0)
+        client = await cluster.client(0, host="watcher")
+        writer = await cluster.client(0)
         async with client.watch(prefix="") as watch:
             await _beginning(watch)
             for _ in range(2):
@@ -270,7 +281,8 @@ def _is_fresh_write(message: Message) -> bool:
 
 
 async def test_slow_reader_costs_bounded_memory_and_gets_the_newest_states(cluster: Cluster) -> None:
-    client, writer = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    writer = await cluster.client()
     client._core.live().watch_manager.intervals = WatchIntervals(ready_max=20)
     for node in cluster.living():
         node.feeds.pace = FeedPace(keys_max=50, batch_keys=10)
@@ -280,7 +292,8 @@ async def test_slow_reader_costs_bounded_memory_and_gets_the_newest_states(clust
         await until(lambda: len(client._core.live().watch_manager._ranges) == 1)
         for round_ in range(5):
             await writer.put_many({f"job:{i:03d}": b"%d" % round_ for i in range(300)})
-            seen = {(event := await quick.next(10)).key: event.value for _ in range(300)}
+            received = [await quick.next(10) for _ in range(300)]
+            seen = {event.key: event.value for event in received}
             assert len(seen) == 300, "the slow reader delays no other"
             assert len(watch._inbox) < 20 + 3 * 10
             assert all(len(feed.dirty) <= 50 for node in cluster.living() for feed in node.feeds._feeds.values())
@@ -326,7 +339,8 @@ async def _writing(client: DHTClient, keys: Callable[[int], Iterable[str]], life
 @pytest.mark.parametrize("keys_max", [1000, 20])
 async def test_a_copy_opens_and_catches_up_although_writes_outpace_its_link(keys_max: int) -> None:
     async with Cluster(1) as cluster:
-        client, writer = await cluster.client(host="watcher"), await cluster.client()
+        client = await cluster.client(host="watcher")
+        writer = await cluster.client()
         cluster.living()[0].feeds.pace = FeedPace(keys_max=keys_max, batch_keys=10, window=1)
         client._core.live().watch_manager.intervals = WatchIntervals(took_s=0.0)
         cluster.rule(lambda src, dst, message: (0.2,) if isinstance(message, Changes) else None)
@@ -340,10 +354,12 @@ async def test_a_copy_opens_and_catches_up_although_writes_outpace_its_link(keys
 
 async def test_a_reader_that_stays_behind_gets_a_complete_snapshot() -> None:
     async with Cluster(1) as cluster:
-        client, writer = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        writer = await cluster.client()
         cluster.living()[0].feeds.pace = FeedPace(keys_max=20, batch_keys=5, window=128)
         client._core.live().watch_manager.intervals = WatchIntervals(ready_max=10)
-        keys, seen = {f"k{number:03}" for number in range(60)}, set()
+        keys = {f"k{number:03}" for number in range(60)}
+        seen = set()
         await writer.put_many({f"{key}:still": b"" for key in keys})
         async with _writing(writer, lambda _: sorted(keys)), asyncio.timeout(60), client.watch(prefix="k") as watch:
             while not (event := await watch.next()).complete:
@@ -355,7 +371,8 @@ async def test_a_reader_that_stays_behind_gets_a_complete_snapshot() -> None:
 async def test_a_reader_that_stays_behind_forgets_deleted_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(following, "GONE_MAX", 20)
     async with Cluster(1) as cluster:
-        client, writer = await cluster.client(), await cluster.client()
+        client = await cluster.client()
+        writer = await cluster.client()
         cluster.living()[0].feeds.pace = FeedPace(keys_max=20, batch_keys=5, window=128)
         manager = client._core.live().watch_manager
         manager.intervals = WatchIntervals(ready_max=10, took_s=0.0)
@@ -371,7 +388,8 @@ async def test_a_reader_that_stays_behind_forgets_deleted_keys(monkeypatch: pyte
 
 async def test_changes_are_delivered_after_all_nodes_lost_the_feed(cluster: Cluster) -> None:
     """One key has changed, another was deleted, and its tombstone is gone too."""
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     await writer.put_many({"changed": b"1", "reclaimed": b"1", "same": b"1"})
     async with client.copy("") as copy:
         for node in cluster.living():
@@ -392,7 +410,8 @@ async def test_changes_are_delivered_after_all_nodes_lost_the_feed(cluster: Clus
 
 async def test_write_that_a_read_missed_is_delivered_once_it_spreads(cluster: Cluster) -> None:
     """The write is only on n0 when the watcher reads. It then spreads to n1, which the watcher cannot reach."""
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     await writer.put("k", b"old", consistency="ALL")
 
     def lose(src: str, dst: str, message: Message) -> Sequence[float] | None:
@@ -544,7 +563,8 @@ async def test_failed_read_of_a_changed_value_is_retried(cluster: Cluster) -> No
 
 @pytest.mark.parametrize(("delay_s", "reads_max"), [(1.5, 1), (12.0, 4)])
 async def test_slow_replies_to_reads_are_accepted(cluster: Cluster, delay_s: float, reads_max: int) -> None:
-    client, writer = await cluster.client(host="watcher", timeout=5), await cluster.client()
+    client = await cluster.client(host="watcher", timeout=5)
+    writer = await cluster.client()
     await writer.put("large", b"1" * 10_000, consistency="ALL")
     cluster.rule(lambda src, dst, message: [delay_s] if isinstance(message, GetReply) else None)
     manager = client._core.live().watch_manager
@@ -553,11 +573,13 @@ async def test_slow_replies_to_reads_are_accepted(cluster: Cluster, delay_s: flo
         before = manager.reads
         await writer.put("large", b"2" * 10_000, consistency="ALL")
         await copy.changed()
-        assert copy["large"] == b"2" * 10_000 and manager.reads - before <= reads_max
+        assert copy["large"] == b"2" * 10_000
+        assert manager.reads - before <= reads_max
 
 
 async def test_a_late_reply_does_not_revive_a_forgotten_deletion(cluster: Cluster) -> None:
-    client, writer = await cluster.client(host="watcher"), await cluster.client()
+    client = await cluster.client(host="watcher")
+    writer = await cluster.client()
     async with client.copy("large") as copy:
         slow = cluster.rule(lambda src, dst, message: [5.0] if isinstance(message, GetReply) else None)
         await writer.put("large", b"1" * 10_000)
@@ -635,13 +657,16 @@ async def test_a_watch_stops_rereading_a_key_that_no_replica_has(cluster: Cluste
         await asyncio.sleep(VERIFY_INTERVAL_S + 1)
         before = manager.reads
         await asyncio.sleep(5)
-        assert manager.reads == before and not subscription.reconciler.overruled and not copy.changes
+        assert manager.reads == before
+        assert not subscription.reconciler.overruled
+        assert not copy.changes
 
 
 async def test_a_cache_serves_no_expired_value_that_it_read_after_a_suspend(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    client, writer = await cluster.client(), await cluster.client()
+    client = await cluster.client()
+    writer = await cluster.client()
     await writer.put("k", b"1", ttl_seconds=61)
     boottime = SystemClock().boottime
     with monkeypatch.context() as patch:  # Undone after the loop has stopped, it would restore the loop's frozen clock.
@@ -679,7 +704,8 @@ async def test_permissions_are_checked_at_the_start_and_when_roles_change(tmp_pa
     certificates = Certificates(tmp_path / "certs")
     certificates.make("ann", "agent")
     async with Cluster(3, certificates=certificates) as cluster:
-        admin, ann = await cluster.client(), await cluster.client(host="ann")
+        admin = await cluster.client()
+        ann = await cluster.client(host="ann")
 
         async def allow(*prefixes: str) -> None:
             await admin._core.live().query(
@@ -763,7 +789,8 @@ async def test_the_snapshot_does_not_send_dead_keys(nodes: int) -> None:
         sent: list[bytes] = []
         cluster.rule(lambda src, dst, m: sent.extend(m.keys) if isinstance(m, Changes) else None)
         async with (await cluster.client(timeout=20)).copy("k:") as copy:
-            assert dict(copy) == {"k:150": b"live"} and set(sent) == {b"k:150"}
+            assert dict(copy) == {"k:150": b"live"}
+            assert set(sent) == {b"k:150"}
             await client.put("k:200a", b"back")
             await client.delete("k:150")
             await copy.catch_up()
@@ -771,7 +798,8 @@ async def test_the_snapshot_does_not_send_dead_keys(nodes: int) -> None:
 
 
 async def test_a_consumer_that_passes_its_count_sees_every_change_from_any_task(cluster: Cluster) -> None:
-    client, applied = await cluster.client(), {}
+    client = await cluster.client()
+    applied = {}
     async with client.copy("k") as copy:
 
         async def next_value(seen: int) -> tuple[int, bytes]:
@@ -810,7 +838,8 @@ async def test_nested_helper_tasks_get_a_change_once(cluster: Cluster) -> None:
 
 
 def test_regular_stalls_delay_the_timeout_of_an_unreadable_key_but_do_not_restart_it() -> None:
-    timeout, error = StartTimeout(2, now=0), Unavailable("no quorum").to_wire()
+    timeout = StartTimeout(2, now=0)
+    error = Unavailable("no quorum").to_wire()
     with pytest.raises(Unavailable, match="could not read its initial state"):
         for tick in range(100):
             now = tick / 10 + tick // 10 * 5  # After each second of work, the process stalls for five.
