@@ -42,9 +42,24 @@ list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 .PHONY: figures figures-setup bench-backup bench-cold bench-farm bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-size bench-watch profile proto lock missing-packages system-packages help
 
-help:  ## show this list
-	@awk '/^##@ / {printf "\n%s\n", substr($$0, 5)} \
-	  /^[a-z-]+:.*## / {split($$0, part, /:.*## /); printf "  %-17s %s\n", part[1], part[2]}' $(MAKEFILE_LIST)
+define HELP
+make run       demo: start three nodes, kill one, read everything back
+make test      the fast tests, in about three minutes
+make check     formatting, lint, types and import layers
+make format    format the code and sort its imports
+make generate  regenerate the gRPC code, the blocking client and reference pages
+make sim       simulate clusters under faults: SEEDS=100, or SEED=7 to replay
+make docs      build the documentation site
+
+For all targets and their options:
+  make help-run  help-test  help-simulate  help-benchmark  help-maintain
+endef
+
+help:
+	@: $(info $(HELP))
+
+help-%:
+	@awk -v wanted=$* -f scripts/help.awk Makefile
 
 $(STAMP): requirements.lock pyproject.toml
 	@scripts/make_venv "$(PYTHON)" "$(VENV)"
@@ -169,6 +184,8 @@ format: $(STAMP)  ## format the code and sort its imports
 	@$(BIN)/ruff format src lab tests bench examples
 	@$(BIN)/ruff check --fix src lab tests bench examples
 
+##@ Simulate
+
 sim: $(STAMP)  ## the cluster simulation: SEEDS=n [FIRST=k], or SEED=k [TRACE=file] [SHRINK=1]; one workload with SWARM=1, FORMATION=1, TRANSACTIONS=1, COMMITS=1, ROUTES=1, QUEUES=1, SUBMITTED=1, PROGRAMS=1, SEARCHES=1 or SNAPSHOTS=1; PROFILE=churn TURN=lag
 	@$(BIN)/python -m lab.run $(if $(SEED),--seed $(SEED),--seeds $(or $(SEEDS),1000) $(if $(FIRST),--first $(FIRST))) \
 	  $(if $(SWARM),--swarm) $(if $(SHRINK),--shrink) \
@@ -207,6 +224,8 @@ sim-coverage: $(STAMP)  ## branch coverage of the core packages under the simula
 sim-mutants: $(STAMP)  ## mutation tests, in which the simulation must catch each injected bug: SEEDS=n per mutant
 	@PYTHONPATH=. $(BIN)/python tests/core/dht/simulation/mutants.py --seeds $(or $(SEEDS),200)
 	@PYTHONPATH=. $(BIN)/python tests/core/dht/simulation/mutants_swarm.py
+
+##@ Test
 
 test-oldest:  ## the quick tests with the oldest libraries that pyproject.toml allows
 	@scripts/test_oldest "$(PYTHON)" dist/oldest
