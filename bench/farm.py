@@ -17,10 +17,11 @@ import time
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from importlib import metadata
 from typing import TypeAlias
 
 from bench import pages
-from bench.machine import package_version, provenance
+from bench.machine import provenance
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -93,7 +94,7 @@ async def dask_farm(in_flight: int) -> AsyncIterator[Farm]:
 
 
 async def compare(sizes: list[int], jobs: int, rounds: int) -> str:
-    farms = {"job queue": our_farm, f"Dask {package_version('distributed')}": dask_farm}
+    farms = {"job queue": our_farm, f"Dask {metadata.version('distributed')}": dask_farm}
     rates: defaultdict[str, defaultdict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
     for in_flight in sizes * rounds:
         for name, start in farms.items():
