@@ -63,9 +63,11 @@ class Coordinator:
         self.updates = Updates(self.proposer, node)
         self.commits = OneRoundCommits(self.proposer, node)
         self.proposer.commit_all = self.commits.run
+
         self._coverage = RingCoverage(node, topology, ring, on_stale)
         self._scanner = Scanner(self._coverage, self.proposer)
         self._searcher = Searcher(self._coverage, self._reads)
+
         self.prefetcher = node.store.prefetcher
         self.get = self._reads.start
         self.write = self._writes.start
@@ -75,6 +77,7 @@ class Coordinator:
         self.try_again = self._writes.try_again
         self.peer_lost = self._requests.peer_lost
         self.wake = self._requests.wake
+
         # Writes sent directly to this node's replica pass the same admission control as coordinated ones.
         self.admit = self._requests.admit
         self.release = self._requests.release

@@ -154,6 +154,7 @@ class _CommitFrame:
             self.proposer.missed.add(replica)
             self._failed(replica, error)
             return
+
         self._stop_waiting(replica)
         refused = dict(refusals or ())
         first_index = 0
@@ -248,6 +249,7 @@ class OneRoundCommits:
         self._queued = []
         by_replicas: dict[tuple[str, ...], list[_Commit]] = {}
         self._unsent_bytes = 0
+
         for commit in queued:
             try:
                 has_started = bool(commit.replicas)  # It is queued again once it has its promises.
@@ -260,6 +262,7 @@ class OneRoundCommits:
                 self.end(commit, result)
             elif commit.records:
                 by_replicas.setdefault(commit.replicas, []).append(commit)
+
         for commits in by_replicas.values():
             while commits:
                 count = _count_fitting_in_frame(commits)
@@ -280,6 +283,7 @@ class OneRoundCommits:
         is_sole = len(commit.replicas) == 1
         if not is_sole and not self._may_link(commit):
             return DECLINED
+
         to_borrow = writes if is_sole else versions
         for key in versions:
             register = proposer.rounds_of(key)
@@ -290,10 +294,12 @@ class OneRoundCommits:
                 return CONFLICT
             if key in to_borrow:  # The steps of a two-phase commit can queue behind the key's other operations.
                 return DECLINED
+
         commit.registers = [proposer.lend_key(key, commit) for key in to_borrow]
         if is_sole:
             self._read_own_store(commit)
             return None
+
         headers = self._node.replica.headers([*versions])
         for register, header in zip(commit.registers, headers, strict=True):
             base = self._cached_base(register.key, header, versions[register.key])
@@ -395,6 +401,7 @@ class OneRoundCommits:
         """Checks the read set, and makes the records. Returns a result if the commit ends here."""
         if commit.pending.answered or self._node.clock.monotonic() > commit.pending.deadline:  # Its caller has gone.
             return DECLINED
+
         clock = self._node.clock
         states = {key: base.state for key, base in commit.bases.items()}
         now_ms = clock.wall_ms()
@@ -404,6 +411,7 @@ class OneRoundCommits:
         )
         if not written:
             return result
+
         is_linked = len(commit.replicas) > 1
         if is_linked:
             proposed = self._linked_states(commit, written)
@@ -412,6 +420,7 @@ class OneRoundCommits:
             if reason:
                 return OpResult(error=StorageFull(reason).to_wire())
             proposed = written
+
         records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}
         if is_linked:
             fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX
@@ -419,6 +428,7 @@ class OneRoundCommits:
             fits = self._node.store.make_atomic(records)
         if not records or not fits:
             return DECLINED
+
         commit.states = proposed
         commit.records = records
         commit.pending.first_sent_version = written[commit.pending.op.key].version  # It may take effect now (D3).
@@ -463,12 +473,14 @@ class OneRoundCommits:
         requests = self._requests
         frame = _CommitFrame(self._proposer, commits)
         frame.id = requests.enter(frame, phase_deadline(self._node.clock.monotonic(), frame.deadline))
+
         keys = [key for commit in commits for key in commit.records]
         records = [record for commit in commits for record in commit.records.values()]
         groups = [len(commit.records) for commit in commits]
         now_ms = self._node.clock.wall_ms()
         origins = [commit.origin_of(key, now_ms) for commit in commits for key in commit.records]
         self._node.acceptor.lineage.note(keys, records, origins)
+
         peers = [name for name in frame.waiting if name != requests.me]
         if peers:
             first = commits[0].pending.op
@@ -483,6 +495,7 @@ class OneRoundCommits:
                     frame.accept.send(requests.peers.usable[name])
                 except (KeyError, TransportError, Overloaded):
                     frame.lost(name, None)
+
         admitted = range(0) if peers else range(len(keys))  # A sole replica has checked its space in `_propose`.
         self._node.acceptor.accept(keys, records, partial(frame.accepted, requests.me), admitted, groups)
 

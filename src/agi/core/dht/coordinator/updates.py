@@ -79,6 +79,7 @@ class Updates:
             if request.retry:  # The original frame may arrive after its retry, over a link that has closed.
                 known.reply = reply
             return known
+
         started = self._clock.monotonic()
         try:
             cost = self._admit(request, client, started)
@@ -87,6 +88,7 @@ class Updates:
             self._dedup.add(client, request.id, answer, 1)  # Also refuses a first attempt that is still in flight.
             reply(answer)
             return None
+
         batch = _InFlightBatch(request, reply, client, started, cost)
         self._dedup.add(client, request.id, batch, len(request.ops))
         stale_after = math.inf

@@ -108,6 +108,7 @@ def changed(table: Table, command: RoleCommand, now: int) -> Table:
     roles = dict(table.roles)
     revoked = dict(table.revoked)
     latest = table.latest
+
     if command.what == "set":
         _check(command.name, command.role)
         roles[command.name] = command.role
@@ -125,6 +126,7 @@ def changed(table: Table, command: RoleCommand, now: int) -> Table:
         latest = max(latest, command.made)
     else:
         raise InvalidRequest(f"unknown role command: {command.what!r}")
+
     after = Table(table.number + 1, roles, revoked, latest)
     if len(pack(after)) > TABLE_BYTES_MAX:
         raise InvalidRequest(

@@ -137,6 +137,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
     """Returns the demand of changing a key's value. None stands for an absent key."""
     if new is None:
         return FREES_SPACE if old is None else SpaceDemand(-_stored_bytes(key, old), 0)
+
     size = _stored_bytes(key, new)
     if (queue_key := _QUEUE_KEY.match(key)) is not None:
         kind = queue_key[1]
@@ -159,6 +160,7 @@ def demand_of_change(key: bytes, old: bytes | None, new: bytes | None) -> SpaceD
         return SpaceDemand(-1, max(size, SMALL_BYTES + 1))
     elif old is not None and _is_moved_manifest(new):
         return SpaceDemand(min(len(new) - len(old), -1), size)  # It records which members were removed or delivered.
+
     growth = size if old is None else len(new) - len(old)
     return SpaceDemand(growth, size)
 

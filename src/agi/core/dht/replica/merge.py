@@ -193,9 +193,11 @@ class Merger:
         rejected = set()
         watermarks = self._replica.watermarks
         above_all_watermarks = watermarks.mark
+
         for index, (key, record, header) in enumerate(zip(keys, records, headers, strict=True)):
             if record >= above_all_watermarks and not is_register(record):
                 continue
+
             watermark = watermarks.at(self._replica.token_of(key))
             version = watermark_position(hlc_of(record))
             if mode in REPAIR_MODES:
@@ -219,6 +221,7 @@ class Merger:
                 if mode == FRESH and not is_stored:
                     stored_version = 0 if header is None else hlc_of(header)
                     superseded.append((index, max(watermark.sealed, stored_version)))
+
         self._metrics.replica_below_floor += len(rejected)
         return rejected
 

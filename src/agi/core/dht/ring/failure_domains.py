@@ -49,6 +49,7 @@ class FailureDomains:
         chosen = list(firsts.values())
         if distinct == count:
             return chosen
+
         zones = [self._zones[each] for each in chosen]
         racks = [self._racks[each] for each in chosen]
         for in_zone, in_rack in self._ranks[distinct:count]:

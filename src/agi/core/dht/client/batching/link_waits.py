@@ -38,13 +38,16 @@ class LinkWaits:
         missing = cluster.missing_deciders(batch.keys, nodes, avoid)
         if not missing:
             return batch
+
         cluster.need(missing.values())
         self._connect()
         if left_s < 2 * SILENT_S:  # The call would time out before the client could find that a node is gone.
             missing = {index: name for index, name in missing.items() if cluster.nodes[name].busy_until > now}
+
         places_by_node: dict[str | None, list[int]] = {}  # The keys that need not wait are under None.
         for index in range(len(batch.keys)):
             places_by_node.setdefault(missing.get(index), []).append(index)
+
         until = batch.deadline - min(REPLY_S, left_s / 4)
         rest = None
         for name, places in places_by_node.items():

@@ -120,6 +120,7 @@ class Liveness:
         doubt_since = max(quiet_since + half_s, node.busy_until)
         if now < doubt_since:
             return False
+
         others = [other for other in self._cluster.up if other is not node and other.health is not SILENT]
         witnesses = [other for other in others if other.hello.knows_busy_nodes]
         if not witnesses:
@@ -127,6 +128,7 @@ class Liveness:
             if not others and is_linking_to_others:  # A witness may soon be connected.
                 return False
             return now >= max(doubt_since, self._ticks.stalled_at + half_s) + half_s
+
         self._doubted_at = now
         self._quiet_since[node.node_id] = min(quiet_since, self._quiet_since.get(node.node_id, math.inf))
         # Questions become rarer, unless there is a new witness to ask in place of silent ones.
@@ -134,6 +136,7 @@ class Liveness:
         pause_s = half_s if has_new_witness else max(half_s, self._asked_at - doubt_since)
         if self._asked_at < doubt_since or now - self._asked_at >= pause_s:
             self._ask(witnesses, now)
+
         if self._known_at < doubt_since:
             return False
         awake_since = min(self._ticks.stalled_at + half_s, doubt_since + STALLS_S_MAX)
@@ -175,9 +178,11 @@ class Liveness:
         self._witnesses.pop(witness, None)
         if (asked_at := self._questions.get(reply.id)) is None:
             return False
+
         self._questions = {number: at for number, at in self._questions.items() if at > asked_at}
         self._known_at = asked_at
         self._answer_s = now - asked_at
+
         busy = msgpack_decoder(dict[str, Delays])(reply.body) if reply.error is None else {}
         for name, delays in busy.items():
             node = self._cluster.nodes.get(name)
@@ -192,6 +197,7 @@ class Liveness:
                 node.busy_until = max(node.busy_until, now + min(BUSY_S_MAX, max(SILENT_S, waited_s / 2)))
                 self._cluster.note(node, HealthEvent.HEARD)
         self._quiet_since.clear()
+
         for node, since in self._witnesses.items():  # Calls must not fail over to a node that is gone too.
             has_been_silent = max(node.heard, node.busy_until) < since
             if node.links and has_been_silent and since <= asked_at - self.silent_s:

@@ -74,14 +74,17 @@ class Remote:
         self.draining: list[Link] = []
         self.disk_id = ""
         self.hello = _NO_HELLO
+
         self.heard = 0.0
         self._pinged_at = 0.0
         self.transfers = TransferTime()
         self.health = SERVING
+
         self.searches = False
         self.filters = False
         self.filters_match_lists = False
         self.keywords = False
+
         self.busy_until = 0.0
         self.hlc = 0
         self.wall = ClockEstimate()

@@ -92,7 +92,11 @@ class TopologyTracker:
 
     async def _topology_at(self, address: str, greet_s: float) -> dict[str, Any]:
         link = await self._session.dialer.link_to_seed(address, greet_s)
-        return dict(await self._session.requests.query(link, "", "topology", b"", max(greet_s, QUERY_TIMEOUT_S), b""))
+        return dict(
+            await self._session.requests.query(
+                link=link, name="", what="topology", key=b"", timeout_s=max(greet_s, QUERY_TIMEOUT_S), etag=b""
+            )
+        )
 
     async def _find_former_cluster(self, alone: dict[str, Any], address: str, greet_s: float) -> dict[str, Any] | None:
         """Asks the other seeds whether `alone`, the only member of its cluster, has lost its data and founded that
@@ -141,6 +145,7 @@ class TopologyTracker:
                     await cluster.outdated.wait()
                     await asyncio.sleep(not_before - self._clock.monotonic())
             cluster.outdated.clear()
+
             try:
                 if cluster.up:
                     self._session.connections.close_idle_links(self._session.has_pending)
@@ -154,15 +159,22 @@ class TopologyTracker:
                 _log.debug("the topology could not be refreshed: %s", error)
             except Exception:  # noqa: BLE001  # The next response may be valid.
                 _log.exception("the topology could not be applied")
+
             self._session.dialer.drop_seeds()
 
     async def _poll(self, node: Remote) -> None:
         report = self._reports.packed_for(node.node_id, self._is_up)
         sent = self._clock.boottime()
         answer = await self._session.requests.query(
-            node.links[0], node.node_id, "topology", report, QUERY_TIMEOUT_S, self._etag
+            link=node.links[0],
+            name=node.node_id,
+            what="topology",
+            key=report,
+            timeout_s=QUERY_TIMEOUT_S,
+            etag=self._etag,
         )
         self._reports.answered(node.node_id, answer.pop("calls_counted", 0))
+
         now = self._clock.monotonic()
         boottime = self._clock.boottime()
         node.set_version(answer["hlc"], now - (boottime - sent), now)
@@ -172,6 +184,7 @@ class TopologyTracker:
             node.uptime.observe(boottime_us / 1e6, boottime - sent, boottime)
             self._cluster.rank_by_distance()
         self._cluster.polled_hlc = answer["hlc"]
+
         if "members" in answer:
             self.adopt(answer)
         else:

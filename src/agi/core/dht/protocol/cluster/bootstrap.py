@@ -126,6 +126,7 @@ class Bootstrap:
         self._peer_lists: dict[str, tuple[str, ...]] = {me.node_id: tuple(addresses)}
         self._without = frozenset(without)
         self._first = first
+
         self._places: dict[str, tuple[str, ...]] = {}
         """The addresses to which DNS resolved each configured peer address. One that is missing here is used as it
         is."""
@@ -142,6 +143,7 @@ class Bootstrap:
         """Members of the backup whose copies are lost, and that are waiting to receive data from the others."""
         self._running_clusters: dict[str, str] = {}
         """For each address at which a running cluster replied, the id of that cluster."""
+
         self._cached_discovery: tuple[bool, list[tuple[str, str]]] | None = None
         """Caches whether peer discovery is complete (`settled`) and the nodes found (`members_seen`), because every
         handshake message contains both."""
@@ -225,7 +227,16 @@ class Bootstrap:
     def _members(self) -> list[Member]:
         members = [self._me]
         for hello in self._hellos.values():
-            members.append(Member(hello.name, hello.disk_id, hello.address, hello.weight, hello.rack, hello.zone))
+            members.append(
+                Member(
+                    node_id=hello.name,
+                    disk_id=hello.disk_id,
+                    address=hello.address,
+                    weight=hello.weight,
+                    rack=hello.rack,
+                    zone=hello.zone,
+                )
+            )
         if self._restored is None:
             return members
         # Restored data is placed by the backup's racks and zones, wherever the nodes run now.
@@ -252,11 +263,13 @@ class Bootstrap:
                 f"{self._me.address}, which this node advertises, reaches {_listed(sorted(others))} too: give each "
                 "node an address of its own with --advertise"
             )
+
         if self._hellos and self._restored is not None and len(self._restored.members) == 1:
             return _refused(
                 "this node was restored with all data of a cluster, so it must first start alone: run "
                 "`agi-dht serve` without --peers, and the other nodes then join it"
             )
+
         strangers = [hello.name for hello in self._hellos.values() if hello.restored != self.restored]
         if strangers:
             empty = strangers[0] if self.restored else self._me.node_id
@@ -265,6 +278,7 @@ class Bootstrap:
                 f"copied directory of each node. If the copy of {empty} is lost, "
                 f"start it with `--replace {empty}`"
             )
+
         if self._restored is not None:
             return self._backup_mismatch(self._restored)
         if self._expected:
@@ -339,12 +353,14 @@ class Bootstrap:
                 f"lost, start it on an empty directory: `--node-id {missing[0]} --replace {missing[0]}`",
                 incomplete=True,
             )
+
         if wanted != found:
             other = sorted({name for name, _ in wanted ^ found})
             return _refused(
                 f"{_listed(other)}: not as in the backup. A restored cluster must start with exactly the backup's "
                 "nodes, with the same weights; add other nodes afterwards"
             )
+
         if not lost:
             return None
         names = [member.node_id for member in lost]
@@ -363,7 +379,14 @@ class Bootstrap:
             missing = sorted(self._empty.intersection(missing))
         lost = [before.by_id[name] for name in missing]
         return [
-            Member(m.node_id, f"{LOST}{m.node_id}", f"lost-{i}.invalid:1", m.weight, m.rack, m.zone)
+            Member(
+                node_id=m.node_id,
+                disk_id=f"{LOST}{m.node_id}",
+                address=f"lost-{i}.invalid:1",
+                weight=m.weight,
+                rack=m.rack,
+                zone=m.zone,
+            )
             for i, m in enumerate(lost, 1)
         ]
 
@@ -422,16 +445,19 @@ class Bootstrap:
                     "one of them another --node-id"
                 )
             return None
+
         # Versions and ballots identify their writer by this hash, so they would no longer be unique (V1).
         if node_hash(hello.name) == node_hash(self._me.node_id):
             raise ClusterError(f"the ids {hello.name!r} and {self._me.node_id!r} share a hash: choose another node id")
         if hello.topology:
             return self._on_running_cluster(address, unpack(hello.topology))
+
         if self._restored is not None and hello.replaces == hello.name and hello.name in self._restored.by_id:
             # An empty node must not found the cluster in place of a lost copy, or reads could miss writes.
             self._empty.add(hello.name)
             self._hellos.pop(hello.name, None)
             return None
+
         self._empty.discard(hello.name)
         self._hellos[hello.name] = hello
         self._peer_lists[hello.name] = tuple(hello.peers)
@@ -444,6 +470,7 @@ class Bootstrap:
                 f"cannot restore the backup: {address} belongs to a running cluster, so remove it from the restored "
                 "nodes' peer lists. To add a node to that cluster, run `agi-dht serve` on an empty directory"
             )
+
         if mine is None or (mine.disk_id != self._me.disk_id and self._replaces == mine.node_id):
             # The cluster runs without this node, which must therefore join it instead of voting.
             self._running_clusters[address] = topology.origin
@@ -455,6 +482,7 @@ class Bootstrap:
                     "this node with peers of the one that it is to join"
                 )
             raise HelloRefused(f"asking to join the cluster at {address}")
+
         if mine.disk_id != self._me.disk_id:
             # Quorums counted the other disk, whose writes this one lacks (I1).
             raise ClusterError(
@@ -520,6 +548,7 @@ class Bootstrap:
                     f"{hello.name} voted for a different first topology than this node: empty the data directories "
                     "of a cluster that never formed, or start every node with the same peers"
                 )
+
         disks = dict(seen)
         changed = [m.node_id for m in vote.members if disks.get(m.node_id, m.disk_id) != m.disk_id]
         if changed:
@@ -528,6 +557,7 @@ class Bootstrap:
                 f"the disk of {', '.join(changed)} changed after this node had voted: if no cluster has formed yet, "
                 "empty all data directories and start again"
             )
+
         voted = {self._me.node_id} | {hello.name for hello in self._hellos.values() if hello.vote}
         # The placeholder of a lost backup copy has no process that could vote.
         needed = {member.node_id for member in vote.members if not member.disk_id.startswith(LOST)}

@@ -75,6 +75,7 @@ def field_of(value: Any, name: str, depth: int = 0) -> Field:
     """Validates a metadata value and converts it to built-in types. Raises InvalidRequest, naming the field."""
     if type(value) not in _SCALARS:
         value = from_numpy(value)
+
     if value is None or isinstance(value, bool):
         return value
     if isinstance(value, str):
@@ -95,6 +96,7 @@ def field_of(value: Any, name: str, depth: int = 0) -> Field:
         if not isinstance(value, Mapping):
             return [field_of(each, name, depth + 1) for each in value]
         return {name_of(key): field_of(each, name, depth + 1) for key, each in value.items()}
+
     shown = "a larger integer" if isinstance(value, int) else f"{value!r:.40}"
     raise InvalidRequest(
         f"the field {name!r:.40} must be valid Unicode, a finite 64-bit number, a bool, a date, None, or a list or "

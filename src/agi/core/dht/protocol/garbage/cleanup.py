@@ -72,6 +72,7 @@ class CleanupIndex:
         a register expires. Raises StorageCorrupt."""
         if not whole:
             self.noted += 1
+
         flags = record[FLAGS]
         due_ms = 0  # Tombstones, transaction state and registers of unknown expiry are due at once.
         if flags & TOMBSTONE:
@@ -87,6 +88,7 @@ class CleanupIndex:
                     return  # It is live, and never expires.
         elif flags & EXPIRES:
             due_ms = expires_ms_of(record)
+
         is_soon = not due_ms or due_ms < physical_ms(watermark_position(hlc_of(record))) + SOON_MS
         bytes_max = LISTED_BYTES_MAX if is_soon else LISTED_BYTES_MAX // 2
         self._add(token, key, due_ms, bytes_max)

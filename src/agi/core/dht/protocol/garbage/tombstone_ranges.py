@@ -109,6 +109,7 @@ class Gaps:
         """Caches a range of dead keys, replacing any that it overlaps."""
         if gap.low >= gap.high:
             return
+
         gaps = self._gaps
         lows = self._lows
         # Overlapping ranges are dropped whole, because the counts and checksums of their remainders are unknown.
@@ -117,6 +118,7 @@ class Gaps:
         if first and gaps[first - 1].high > gap.low:
             first -= 1
         self._remove(first, last)
+
         # The range absorbs its neighbours on both sides if they are adjacent and small.
         if first:
             merged = joined(gaps[first - 1], gap)
@@ -129,10 +131,12 @@ class Gaps:
             if len(merged) == 1:
                 gap = merged[0]
                 self._remove(first, first + 1)
+
         has_neighbours = 0 < first < len(gaps)
         is_bridge = has_neighbours and gaps[first - 1].high == gap.low and lows[first] == gap.high
         if gap.keys < KEYS_LEAST and not is_bridge:
             return
+
         if len(gaps) >= GAPS_MAX:  # Scans rebuild the ranges that still matter, so no eviction order is kept.
             gaps.clear()
             lows.clear()

@@ -140,6 +140,7 @@ class Watermarks:
         # Between two neighbouring boundaries, neither the old watermark nor the change varies.
         ranges = (*self.spans, *changes)
         boundaries = sorted({first for first, _, _ in ranges} | {last + 1 for _, last, _ in ranges})
+
         merged: list[tuple[int, int, Watermark]] = []
         next_change = 0
         for first, end in pairwise(boundaries):
@@ -151,6 +152,7 @@ class Watermarks:
                 watermark = NONE if change is None else watermark.over(change)
             if watermark == NONE:
                 continue
+
             # Joining equal neighbours keeps the map from fragmenting round after round.
             if merged:
                 previous_first, previous_last, previous_watermark = merged[-1]

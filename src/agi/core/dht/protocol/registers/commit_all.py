@@ -53,11 +53,13 @@ def parse(op: Op) -> OneRoundTransaction:
         parts = _decode(op.value)
     except UNREADABLE as error:
         raise InvalidRequest(f"a one-phase commit cannot be decoded: {error}") from None
+
     write_count = op.delta
     has_valid_counts = 0 < write_count <= len(keys) and len(parts) == len(keys)
     has_distinct_keys = len(set(keys)) == len(keys) and all(keys)
     if not has_valid_counts or not has_distinct_keys or keys[0] != op.key:
         raise InvalidRequest("a one-phase commit must list each key once, starting with its anchor")
+
     transaction = OneRoundTransaction({}, {})
     for index, (key, (version, new)) in enumerate(zip(keys, parts, strict=True)):
         is_written = new is not None
@@ -66,6 +68,7 @@ def parse(op: Op) -> OneRoundTransaction:
         transaction.versions[key] = version
         if new is None:
             continue
+
         value, ttl_ms, expires_ms = new
         condition = IF_VERSION if version else IF_ABSENT
         write = Op(op.name, key, COMMIT, condition, value or b"", version, ttl_ms=ttl_ms)

@@ -83,6 +83,7 @@ def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> 
     latest = _highest_token(known, lock)
     if token < latest:
         raise FenceRejected(f"a later holder of the lock has used this key with token {latest}; got token {token}")
+
     if known is None or isinstance(known, ReadFence):  # The key belongs to no lock yet.
         if not reads:
             return fence  # The first fenced write claims it.
@@ -91,6 +92,7 @@ def raised(known: KeyFence | None, fence: tuple[bytes, int], *, reads: bool) -> 
         highest_first = sorted(tokens.items(), key=lambda reader: -reader[1])
         others = tuple(highest_first[1:READERS_MAX])
         return ReadFence(*highest_first[0], others)
+
     if known[0] == lock:
         return fence
     if reads:  # No holder of this lock can write the key, so its token need not be kept.

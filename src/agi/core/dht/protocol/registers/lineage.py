@@ -64,6 +64,7 @@ class Lineage:
         known. Of the added entries, it has only the oldest and the operation's own. `floor` is as in `outcome`."""
         if len(state.done) < HISTORY_OPS:
             return state
+
         oldest = abs(state.done[0].version)
         own: list[Done] = []
         while oldest > max(since, op.since) and not own:
@@ -76,6 +77,7 @@ class Lineage:
                 break
             if parent_ballot >= ballot:  # Ballots must fall, or the walk might never end.
                 break
+
             own = [entry for entry in displaced if entry.name == op.name]
             ballot = parent_ballot
             if displaced:
@@ -83,4 +85,5 @@ class Lineage:
             if not parent_ballot:  # The lineage is complete.
                 oldest = min(oldest, floor)
                 break
+
         return replace(state, done=(Done(b"", oldest, 0), *own, *state.done))

@@ -178,6 +178,7 @@ def _new_content(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple
         return (None, 0, now_ms), int(state.value is not None)
     if op.kind == TOUCH and state.value is None:
         return None, 0
+
     expires_ms = expiry_after(op, lives_from_ms)
     created_ms = now_ms if state.value is None else state.created_ms
     if op.kind == PUT:
@@ -191,11 +192,13 @@ def _new_content(op: Op, state: State, now_ms: int, lives_from_ms: int) -> tuple
         return (state.value, expires_ms, created_ms), 1
     if op.kind == EDIT:
         return (op.value, state.expires_ms, created_ms), int(bool(op.turn))
+
     if op.kind not in (ADD, ADD_IN_WINDOW):
         raise unknown_operation_error(op)
     number = _parse_counter(state.value) + op.delta
     if not COUNTER_MIN <= number <= COUNTER_MAX:
         raise NotACounter(f"the counter would overflow 64 bits: the result would be {number}")
+
     is_window_open = op.kind == ADD_IN_WINDOW and state.value is not None
     if not op.ttl_ms or is_window_open:
         expires_ms = state.expires_ms  # A window's TTL counts from its first increment.

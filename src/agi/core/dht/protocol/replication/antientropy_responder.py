@@ -103,12 +103,14 @@ def answer_records(
         up_to = spans[-1][1]
     else:
         nodes = index_of_span(spans, up_to) + 1
+
     salt = request.salt
     digests = struct.unpack(f"<{len(request.digests) // 4}I", request.digests)
     missing: list[int] = []
     extra: list[int] = []
     next_digest = 0
     next_entry = 0
+
     for (_, last), count in zip(spans[:nodes], request.counts, strict=False):
         unmatched = {digests[position]: position for position in range(next_digest, next_digest + count)}
         while next_entry < len(entries) and entries[next_entry].token <= last:
@@ -121,6 +123,7 @@ def answer_records(
                 extra += (entry.token, hlc_of(entry.header))
         missing += unmatched.values()
         next_digest += count
+
     return TreeRecordsReply(request.id, missing, struct.pack(f"<{len(extra)}Q", *extra), nodes, up_to)
 
 

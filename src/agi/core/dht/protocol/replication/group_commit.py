@@ -161,6 +161,7 @@ class GroupCommit(Generic[T]):
         """
         if self.error is not None:
             raise self.error
+
         group = self._open
         size = sum(map(len, records.values())) + HEADER * len(records)
         if promises:
@@ -169,6 +170,7 @@ class GroupCommit(Generic[T]):
             size = EMPTY_WRITE_BYTES
         if group.bytes and group.bytes + size > self._bytes_max:  # An empty group takes a write of any size.
             raise Overloaded(f"{group.bytes} bytes are already waiting to be written to disk")
+
         if group.records:
             group.records.update(records)
         else:
@@ -182,6 +184,7 @@ class GroupCommit(Generic[T]):
         group.bytes += size
         group.replies.append(reply)
         self.writes += len(records)
+
         if self._syncing is not None:
             return False  # The driver calls `depart` after that sync.
         # The first write schedules the commit, and the last expected one ends a pause early.

@@ -191,6 +191,7 @@ class Hints:
         unsaved = self._unsaved
         tag = queue.tag
         number = self._number
+
         for key, record in zip(keys, records, strict=True):
             before = held.get(key)
             if before is not None:
@@ -199,6 +200,7 @@ class Hints:
                 del held[key]
                 if queue.replaced is None or before.since_ms < queue.replaced[0]:
                     queue.replaced = before.since_ms, key
+
             number += 1
             name = tag + key
             if before is None:
@@ -211,6 +213,7 @@ class Hints:
             held[key] = hint
             unsaved[name] = hint
             queue.bytes += hint.cost
+
         self.stored += number - self._number
         self._number = number
         self._trim(queue, now_ms)

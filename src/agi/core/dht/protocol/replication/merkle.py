@@ -344,6 +344,7 @@ class MerkleTrees:
         first = 0
         last = -1
         self._note_seen(max(filter(None, headers), default=b""))
+
         for key, header, token in zip(keys, headers, self._tokens(keys), strict=True):
             old = pending.get(key)
             if old is None:
@@ -356,10 +357,12 @@ class MerkleTrees:
                 tree = trees[at]
                 first = tree.first
                 last = tree.last
+
             if not tree.known and tree.building is None:
                 if key not in unsettled:
                     del pending[key]
                 continue
+
             new = 0
             if header is not None:
                 flags, new = _FLAGS_AND_CHECKSUM(header)
@@ -367,6 +370,7 @@ class MerkleTrees:
                     if flags & EXPIRES:
                         new = contribution(key, header)
                     self.cleanup.note(token, key, header)
+
             if tree.building is not None:  # The key stays pending for the new tree.
                 old = tree.building.in_old.get(key, 0)
                 tree.building.in_old[key] = new
@@ -374,6 +378,7 @@ class MerkleTrees:
                 pending[key] = new  # The tree counts the stored record, which will change.
             else:
                 del pending[key]
+
             if new != old and tree.known:
                 sums = tree.sums
                 leaf = (token - first) >> sums.shift
@@ -444,6 +449,7 @@ class MerkleTrees:
         first = 0
         last = -1
         sums: _Sums | None = None
+
         tokens = self._tokens(map(itemgetter(0), items))
         for (key, header), token in zip(items, tokens, strict=True):
             if not first <= token <= last:
@@ -456,6 +462,7 @@ class MerkleTrees:
                 sums = tree.building
             if sums is None:
                 continue
+
             flags, record_hash = _FLAGS_AND_CHECKSUM(header)
             if flags:
                 record_hash = contribution(key, header)
@@ -467,6 +474,7 @@ class MerkleTrees:
             sums.scanned = token, key
             if key in pending:
                 pending[key] = record_hash
+
         self._note_seen(max(map(itemgetter(1), items), default=b""))
 
     def _note_seen(self, record: bytes) -> None:
@@ -530,6 +538,7 @@ class MerkleTrees:
         trees = [tree for tree in self.trees if (tree.first, tree.last) in wanted]
         if not trees or len(trees) != len(state.trees):
             return False
+
         restored = []
         for tree, (_, _, shift, count, total, leaves) in zip(trees, state.trees, strict=True):
             sums = _Sums(tree.width, shift)
@@ -539,6 +548,7 @@ class MerkleTrees:
             restored.append(sums)
         if any(sum(sums.leaves) & MASK != sums.total for sums in restored):
             return False  # The directory has moved to a machine with another byte order.
+
         for tree, sums in zip(trees, restored, strict=True):
             tree.sums = sums
             tree.known = True

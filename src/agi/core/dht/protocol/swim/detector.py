@@ -98,10 +98,11 @@ class Membership(Dissemination):
     def __init__(
         self, me: str, boot: int, roster: Roster, pace: Pace, rng: random.Random, now: float, *, linked: bool = True
     ) -> None:
-        super().__init__(me, boot, roster, pace, rng, now, linked=linked)
+        super().__init__(me=me, boot=boot, roster=roster, pace=pace, rng=rng, now=now, linked=linked)
         self.probes = 0
         self.failed_probes = 0
         self.suspicions = 0
+
         self._turn = 0
         self._seq = 0
         self._rounds: dict[int, _Round] = {}
@@ -109,6 +110,7 @@ class Membership(Dissemination):
         self._relays: dict[int, _Relay] = {}
         self._failures: dict[str, int] = {}
         self._extra_probes: set[str] = set()
+
         self._receivers: dict[type[Message], Callable[[str, Any, object], None]] = {
             Probe: self._on_probe,
             ProbeAck: self._on_ack,
@@ -118,6 +120,7 @@ class Membership(Dissemination):
             ViewDigest: self.on_digest,
             ViewState: self.on_state,
         }
+
         self._agenda.after(rng.random() * pace.heartbeat_s, self._heartbeat)
         self._agenda.after(rng.random() * pace.recovery_s, self._recover)
 
@@ -293,12 +296,14 @@ class Membership(Dissemination):
         del self._probing[target]
         if round_.tentative or target in self.gone or self._idle:
             return
+
         self.failed_probes += 1
         # Helpers that did not even send a ProbeNack suggest that the fault is local.
         self.awareness.add(len(round_.asked) - len(round_.nacked) if round_.asked else 1)
         if self.confirm_doubt(target):
             self._failures.pop(target, None)
             return
+
         failures = self._failures.get(target, 0) + 1
         if failures < self._pace.failure_threshold:
             self._failures[target] = failures

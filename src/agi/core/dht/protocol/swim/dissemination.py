@@ -93,21 +93,25 @@ class Dissemination(abc.ABC):
         self._agenda = Agenda(now)
         self.awareness = Awareness(pace.awareness_max)
         self._linked = linked
+
         self._suspicions: dict[str, Suspicion] = {}
         self._doubts: dict[str, Claim] = {}
         self._gossiping = False
         self._syncing = False
         self._synced_at = -math.inf
+
         self.boot = boot
         self.incarnation = 0
         self.leaving = False
         self.refutations = 0
         self.false_deaths = 0
+
         self.view = RosterView(roster)
         self.queue = BroadcastQueue(pace.retransmit_mult)
         self.gone: dict[str, None] = {}
         self.order = [name for name in roster.names if name != me]
         self.unlinked: set[str] = set() if linked else set(self.order)
+
         self._agenda.after(rng.random() * self._sync_interval_s(), self._sync)
         if boot:
             self._announce_alive()
@@ -228,7 +232,11 @@ class Dissemination(abc.ABC):
         if known.status is SUSPECT:
             self._confirm(known, self._me)
             return False
-        self._adopt(Claim(node, known.disk, known.boot, known.incarnation, SUSPECT, self._me))
+        self._adopt(
+            Claim(
+                node=node, disk=known.disk, boot=known.boot, incarnation=known.incarnation, status=SUSPECT, by=self._me
+            )
+        )
         return True
 
     def _adopt(self, claim: Claim) -> None:
@@ -268,7 +276,16 @@ class Dissemination(abc.ABC):
     def _confirm(self, known: Claim, by: str) -> None:
         suspicion = self._suspicions.get(known.node)
         if suspicion is not None and by in self.view.roster and suspicion.confirm(by):
-            self._pass_on(Claim(known.node, known.disk, known.boot, known.incarnation, SUSPECT, by))
+            self._pass_on(
+                Claim(
+                    node=known.node,
+                    disk=known.disk,
+                    boot=known.boot,
+                    incarnation=known.incarnation,
+                    status=SUSPECT,
+                    by=by,
+                )
+            )
             self._agenda.at(suspicion.deadline, self._suspicion_over, known.node)
 
     def _suspicion_over(self, node: str) -> None:
