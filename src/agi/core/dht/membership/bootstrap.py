@@ -51,7 +51,12 @@ async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
     if cluster.force_start_without:
         _log.critical("forced_start", without=cluster.force_start_without)
     me = Member(
-        node.node_id, node.identity.disk_id, node.address, config.node.weight, config.node.rack, config.node.zone
+        node_id=node.node_id,
+        disk_id=node.identity.disk_id,
+        address=node.address,
+        weight=config.node.weight,
+        rack=config.node.rack,
+        zone=config.node.zone,
     )
 
     def first(members: list[Member]) -> Topology:
@@ -64,14 +69,14 @@ async def create_bootstrap(node: NodeBase, vote: Topology | None) -> Bootstrap:
         restored = first([me])
         vote = None
     return Bootstrap(
-        me,
-        cluster.bootstrap_nodes,
-        cluster.force_start_without,
-        first,
-        vote,
-        cluster.replaces,
-        cluster.expected_nodes,
-        restored,
+        me=me,
+        addresses=cluster.bootstrap_nodes,
+        without=cluster.force_start_without,
+        first=first,
+        vote=vote,
+        replaces=cluster.replaces,
+        expected=cluster.expected_nodes,
+        restored=restored,
     )
 
 
@@ -170,6 +175,7 @@ class Bootstrapper:
         members = {*filter(self.core.may_join_at, addresses)}
         asking = asyncio.gather(*(self._ask(address, address in members) for address in addresses))
         answers, _ = await asyncio.gather(asking, self._ask_voters(addresses))
+
         unfit = list[ClusterError]()
         refusal = ""
         for address, answer in zip(addresses, answers, strict=True):
@@ -191,10 +197,12 @@ class Bootstrapper:
                 self.core.unreachable(address, named(answer), silent=silent)
                 if address in members and not silent:
                     refusal = f"{address} refuses to admit this node: {named(answer)}"
+
         try:
             if unfit:
                 self.missing = ()
                 raise min(unfit, key=lambda error: isinstance(error, HelloRefused))
+
             effect = self.core.step()
             self.missing = effect.missing if isinstance(effect, NotYet) else ()
             if isinstance(effect, StoreVote):
@@ -204,6 +212,7 @@ class Bootstrapper:
                 effect = self.core.step()
             if isinstance(effect, StoreTopology):
                 return effect.topology
+
             refusals = [answer for answer in answers if isinstance(answer, UnknownDisk | ClonedNode)]
             # If the peers refuse this node, that matters more than any other reason for waiting.
             if refusals and not self.core.joining:

@@ -18,6 +18,7 @@ async def plan(node: NodeBase, topology: Topology) -> ChangePlan:
     arcs = 0
     gains = dict[str, list[int]]()
     own = 0
+
     for part in ring.partitions():
         replicas = part.replicas
         if node.node_id in (replicas.old if isinstance(replicas, JointSet) else replicas):
@@ -28,6 +29,7 @@ async def plan(node: NodeBase, topology: Topology) -> ChangePlan:
                 gain = gains.setdefault(name, [0, 0])
                 gain[0] += 1
                 gain[1] += part.width
+
     stats = await node.store.stats()
     keys, size = (stats.records / own, stats.bytes / own) if own else (0.0, 0.0)
     moves: dict[str, PlannedMove] = {

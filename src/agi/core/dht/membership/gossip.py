@@ -69,7 +69,9 @@ class FailureDetector:
         now = self._clock.monotonic()
         boot = node.identity.boot
         pace = node.config.pace()
-        self.core = Membership(node.node_id, boot, _roster(topology), pace, node.rng, now, linked=False)
+        self.core = Membership(
+            me=node.node_id, boot=boot, roster=_roster(topology), pace=pace, rng=node.rng, now=now, linked=False
+        )
         self._schedule()
 
     def set_members(self, topology: Topology) -> None:

@@ -59,6 +59,7 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
     check_node_hashes([*base.by_id, *(member.node_id for member, _ in joiners)], node_hash)
     everyone = labelled(base.members, [member for member, _ in joiners])
     members = {member.node_id: member for member in everyone[: len(base.members)]}
+
     new = []
     notes = []
     lost = []
@@ -85,6 +86,7 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
             notes.append(f"{name} replaces {replaces}")
     if new:
         notes.append(f"{', '.join(new)} {'joins' if len(new) == 1 else 'join'}")
+
     plan = JoinPlan([*members.values(), *everyone[len(base.members) :]], "; ".join(notes), tuple(sorted(lost)))
     msgspec.structs.replace(base, members=tuple(plan.members)).check_unique(allow_moved=True)
     return plan
@@ -127,16 +129,26 @@ class JoinRequests:
         """
         node = self._node
         topology = self._node.topology
-        member = Member(hello.name, hello.disk_id, hello.address, hello.weight, hello.rack, hello.zone, state=JOINING)
+        member = Member(
+            node_id=hello.name,
+            disk_id=hello.disk_id,
+            address=hello.address,
+            weight=hello.weight,
+            rack=hello.rack,
+            zone=hello.zone,
+            state=JOINING,
+        )
         joiner = Joiner(member, hello.replaces)
         if topology is None or node.stopping or not joiner.is_pending(topology):
             return
+
         now = node.clock.monotonic()
         self._waiting = {disk: each for disk, each in self._waiting.items() if now - each.asked_at < GATHER_S}
         if hello.disk_id in self._waiting or len(self._waiting) < WAITING_MAX:
             self._waiting[hello.disk_id] = _Request(joiner, hello.per_host, now)
         if topology.in_transition:
             return
+
         if not self._admitting:
             self._admitting = True
             node.own(self._run_batch(), "admit")

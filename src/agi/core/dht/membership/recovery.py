@@ -64,8 +64,10 @@ class Recovery(Voter):
                 f"cannot declare {me} lost: it is running and received this command; remove it from the list of lost "
                 "nodes, or send the command to a surviving node"
             )
+
         self._refuse_if_voters_reachable(base)
         self._refuse_if_connected(base, lost)
+
         # A node that was still joining is dropped and joins again, since no quorum depended on it yet.
         survivors = [m.node_id for m in base.members if m.state != JOINING and m.node_id not in lost]
         reached = self._reached()
@@ -129,11 +131,13 @@ class Recovery(Voter):
                         f"{self._node.node_id} has since advanced to epoch {mine.epoch}: run the recovery again"
                     )
                 self._refuse_if_connected(mine, [member.node_id for member in value.lost])
+
             if request.generation != mine.generation + 1:
                 raise ChangeRefused(
                     f"{self._node.node_id} is at a different recovery generation ({mine.generation}): run the recovery "
                     "again"
                 )
+
             before = self.state
             reply = await self._answer(request, request.generation)
             if isinstance(request, EpochAccept) and self.state is not before:
@@ -154,16 +158,19 @@ class Recovery(Voter):
         deadline = node.clock.monotonic() + timeout_s
         may_be_accepted = False
         generation = node.known_topology.generation
+
         while True:
             ballot = await self._next_ballot()
             base = node.known_topology
             if base.generation > generation:
                 return base  # Another proposer finished first.
+
             names = self.survivors(base, lost)
             wanted = base.recovered(lost, node.clock.wall_ms())
             # Each survivor is a quorum set of its own, so all must consent. With a majority, two operators with
             # different lists could both succeed.
             proposer = Proposer([frozenset((name,)) for name in names], ballot, wanted.packed)
+
             step: Accept | Chosen | Preempted | None = None
             error: DHTError = Unavailable("another recovery is in progress")
             try:
@@ -175,6 +182,7 @@ class Recovery(Voter):
                     step = await self._ask(names, accept, proposer.accepted)
             except Unavailable as failure:
                 error = failure
+
             if isinstance(step, Chosen):
                 topology = unpack(step.value)
                 _log.critical(
@@ -187,6 +195,7 @@ class Recovery(Voter):
                 await self._adopt(topology)
                 self._announce(topology)
                 return topology
+
             if isinstance(step, Preempted):
                 self._exceed(step.ballot)
             if node.clock.monotonic() >= deadline:

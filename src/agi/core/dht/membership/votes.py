@@ -80,12 +80,14 @@ class Voter(abc.ABC):
             # The previous decision is final, because this node has adopted its outcome.
             self.number = number
             self._acceptor = Acceptor()
+
         before = self._acceptor.state
         ballot = Ballot(*request.ballot)
         if isinstance(request, EpochPrepare):
             step = self._acceptor.prepare(ballot)
         else:
             step = self._acceptor.accept(ballot, request.value)
+
         if step.state is not None:
             state = step.state
             try:
@@ -93,6 +95,7 @@ class Voter(abc.ABC):
             except BaseException:  # No reply has revealed the new state yet, so it is safe to revert.
                 self._acceptor.state = before
                 raise
+
         current = step.reply.state
         return EpochReply(request.id, step.reply.granted, current.promised, current.accepted, current.value)
 

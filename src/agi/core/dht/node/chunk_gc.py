@@ -89,7 +89,15 @@ class ChunkCollector(Sweep):
                     orphans = self._found
                     self._at = b"%b%016x" % (_PREFIX, version) if version else b""
         self._node.chores.add(
-            Chore(NAME, self.sweep, SWEEP_INTERVAL_S, SWEEP_INTERVAL_S, 0, self._place, survives_any_error=True)
+            Chore(
+                name=NAME,
+                run=self.sweep,
+                period_s=SWEEP_INTERVAL_S,
+                retry_s=SWEEP_INTERVAL_S,
+                jitter=0,
+                place=self._place,
+                survives_any_error=True,
+            )
         )
 
     def _place(self) -> bytes:
@@ -123,6 +131,7 @@ class ChunkCollector(Sweep):
         values = [list(chunks) for _, chunks in itertools.groupby(keys, _prefix_of)]
         led = [chunks for chunks in values if any(map(self._node.leads, chunks))]
         self._searched_s += clock.monotonic() - self._page_began
+
         for first in range(0, len(led), READ_KEYS):
             began = clock.monotonic()
             some = led[first : first + READ_KEYS]
@@ -136,6 +145,7 @@ class ChunkCollector(Sweep):
                 for name in map(_name_of, some):  # The orphans among them keep the time at which they were first found.
                     if noted := self._found.get(name) or self._known.get(name):
                         self._found.put(name, *noted)
+
         await asyncio.sleep(0)
         if failure is not None:
             raise failure
@@ -163,6 +173,7 @@ class ChunkCollector(Sweep):
             chunk = chunks[0].decode(errors="replace")
             if (key := CHUNKS.head(chunk)) is not None:
                 owners[CHUNKS.kept_by(chunk)] = (key, chunks)
+
         now_ms = self._node.clock.wall_ms()
         finished: dict[str, int] = {}  # The version that the writer's chunks are below, if it is known.
         for work, record in (await self._read(list(owners))).items():
@@ -172,6 +183,7 @@ class ChunkCollector(Sweep):
                 not is_final or await self._revoke(work, record)
             ):
                 finished[work] = hlc_of(record) + (ABANDONED_MS << 16)
+
         records = await (self._decide if is_final else self._read)([owners[work][0] for work in finished])
         orphans = []
         for work in finished:

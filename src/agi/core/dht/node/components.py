@@ -121,6 +121,7 @@ class NodeComponents(NodeBase):
             return self.bootstrap.reason if self.bootstrap is not None else "starting"
         if self.restoring:
             return f"the restore of snapshot {self.restoring} has not finished; if it was interrupted, run it again"
+
         trouble = (
             self.wrong_cluster_reason
             or self.sweeper.store_away
@@ -130,6 +131,7 @@ class NodeComponents(NodeBase):
         )
         if trouble:
             return trouble
+
         me = self.topology.by_id.get(self.node_id)
         if me is not None and me.state == JOINING:
             received = f"joining: {self.migration.arcs_done} of {self.migration.arcs} token ranges received"

@@ -44,18 +44,21 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     if topology is None:
         yield node.waiting_for
         return
+
     if node.write_trouble:
         yield f"{node.node_id} cannot store writes: {node.write_trouble}"
     if topology.in_transition:
         yield f"a membership change is in progress: {describe_note(topology.note)}"
         if obstacle := node.changes.obstacle:
             yield f"the membership change is {obstacle}"
+
     for name, peer in sorted(node.peers.all.items()):
         status = node.detector.status(name)
         if status in GONE:
             yield f"{name} is {status.word}"
         elif name not in node.peers.connected:
             yield f"{name} is not connected: {peer.last_error}"
+
     missing = sorted(node.peers.all.keys() - node.peers.usable.keys())
     if share := without_quorum(node):
         yield f"{share:.2%} of the keys have no quorum without {', '.join(missing)}"
@@ -63,12 +66,14 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     if more > 0:
         exist = f"{topology.replica_count} of {topology.factor} replicas exist"
         yield f"{exist}: {more} more node{'s are' if more > 1 else ' is'} needed"
+
     hints = node.handoff.hints
     repair = node.antientropy
     for target in hints.pending():
         yield f"{count_text(target.hints, 'hint')} wait{'s' * (target.hints == 1)} for {target.node}"
     for name, count in sorted(hints.lost.items()):
         yield f"{node.node_id} dropped {count_text(count, 'hint')} for {name}, which has not been notified yet"
+
     if damaged := len(repair.scrubber.damaged):
         yield f"{node.node_id} has damaged data in {damaged} of its token ranges"
     if node.store.tables is not None and node.store.tables.damaged:

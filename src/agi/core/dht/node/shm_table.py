@@ -54,6 +54,7 @@ class HostTable:
         path = FOLDER / f"agi-dht-{name}"
         run = run_number(node.identity.run_id)
         size = shared.size_mb << 20
+
         try:
             if size > shareable_bytes():  # Reserving this much would get the process killed.
                 raise OSError(
@@ -68,6 +69,7 @@ class HostTable:
                 advice="local clients will query the nodes instead; lower shared.size_mb, or enlarge /dev/shm",
             )
             return
+
         node.host_table = str(path)
         node.own(self._keep(self._writer), "shared memory")
 

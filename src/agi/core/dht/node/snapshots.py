@@ -199,12 +199,14 @@ class NodeSnapshots:
             checkpoints.forget_checksums()
             self._node.antientropy.scrubber.suspect_all()
             return None
+
         if command.info is None:
             raise InvalidRequest(f"the step {command.step!r} needs a description of the snapshot")
         if command.step == "keep":
             location = await checkpoints.keep(command.name, msgspec.json.encode(command.info))
             self._used.pop(command.name, None)
             return location
+
         self.confirmed_ms = command.info.taken_ms
         self._rank = max(self._rank, command.info.rank)
         with contextlib.suppress(StorageFull):
@@ -222,6 +224,7 @@ class NodeSnapshots:
             if barrier is not None and barrier.abandoned:
                 await self._delete(barrier.order.name)
             barrier = self._begin(command)
+
         if command.step == "prepare":
             await barrier.prepared.wait()
             if self._node.roles is not None:
@@ -231,6 +234,7 @@ class NodeSnapshots:
         else:
             barrier.cut()
             await barrier.ended.wait()
+
         if barrier.failure:
             raise Unavailable(barrier.failure)
         if command.step == "prepare":

@@ -54,6 +54,7 @@ class StallDetector:
         ends."""
         elapsed_s = min(now - self._sampled_at, SAMPLE_MAX_S)
         self._sampled_at = now
+
         cause = ""
         longest_s = 0.0
         for stage in self._stages:
@@ -66,10 +67,12 @@ class StallDetector:
             if stage.waited_s >= max(STALL_S, longest_s):
                 cause = stage.pending[0]
                 longest_s = stage.waited_s
+
         reason = cause and f"writes have stalled for more than {STALL_S:g} s: {cause}"
         if reason and reason != self.reason:
             _log.error("writes_stalled", reason=reason)
         elif self.reason and not reason:
             _log.info("writes_resumed", stalled_s=round(self.stalled_s, 1))
+
         self.reason = reason
         self.stalled_s = longest_s

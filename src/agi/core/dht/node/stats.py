@@ -74,6 +74,7 @@ class NodeStats:
         node = self._node
         reasons = under_replication_reasons(node)
         topology = node.topology
+
         if self._slots:
             _, since, before = self._slots[-2 if len(self._slots) > 1 else 0]
         else:
@@ -81,6 +82,7 @@ class NodeStats:
             before = self._totals()
         passed = [now - then for now, then in zip(self._totals(), before, strict=True)]
         disk = disk_space(node.store.folder)
+
         return {
             "version": program_version(),
             "ready": not node.waiting_for,

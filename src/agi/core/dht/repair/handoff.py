@@ -108,6 +108,7 @@ class Handoff:
         self.hints = Hints(bytes_max, settings.age_max_s * 1000)
         self.stopping = False
         self.replayed_bytes = 0
+
         self._node = node
         self._me = node.node_id
         """This node's id. It may hold hints for itself, because its own store misses writes while its disk is full."""
@@ -115,9 +116,11 @@ class Handoff:
         self._clock = node.clock
         self._enabled = bytes_max > 0
         self._schedule = ReplaySchedule(settings.replay_bytes_per_s)
+
         self._epoch = 0
         self._disks: dict[str, str] = {}
         self._on_own_loss = on_own_loss
+
         self._unsaved = asyncio.Event()
         self._losses = asyncio.Event()
         self._wake = asyncio.Event()
@@ -195,14 +198,17 @@ class Handoff:
                 break
             except TimeoutError:
                 raise StorageError("timed out loading hints from the store") from None
+
             found += page.hints
             self.hints.forget(page.damaged)
             if page.damaged:
                 _log.error("hints_damaged", hints=len(page.damaged))
+
             start = page.next
             if not start:
                 break
             await asyncio.sleep(0)
+
         self.hints.restore(found)
         self._unsaved.set()
 
@@ -225,6 +231,7 @@ class Handoff:
                 changes = self.hints.take_unsaved(SAVE_CHANGES_MAX, SAVE_BYTES_MAX)
                 if not (changes.hints or changes.gone or synced):
                     return
+
                 done = False
                 try:
                     async with asyncio.timeout(STORE_TIMEOUT_S):
@@ -237,6 +244,7 @@ class Handoff:
                         self.hints.saved()
                     else:
                         self.hints.not_saved()
+
                 if synced and not (changes.hints or changes.gone):
                     return
                 await asyncio.sleep(0)
@@ -331,6 +339,9 @@ class Handoff:
         keys = [hint.key for hint in batch]
         records = [hint.record for hint in batch]
         if node != self._me:
-            await self._node.calls.call(node, ReplicaWrite(0, self._epoch, f"hints:{self._me}", HINT, keys, records))
+            await self._node.calls.call(
+                node,
+                ReplicaWrite(id=0, epoch=self._epoch, trace=f"hints:{self._me}", mode=HINT, keys=keys, records=records),
+            )
         else:
             await self._node.replica.merge(HINT, keys, records)

@@ -69,11 +69,13 @@ class MerkleResponder:
             if root.unknown and rebuild is not None:
                 root.rebuilt = rebuild["done"]
             return root
+
         if isinstance(message, ArcRead):
             occupied = message.trace.startswith(REPAIR_TRACE) and not self.stream_turn.take(name)
             page = await read_page(merkle, message)
             page.occupied = occupied
             return page
+
         if isinstance(message, TreeFetch):
             tokens = tokens_of(message)
             replica = self._node.replica
@@ -82,10 +84,12 @@ class MerkleResponder:
             covered = set(tokens[:taken]) if promised else ()
             promised = [key for key in promised if replica.token_of(key) in covered]
             return TreeFetchReply(message.id, keys, records, taken, None, promised)
+
         await merkle.refresh()
         shared = merkle.shared(name, (message.first, message.last))
         if isinstance(message, TreeNodes):
             return answer_nodes(merkle.trees, shared, message)
+
         assert isinstance(message, TreeRecords)
         spans = spans_of(merkle.trees, shared, message)
         return answer_records(spans, *await merkle.listing(spans), message)

@@ -127,11 +127,13 @@ class HostLease:
         self._scope = system.lock_scope(directory)
         holder = f"process {os.getpid()} on {socket.gethostname()}"
         self._content = os.fsencode(f"{self._scope}\n{holder}\n{os.urandom(8).hex()}\n")
+
         self._number = 0
         self._valid_until = 0.0
         self._lost = self._is_unreadable = self._is_closing = False
         self._released = threading.Event()
         self._renewer = threading.Thread(target=self._keep, name="host lease", daemon=True)
+
         try:
             expired = self._acquire()
             self._valid_until = system.boottime()

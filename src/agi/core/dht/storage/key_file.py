@@ -81,6 +81,7 @@ def write_keys(path: Path, keys: list[Key], *, new: bool = False) -> None:
     """
     path = path.resolve()  # Preserve a symlink by replacing its target.
     unfinished = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+
     try:
         try:
             descriptor = system.open_file(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
@@ -90,6 +91,7 @@ def write_keys(path: Path, keys: list[Key], *, new: bool = False) -> None:
                 file.write(text_of(keys))
                 file.flush()
                 system.sync_file(descriptor)
+
             if new:
                 _create_from(unfinished, path)
             else:

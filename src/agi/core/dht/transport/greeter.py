@@ -57,19 +57,23 @@ class Greeter:
             if not omits_topology:  # Otherwise the topology may be what introduces this node's disk.
                 raise
             return await self._greet_in_full(address, handler, may_join)
+
         needed = ("topology",) if own.topology else _FIELDS  # The others only serve to form a cluster.
         unknown = next(iter(self._restore(theirs, needed)), b"")
         if not unknown and not (omits_topology and theirs.digests is None):
             return link, theirs
+
         link.close()
         if not unknown:
             return await self._greet_in_full(address, handler, may_join)
+
         if (fetch := self._fetches.get(unknown)) is not None:  # All peers tend to announce a new value together.
             await fetch.wait()
             # The fetch may have returned a later topology, which this peer is about to have too.
             if own.topology or unknown not in self._restore(theirs, needed):
                 return await self.greet(address, handler, may_join=may_join)
             return await self._greet_in_full(address, handler, may_join)
+
         self._fetches[unknown] = asyncio.Event()
         try:
             return await self._greet_in_full(address, handler, may_join)
@@ -133,6 +137,7 @@ class Greeter:
             digest = hello.digests.get(name) if hello.digests else None
             if not digest:
                 continue
+
             value = self._values.get(digest)
             if isinstance(value, _FIELDS[name]):
                 setattr(hello, name, value)

@@ -229,6 +229,7 @@ class MemoryTransport(Transport):
         network = self.network
         unix = address.startswith("unix:")
         host, port = (self.host, address) if unix else parse_address(address)
+
         if not network.can_connect(self.host, host):
             if network.refuses(self.host, host):
                 network._say(f"refuse {self.host}>{address}")
@@ -236,11 +237,13 @@ class MemoryTransport(Transport):
             network._say(f"unanswered {self.host}>{address}")
             await asyncio.sleep(timeout_s)
             raise ConnectFailed(f"cannot connect to {address}: no answer in time")
+
         await asyncio.sleep(0)
         listener = network._listeners.get((host, str(port)))
         if self.crashed or listener is None:
             network._say(f"refuse {self.host}>{address}")
             raise ConnectFailed(f"cannot connect to {address}: {'this host is down' if self.crashed else 'refused'}")
+
         here = address if unix else format_address(self.host, network._port(self.host))
         link = _MemoryLink(self, handler, peer=address)
         link.other = _MemoryLink(listener.transport, listener.handler, peer=here, accepted=True)

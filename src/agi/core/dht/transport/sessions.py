@@ -171,7 +171,9 @@ class PeerSessions:
         run_id = hello.run_id
         if hello.kind == "client" and not run_id:  # Older clients do not identify which links belong together.
             run_id = f"link {next(self._nameless)}"
-        fresh = PeerSession(hello.kind, hello.name, run_id, member, principal, permissions)
+        fresh = PeerSession(
+            kind=hello.kind, name=hello.name, run_id=run_id, member=member, principal=principal, permissions=permissions
+        )
         fresh.reads_linked_records = hello.reads_linked_records
         session = self._by_key.get(fresh.pool)
         if session is not None and session.run_id != run_id:

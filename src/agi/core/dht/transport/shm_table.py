@@ -89,10 +89,12 @@ class TableWriter:
         listed = msgspec.msgpack.encode(list(prefixes))
         if len(listed) > PAGE - PREFIXES_AT:
             raise ValueError("the list of key prefixes is too long for the shared-memory table's header")
+
         self.path = path
         self._slots_count = 1 << max(4, (size // SLOT_BYTES).bit_length() - 1)
         self._first = PAGE + self._slots_count * 8
         self._end = self._first + (size & ~15)
+
         made = path.with_name(f"{path.name}.{secrets.token_hex(4)}")
         file = os.open(made, os.O_RDWR | os.O_CREAT | os.O_EXCL | system.O_NOFOLLOW, 0o600)
         try:
@@ -100,6 +102,7 @@ class TableWriter:
             system.allocate(file, 0, self._end)
             self._map = mmap.mmap(file, self._end)
             system.set_mode(file, mode)
+
             self._words = memoryview(self._map).cast("Q")
             self._slots = self._words[PAGE // 8 : self._first // 8]
             self._map[PREFIXES_AT : PREFIXES_AT + len(listed)] = listed
@@ -109,12 +112,14 @@ class TableWriter:
             self._words[PREFIXES_SIZE] = len(listed)
             self._words[CLOCKS] = own_clocks()
             self._words[HEAD] = FORMAT
+
             made.rename(path)  # Readers see the whole page or no file.
         except BaseException:
             made.unlink(missing_ok=True)
             raise
         finally:
             os.close(file)
+
         self._inode = path.stat().st_ino
         self._next = self._first
 

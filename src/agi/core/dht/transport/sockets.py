@@ -36,6 +36,7 @@ def bind(
         bound: list[socket.socket] = []
         wanted = port
         missing: OSError | None = None
+
         try:
             for host in hosts:
                 try:
@@ -46,6 +47,7 @@ def bind(
                     missing = error
                 else:
                     wanted = int(bound[0].getsockname()[1])
+
             if missing is not None and not bound:
                 raise ConnectFailed(_explained(missing, hosts[-1], port, purpose, setting)) from missing
         except ConnectFailed:

@@ -203,6 +203,7 @@ class UcxTransport(NativeTransport):
         else:
             if (entry := self._by_number.pop(event.number, None)) is None:
                 return  # Its link closed long ago.
+
             link, number, size = entry
             if event.status:
                 link.broken(f"UCX could not move a message: status {event.status}")
@@ -227,17 +228,20 @@ class UcxLink(NativeLink):
         """The UCX parameters from the peer's handshake: its id for this connection, the minimum message size for using
         UCX, and its UCX address. Empty while UCX is not in use."""
         self._bytes_min = 0
+
         self._number = 0
         self._in_flight_bytes = 0
         """The total size of the messages sent over UCX that the peer has not fetched yet."""
         self._moved_at = 0.0
         """When sending over UCX last made progress: the peer fetched a message, or a send began while none was pending.
         Used to detect a stall."""
+
         self._offers: dict[int, Offer] = {}
         self._frames: dict[int, bytearray] = {}
         self._held = 0
         """The total size of the incoming UCX messages that have been fetched, or are being fetched, but have not been
         handled yet."""
+
         self._awaited: int | None = None
         self._tail: Iterator[Message] = iter(())
         """The received messages that cannot be handled until an earlier large message arrives over UCX. The first is

@@ -17,6 +17,7 @@ async def topology(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Ge
     node = gateway.node
     node.ready_coordinator()
     answer: Mapping[str, Any] = node.queries.topology()
+
     nodes = [
         pb.Node(
             node_id=member["node_id"],
@@ -29,6 +30,7 @@ async def topology(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Ge
         )
         for member in answer["members"]
     ]
+
     return pb.GetTopologyResponse(
         cluster=answer["cluster"],
         epoch=answer["epoch"],
@@ -54,6 +56,7 @@ async def status(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Stat
     store = await node.store_stats()
     reason = node.waiting_for
     topology = node.topology
+
     return pb.StatusResponse(
         node_id=node.node_id,
         cluster=node.config.cluster.name,

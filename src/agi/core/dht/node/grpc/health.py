@@ -95,11 +95,13 @@ class Health(HealthServicer):
         peer = context.peer()
         if peer in self._connections and self._watchers - len(self._connections) >= WATCHERS_MAX:
             await abort(context, Overloaded("this connection is already watching this node's health"))
+
         self._watchers += 1
         self._connections[peer] += 1
         try:
             self._watched.set()
             self.refresh()
+
             sent = None
             while True:
                 changed = self._changed

@@ -55,9 +55,11 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
     record = _new_record(request)
     store = NodeQueueStore(gateway.node, call.timeout_ms / 1000)
     lanes = Lanes(QueueSteps(store, QueueKeys(request.queue), DEFAULT_JOB_ATTEMPTS))
+
     job_id = job_id_of(record.entry)
     await lanes.open(record.priority)
     lane = lanes.lane(record.priority)
+
     response = pb.SubmitJobResponse(id=job_id)
     entry = OutboxEntry([StoredJob(record.entry, request.body, added_ms=store.wall_ms())], request.delay_ms / 1000)
     key = encode_key(lane.keys.record(job_id))
@@ -68,6 +70,7 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
         Op(b"", key, PUT, value=record.encode()),
         Op(b"", encode_key(outbox_key), PUT, value=entry.encode()),
     ]
+
     try:
         await commit_call(gateway.node, ops, call, response)
     except VersionConflict:
@@ -75,6 +78,7 @@ async def submit(gateway: Gateway, message: Update, call: ServiceCall) -> pb.Sub
             await lane.records.get(job_id)  # A job with this key exists.
             return response
         raise OutcomeUnknown("another attempt may have submitted the job") from None
+
     with suppress(DHTError):  # The job is submitted, and others relay an entry that is left behind.
         await lane.relay_committed({outbox_key: entry}, added_at)
     return response
@@ -100,11 +104,13 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
     wait_s = min(request.wait_ms, call.timeout_ms) / 1000
     records = JobRecords(NodeQueueStore(gateway.node, call.timeout_ms / 1000), keys)
     until = asyncio.get_running_loop().time() + wait_s
+
     try:
         record = await records.current(request.id)
         if record.is_pending and wait_s:
             with gateway.admit_long_call("waiting for results", RESULT_WAITERS_MAX):
                 record = await _follow(gateway, call, records, record, until)
+
         response = pb.GetJobResponse(
             found=True,
             state=record.state,
@@ -114,6 +120,7 @@ async def get(gateway: Gateway, message: Get, call: ServiceCall) -> pb.GetJobRes
             progress=record.progress,
             error=record.error,
         )
+
         if (result := record.result) is not None:
             response.result_encoding = "bytes" if result.is_bytes else "msgpack"
             if not request.omit_result:

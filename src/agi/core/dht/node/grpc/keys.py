@@ -75,6 +75,7 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
         batch.failed(reply.errors)
         records = reply.records
     found = dict(zip(batch.places, records, strict=True))
+
     results = []
     size = 0
     cut = False
@@ -87,10 +88,12 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
                 record = await reassemble_record(read, call.request.keys[place], record, limited=True)
             except DHTError as error:
                 detail = batch.detail(error.to_wire())
+
         if detail is None and record is not None:
             cut = cut or (size > 0 and size + len(record) + ENTRY_BYTES > REPLY_BYTES_MAX)
             if cut:
                 detail = batch.detail(TRUNCATED.to_wire())
+
         if detail is not None:
             results.append(pb.BatchGetResponse.Result(error=detail))
         elif record is None:
@@ -98,6 +101,7 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
         else:
             size += len(record) + ENTRY_BYTES
             results.append(pb.BatchGetResponse.Result(found=True, record=record_of(record)))
+
     response = pb.BatchGetResponse(results=results)
     if batch.has_errors and response.ByteSize() > RESPONSE_BYTES_MAX:
         _omit_repeated_messages(response)
@@ -148,6 +152,7 @@ async def scan(gateway: Gateway, message: messages.Scan, call: ServiceCall) -> p
     omitted: set[bytes] = set()
     if not call.request.keys_only:
         omitted = await reassemble_page(parts_reader(gateway.node, call), page, limited=True)
+
     response = pb.ScanResponse(reverse=reverse)
     size = 0
     following = page.next
@@ -159,6 +164,7 @@ async def scan(gateway: Gateway, message: messages.Scan, call: ServiceCall) -> p
         # A native client may have stored a key that is not UTF-8.
         text = key.decode(errors="replace")
         response.entries.add(key=text, record=record_of(record, keys_only=call.request.keys_only), large=key in omitted)
+
     if following:
         response.next_cursor = cursor_of(following, low, high, reverse=reverse)
     return response

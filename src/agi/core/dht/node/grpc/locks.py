@@ -268,6 +268,7 @@ class LockCall:
         else:
             within_s = max(within_s, left_s - LAST_ATTEMPT_MARGIN_S)  # `budget_s` is at most an hour.
             wait_s = min(wait_s, max(within_s / 2, within_s - LAST_ATTEMPT_MARGIN_S))
+
         lease_ms = request.lease_ms or DEFAULT_LEASE_MS
         until = self._clock.monotonic() + wait_s
         acquisition = _RepeatableAcquisition(self._store, self._key, self._holder, lease_ms)
@@ -278,6 +279,7 @@ class LockCall:
         except asyncio.CancelledError:
             self._store.leave_queue(self._key, self._holder)
             raise
+
         # After an error, by contrast, the holder stays in the wait queue so that its retry keeps its place.
         self._store.leave_queue(self._key, self._holder)
         if acquisition.attempt is not None:

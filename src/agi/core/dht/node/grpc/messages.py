@@ -90,6 +90,7 @@ class CheckedKeys:
     def __init__(self, keys: Sequence[str], values: Sequence[bytes] | None = None) -> None:
         if len(keys) > BATCH_KEYS_MAX:
             raise InvalidRequest(f"a batch must have at most {BATCH_KEYS_MAX} keys; got {len(keys)}")
+
         self.size = len(keys)
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
@@ -98,6 +99,7 @@ class CheckedKeys:
         self.repeatable = False
         """Whether the batch has an idempotency key, so that an unknown outcome is retryable."""
         self._known: dict[WireError, pb.ErrorDetail] = {}
+
         for place, key in enumerate(keys):
             try:
                 raw = encode_key(key)
@@ -317,6 +319,7 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
             op.value = check_value(request.value)
     else:
         assert_never(request)
+
     if not isinstance(request, pb.GetRequest | pb.DeleteRequest):
         op.ttl_ms = ttl_ms_of(request.ttl_ms)
         if op.ttl_ms and op.kind == REMOVE:
@@ -325,6 +328,7 @@ def operation_of(request: Conditional | pb.GetRequest) -> Op:
         if op.ttl_ms or op.kind == REMOVE:
             raise InvalidRequest("keep_ttl cannot be combined with ttl_ms or a delete")
         op.kind = EDIT
+
     if isinstance(request, pb.GetRequest | pb.PutRequest | pb.DeleteRequest) and request.HasField("fence"):
         op.fence = fence_of(request.fence)
     if op.condition == IF_VERSION and not 0 < op.version < 1 << 63:

@@ -188,14 +188,17 @@ class Claim:
         removed = 0
         self._until = self._node.clock.monotonic() + timeout_ms / 1000
         needs_all = self._node.config.replication.write_consistency == Consistency.ALL
+
         while versions:
             if (await self._operate(Op(READ_NAME, self.key, READ_VALUE))).version != self.version:
                 raise Unavailable("a later attempt has taken over")
+
             ops = [
                 Op(secrets.token_bytes(NAME_BYTES), key, REMOVE, IF_VERSION, b"", at, needs_all=needs_all)
                 for key, at in versions.items()
             ]
             results = await asyncio.gather(*(proposer.operate(op, self.left_ms / 1000) for op in ops))
+
             versions = {}
             for op, result in zip(ops, results, strict=True):
                 try:

@@ -191,16 +191,19 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
     level = call.levels.write_consistency
     deleted = 0
     authorize_delete(gateway.node, message, call)
+
     async for page in _matching_pages(gateway, message, call):
         keys = page.keys
         write = Delete(0, level, call.timeout_ms, keys)
         authorize(gateway.node, write, call)
         audit(gateway.node, call, WRITES, "delete", partial(keys_as_text, keys))
+
         if call.claim is not None:
             call.stage = Stage.WRITTEN
             versions = dict(zip(keys, map(hlc_of, page.records), strict=True))
             deleted += await call.claim.remove(versions, call.timeout_ms)
             continue
+
         call.number = gateway.next_number()  # Otherwise the page would count as a retry of the last.
         existed, errors = await gateway.write(write, call)
         failures = errors or ()
@@ -209,6 +212,7 @@ async def delete_items(gateway: Gateway, message: Nearest, call: ServiceCall) ->
             call.stage = Stage.WRITTEN
         raise_first(errors)
         deleted += sum(map(bool, existed))
+
     return pb.DeleteItemsResponse(deleted=deleted)
 
 

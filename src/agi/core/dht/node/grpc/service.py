@@ -121,6 +121,7 @@ class Service:
         if self._gateway.in_flight >= CALLS_MAX:
             busy = Overloaded(f"{CALLS_MAX} calls are already in flight at {self._node.node_id}")
             await _fail(context, busy, request)
+
         operation = "" if isinstance(request, DecodeError) else row.counted
         calls = self._node.client_calls
         began = self._node.clock.monotonic()
@@ -128,6 +129,7 @@ class Service:
         own = None if parent is None else Parent.new(parent.trace_id)
         failure = ""
         call = None
+
         try:
             self._gateway.in_flight += 1
             try:

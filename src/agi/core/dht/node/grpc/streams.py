@@ -92,6 +92,7 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
     head = None if record is None or key.startswith(large.CHUNK_PREFIX) else large.head_of(record[HEADER:])
     if head is None:  # A Redis collection can only be reassembled whole, so Get's size limit applies.
         record = await reassemble_record(read, key, record, limited=True)
+
     version = 0 if record is None else hlc_of(record)
     if request.HasField("if_version") and version != request.if_version:
         found = f"the key is at version {version}" if version else "the key is absent"
@@ -99,8 +100,10 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
     if record is None:
         await _send(call, pb.GetStreamResponse())
         return
+
     head = head or LargeHead(len(record) - HEADER, CHUNK_BYTES, small=record[HEADER:])
     await _send(call, pb.GetStreamResponse(found=True, record=record_of(record, keys_only=True), size=head.size))
+
     at = request.offset
     end = head.size
     if request.HasField("length"):
@@ -114,6 +117,7 @@ async def _send_value(node: ClusterNode, call: ServiceCall, record: bytes | None
                 raise large.missing_chunks_error(key)
             what = "deleted or has expired" if current is None else "replaced"
             raise VersionConflict(f"{key[:64]!r} was {what} during the read", version=hlc_of(current) if current else 0)
+
         for start in range(0, size, CHUNK_BYTES):
             await _send(call, pb.GetStreamResponse(data=data[start : start + CHUNK_BYTES]))
         at += size
@@ -215,6 +219,7 @@ class Upload:
             if isinstance(error, OutcomeUnknown):
                 raise Unavailable(f"a chunk could not be stored, so the key is unchanged: {error.message}") from None
             raise
+
         try:
             version = await commit(digest)
         except OutcomeUnknown:
@@ -222,6 +227,7 @@ class Upload:
         except DHTError:
             self._store.later(self._remove([self._head]))
             raise
+
         self._store.later(self._delete_unused_chunks(None if before is None else large.head_of(before[HEADER:])))
         return version
 
@@ -233,18 +239,21 @@ class Upload:
         op.value = b""
         terms = msgspec.msgpack.encode(op)
         content = xxhash.xxh3_128(rest)
+
         while True:
             message = await receive(self._call.context, "data", "size")
             if not message.HasField("data"):
                 break
             if self._head.id and self._node.clock.boottime() >= self._renew_at:
                 await self._renew_work_record()
+
             data = message.data
             content.update(data)
             rest += data
             while len(rest) > group:
                 await self._store_chunks(rest[:group])
                 del rest[:group]
+
         if (size := self._head.size + len(rest)) != message.size:
             raise InvalidRequest(f"size must be the {size} bytes that were sent; got {message.size}")
         if size > CHUNK_BYTES:
@@ -255,6 +264,7 @@ class Upload:
             op.value = large.packed(LargeHead(size, CHUNK_BYTES, small=bytes(rest)))
         else:
             op.value = bytes(rest)
+
         return xxhash.xxh3_128_digest(terms + content.digest())
 
     async def _store_chunks(self, data: bytearray) -> None:

@@ -22,6 +22,7 @@ async def watch(gateway: Gateway, native: messages.Follow, call: ServiceCall) ->
     watches = gateway.node.relayed_watches
     listener = Reassembler(watches.watch_manager, events, parts_reader(gateway.node, call), call.budget_s, limited=True)
     value_bytes_max = call.request.value_bytes_max or WATCHED_BYTES_MAX
+
     gateway.in_flight -= 1
     try:
         watches.open(native.start, native.end, listener, call.budget_s)
@@ -30,6 +31,7 @@ async def watch(gateway: Gateway, native: messages.Follow, call: ServiceCall) ->
             event = events.take()
             if events.clear_full_if_drained():
                 listener.resume()
+
             message = pb.WatchEvent(key=event.key, version=event.version, complete=event.complete)
             if isinstance(event.value, OmittedValue) or len(event.value or b"") > value_bytes_max:
                 message = pb.WatchEvent(left_out=event.key, version=event.version)

@@ -142,9 +142,11 @@ class ClientRequests:
             raise self._node.not_ready()
         if refused and (coordinator.never_had(*name) if request.retry else not coordinator.knows(*name)):
             raise self._node.not_ready()
+
         if request.deadline_us:  # The request may have been waiting while this process was paused.
             left_s = request.deadline_us / 1e6 + link.slow_transfer_s - self._node.clock.boottime()
             request.timeout_ms = min(request.timeout_ms, math.floor(left_s * 1000))
+
         tracked = self._progress.begin(session, link, request)
         trace, reply = self._begin_trace(session, request, partial(self._answer, session, tracked))
         operation: Operation | None

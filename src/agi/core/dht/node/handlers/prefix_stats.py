@@ -50,6 +50,7 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
         if next((name for name in part.replicas if name not in down), "") == node.node_id
     ]
     width = sum(part.width for part in mine)
+
     seen = 0
     keys = 0
     found: dict[bytes, list[int]] = {}
@@ -71,9 +72,11 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
                     row[0] += 1
                     row[1] += size
                     row[2] = max(row[2], physical_ms(watermark_position(hlc_of(header))))
+
                 complete = page.complete
                 after = page.items[-1][0] if page.items else after
                 await asyncio.sleep(0)
+
     scale = width / seen if seen else 1.0
     rows: list[tuple[bytes, int, int, int]] = [
         (name, round(row[0] * scale), round(row[1] * scale), row[2]) for name, row in found.items()

@@ -67,17 +67,20 @@ class PubSubRelay:
             if node.on_pubsub is not None:
                 node.on_pubsub(request.key)
             return
+
         frame = encode(Query(0, PUBLISH, 0, request.key))
         for name, peer in list(node.peers.usable.items()):
             try:
                 peer.send_in_order(frame)
             except DHTError as error:
                 _log.debug("message_not_passed", peer=name, reason=error.message)
+
             self._unconfirmed[name] += len(frame)
             if self._unconfirmed[name] >= WINDOW_BYTES and name not in self._awaited and name not in self._ignored:
                 del self._unconfirmed[name]
                 self._awaited.add(name)
                 node.own(self._confirm(name), "confirm messages")
+
         if self._awaited and len(self._held) < HELD_REPLIES_MAX:
             self._held.append((session, link, request.id))
         else:

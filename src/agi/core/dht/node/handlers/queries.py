@@ -119,12 +119,14 @@ class Queries:
             is_waiting = self._replica_requests.waits_for_disk
             session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(is_waiting)))
             return
+
         # Every client sends these two, so they take no task and do not count towards the limit.
         if request.what == BUSY or (request.what == "topology" and self._node.topology is not None):
             answer = self._node.busy.delays() if request.what == BUSY else self._poll(session, request)
             if request.id:
                 session.answer(link, QueryReply(request.id, msgspec.msgpack.encode(answer)))
             return
+
         if self.in_flight >= QUERIES_MAX:
             error = Overloaded(f"{self.in_flight} queries are already in flight at {self._node.node_id}")
             link.send(refuse(request, error.to_wire()))
@@ -224,6 +226,7 @@ class Queries:
             if node.roles is None:
                 raise InvalidRequest("roles need certificates: start the nodes with --certs")
             return await node.roles.order(key)
+
         answers: dict[str, Callable[[], object]] = {
             "status": self.status,
             "topology": self.topology,
@@ -256,6 +259,7 @@ class Queries:
             answers[CHANGES] = lambda: self._watches.changes(number, key[8:])
         if key:
             answers["locate"] = lambda: self.locate(key)
+
         if what not in answers:
             raise with_reason(Reason.UNKNOWN_QUERY, InvalidRequest(f"unknown query {what!r}"))
         answer = answers[what]()
@@ -272,6 +276,7 @@ class Queries:
         node = self._node
         topology = node.topology
         assert topology is not None
+
         members: list[MemberInfo] = []
         for member in topology.members:
             if member.node_id == node.node_id:
@@ -296,6 +301,7 @@ class Queries:
                     "status": node.detector.status(member.node_id).name,
                 }
             )
+
         return {
             "cluster": topology.cluster,
             "generation": topology.generation,
@@ -324,6 +330,7 @@ class Queries:
         node = self._node
         missing = node.bootstrap.missing if node.bootstrap is not None and node.topology is None else ()
         stats = await self._store_stats()
+
         status: NodeStatus = {
             "node_id": node.node_id,
             "address": node.address,
@@ -357,6 +364,7 @@ class Queries:
                 for name, peer in node.peers.all.items()
             },
         }
+
         # Every user may ask for the status, also through another node. The log has the keys.
         return status if node.guard is None else _without_keys(status)
 
@@ -404,6 +412,7 @@ class Queries:
         node = self._node
         stats = await self._store_stats()
         metrics = node.metrics
+
         return {
             "node_id": node.node_id,
             "cpu_s": time.process_time(),
@@ -439,6 +448,7 @@ class Queries:
             return {"state": "unreachable", "error": str(error)}
         if record is None:
             return {"state": "absent"}
+
         state = state_of(record)
         live = state.value is not None and not 0 < state.expires_ms <= self._node.clock.wall_ms()
         kind: Literal["live", "tombstone", "expired"]
@@ -448,6 +458,7 @@ class Queries:
             kind = "tombstone"
         else:
             kind = "expired"
+
         return {
             "state": kind,
             "version": state.version,

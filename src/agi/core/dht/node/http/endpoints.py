@@ -34,7 +34,13 @@ def admin_server(node: ClusterNode) -> HttpServer:
     if guard is None:
         return HttpServer(_routes(node), pages=pages, actions=console.answer_post)
     return HttpServer(
-        _routes(node), guard.identity, guard.knows, OPEN_PAGES, pages, guard.admissions, console.answer_post
+        routes=_routes(node),
+        identity=guard.identity,
+        known=guard.knows,
+        open_pages=OPEN_PAGES,
+        pages=pages,
+        admissions=guard.admissions,
+        actions=console.answer_post,
     )
 
 

@@ -74,11 +74,13 @@ class LongPolls:
             if len(self._watches) >= WAITING_MAX:
                 return ""
             watch = self._begin(key)
+
         now = asyncio.get_running_loop().time
         watch.used_at = now()
         if seen and seen == watch.seen:
             if self._waiting >= WAITING_MAX:
                 return ""
+
             self._waiting += 1
             try:
                 with contextlib.suppress(TimedOut):

@@ -58,17 +58,20 @@ async def own_addresses(config: Config) -> list[str]:
     logged_at = float("-inf")
     said = ""
     peers = dict.fromkeys(parse_address(peer)[0] for peer in config.remote_peers)
+
     while True:
         answers = await all_of(_source_address(names, peer) for peer in peers)
         found = dict.fromkeys(answer for answer in answers if isinstance(answer, str))
         missing = "; ".join(str(answer) for answer in answers if isinstance(answer, ConnectFailed))
         if not missing or any(not is_loopback(address) for address in found):
             return sorted(found, key=is_loopback)
+
         if loop.time() - started > RESOLVE_WAIT_S:
             own = next((address for address in await _own_host_addresses(names) if not is_loopback(address)), "")
             if own:
                 _log.warning("address_guessed", address=own, reason=missing)
                 return [own]
+
         if missing != said or loop.time() - logged_at > LOG_INTERVAL_S:
             said = missing
             logged_at = loop.time()

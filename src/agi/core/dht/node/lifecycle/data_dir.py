@@ -73,21 +73,25 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
     """
     if config.node.id or config.cluster.replaces or not config.network.port:
         return config
+
     if config.storage.backend == "redis":
         others = await _others_on_server(config)
     elif config.storage.backend == "rocksdb" and NODE_ID in config.storage.path:
         others = await asyncio.to_thread(_other_member_directories, config)
     else:
         return config
+
     own = [other for other in others if other.last.host == config.store_name()]
     own = own or [other for other in others if config.finds_address and await _is_own(config, other)]
     if len(own) == 1:
         if warn:
             _log.warning("host_has_another_name", data=own[0].place, instead_of=config.store_name())
         return replace(config, kept_name=own[0].name)
+
     doubtful = own or [other for other in others if not other.in_use]
     if not doubtful:
         return config
+
     _, place, last, _ = doubtful[0]
     found = f"{place} next to it has the data of {last.node_id or 'a node'}, which used port {config.network.port} too"
     if config.storage.backend == "redis":

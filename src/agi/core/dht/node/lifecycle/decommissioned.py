@@ -42,6 +42,7 @@ async def stay_out(config: Config, port: int) -> None:
     file = config.storage_path(port) / MARK
     if not file.exists():
         return
+
     reason = f"this node was decommissioned: delete {file} to let it rejoin its cluster"
     identity = certificate_of(config, config.node.id or config.store_name(port), "localhost")
     server = decommissioned_server(reason, identity)
@@ -49,10 +50,12 @@ async def stay_out(config: Config, port: int) -> None:
     hosts = await listen_hosts(config)
     if config.listens_towards_peers:
         hosts += [host for host in await own_addresses(config) if host not in hosts]
+
     try:
         ports.open(hosts, port)
         ports.open_legacy_ports(hosts)
         ports.admit(server.arrivals)
+
         _log.warning("stays_out", reason=reason)
         while file.exists():
             await asyncio.sleep(POLL_INTERVAL_S)
@@ -62,4 +65,5 @@ async def stay_out(config: Config, port: int) -> None:
     finally:
         await ports.stop(0.0)
         await server.close()
+
     _log.warning("joins_again")

@@ -43,10 +43,12 @@ def check_per_host(config: Config) -> None:
     option = config.typed("dht.node.per_host")
     if count == 1:
         return
+
     system.require("dht.node.per_host")
     replaced = _replaced(config)
     if len(replaced) > count:
         raise ConfigError(f"{option} must be at least the number of nodes to replace, {len(replaced)}; got {count}")
+
     advertised = parse_address(config.node.advertise)[1] if config.node.advertise else 1
     ports = config.network.port, config.network.data_port, config.network.http_port, config.redis.number, advertised
     if not config.network.port:
@@ -54,6 +56,7 @@ def check_per_host(config: Config) -> None:
     highest = max(port or 0 for port in ports)
     if highest + count - 1 > PORT_MAX:
         raise ConfigError(f"{option} needs {count} consecutive ports up to {PORT_MAX}; got {highest} as the first")
+
     path = config.storage_path()
     if config.storage.backend == "rocksdb" and NODE_ID not in config.storage.path and os.path.ismount(path):
         raise ConfigError(

@@ -63,10 +63,12 @@ class DirectoryReader:
         defaults = load_config(None, {}, {})
         cache_mb = defaults.bytes_max("dht.storage.cache_size_mb") >> 20
         algorithm = defaults.ring.hash_algorithm
+
         while True:  # The store needs the hash algorithm, which is itself stored there.
             self.store = store = SnapshotStore(Path(directory), token_bytes(algorithm), cache_mb)
             await store.open()
             cleanup.push_async_callback(store.close)
+
             ledger = Ledger(store)
             topology = await ledger.topology.load()
             if snapshot := await ledger.restored_snapshot_name():  # It forms its cluster in memory.
@@ -74,6 +76,7 @@ class DirectoryReader:
                 # The disk id decides which cluster that is, and it must be the same for every reader.
                 await ledger.open(node_id, defaults, random.Random(snapshot))
                 return self._node(defaults, node_id, "127.0.0.1:1")
+
             if topology is None:
                 await ledger.check_copy(defaults)
                 raise FolderUnusable(f"{directory} is not initialized yet: open it once without read_only")
@@ -81,6 +84,7 @@ class DirectoryReader:
                 break
             algorithm = topology.hash_algorithm
             await store.close()
+
         if len(topology.members) > 1:
             raise FolderUnusable(
                 f"{directory} belongs to a cluster of {len(topology.members)} nodes, so it may lack some writes and "

@@ -162,6 +162,7 @@ class ServerConnection:
             raise StorageError(
                 f"a process at {users[0]} is already using the keys {self.prefix}:*; give each node its own id"
             )
+
         async with self.call(doing) as client:
             state = await read_settings(client)
             names = [_RUN_ID, _RELIES, _MARKS, _COUNTED]
@@ -170,13 +171,16 @@ class ServerConnection:
                 relies = b"" if state.syncs else run_id
             if relies and relies != state.run_id:
                 raise self._restarted()
+
             count = await client.hget(self.records, _COUNTER)
             if (count is not None) + await client.hexists(self.promises, _COUNTER) != int(marks or counted or 0):
                 raise self._data_loss_error("it has only part of this node's data")
             stored: int = await client.hlen(self.records) - (count is not None)
+
             self._count = int(count or 0)
             self._relies = state.run_id
             self._evicted = state.evicted
+
             owner = secrets.token_hex(8).encode()
             await self._write_metadata(client, [("HSET", self.meta, _OWNER, owner, _RELIES, state.run_id)])
             await self._check(client)

@@ -42,6 +42,7 @@ async def read_settings(client: Redis) -> ServerState:
         reported, configured = await pipeline.execute(raise_on_error=False)
     if isinstance(reported, Exception):
         raise reported
+
     most = int(reported.get("maxmemory", 0))
     policy = str(reported.get("maxmemory_policy", ""))
     evicts = ""
@@ -50,9 +51,11 @@ async def read_settings(client: Redis) -> ServerState:
             f"the Redis server runs with `maxmemory-policy {policy}`: it may evict all records. "
             "Set `maxmemory-policy noeviction`"
         )
+
     # Managed servers refuse CONFIG GET.
     settings = {} if isinstance(configured, Exception) else {_text(key): _text(configured[key]) for key in configured}
     syncs = settings.get("appendonly") == "yes" and settings.get("appendfsync") == "always"
+
     return ServerState(
         run_id=str(reported["run_id"]).encode(),
         evicts=evicts,

@@ -156,6 +156,7 @@ class RedisStore(MemoryStore):
         tell_at = time() + PROGRESS_S
         cursor = 0
         chunk = CHUNK_KEYS_FIRST
+
         self._bytes_max = private_bytes() - BASE_BYTES  # Existing data is served even if it exceeds the limit.
         try:
             while True:
@@ -165,6 +166,7 @@ class RedisStore(MemoryStore):
                 await self._index()
                 if not cursor:
                     break
+
                 if time() >= tell_at:
                     _log.warning("reads_records", records=len(self._records), of=total)
                     tell_at = time() + PROGRESS_S
@@ -252,17 +254,20 @@ class RedisStore(MemoryStore):
                 async with asyncio.timeout_at(self._server.check_at):
                     await self._wake.wait()
             self._wake.clear()
+
             staged = self._staged
             self._staged = []
             purged = len(self._purged)
             syncs = len(self._syncs)
             error = await self._send([batch for batch, _ in staged], self._purged[:purged])
+
             if error is None:
                 del self._purged[:purged]
                 for batch, growth in staged:
                     self._take(batch, growth)
                 if self._used < self._bytes_max * SHORT_SHARE:
                     self.shortage = None
+
             ended = self._syncs[:syncs]
             del self._syncs[:syncs]
             for done in ended:
@@ -276,6 +281,7 @@ class RedisStore(MemoryStore):
         """
         timeout_s = self._timeout_s
         failures = 0
+
         while True:
             try:
                 async with (
@@ -286,6 +292,7 @@ class RedisStore(MemoryStore):
                         writes.hdel(self._server.records, *purged)
                     for batch in batches:
                         self._add(writes, batch)
+
                     if any(batch.records or any(batch.promises.values()) for batch in batches):
                         await self._server.execute(writes)
                     # Removals skip the counter: losing them is harmless, and a full server accepts them.
@@ -294,6 +301,7 @@ class RedisStore(MemoryStore):
             except StorageError as error:
                 if isinstance(error, StorageFull) or self._server.lost is not None:
                     return error
+
                 if failures:  # The first failure may just be a connection broken by a server restart.
                     self._refuse(error)
                     timeout_s = Backoff(self._timeout_s, TIMEOUT_MAX_S).after(failures)

@@ -108,17 +108,20 @@ class CheckpointDirectory(Checkpoints):
                 async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as (engine, files, has_room, encrypting):
                     pinned = _PinnedFiles(image, files, [], encrypting)
                     on_error.callback(pinned.close)
+
                     if self._writable and image.target.parent == self._root:
                         with contextlib.suppress(OSError):  # The disk may be full. Only `keep` needs the directory.
                             await in_thread(partial(self._make_directory, image.target))
                     if has_room:  # Later backups share the tables, but not the log.
                         await in_thread(partial(_flush, engine))
+
                     await in_thread(image.pin_values)
                     await in_thread(image.pin_database)  # This leaves little to pin inside the barrier.
                     async with barrier or contextlib.nullcontext():
                         await in_thread(image.pin_database)
                         end = files.finish()  # Otherwise a linked file would keep growing.
                         files.pins[image] = end
+
                     first = end if files.are_synced else number_of(files.synced)
                     pinned.unsynced.extend(files.path(number).name for number in range(first, end))
                     await in_thread(partial(image.pin_values, end if self._writable else None))
@@ -258,6 +261,7 @@ class CheckpointDirectory(Checkpoints):
         read = self._reader(name, file)
         if not file.endswith((".sst", ".dat")):
             return await self._run(partial(_checksum, read))
+
         size: int | None
         if image is None:
             status = await self._run((self._root / name / file).stat)
@@ -265,6 +269,7 @@ class CheckpointDirectory(Checkpoints):
         else:
             status = await self._run(partial(image.status, file))
             size = image.sizes.get(file)
+
         # This identity is the same for all hard links to the file.
         identity = file, status.st_dev, status.st_ino, size, status.st_mtime_ns
         checksum = self._checksums.get(identity)

@@ -198,7 +198,13 @@ class RocksDBTables(TableFiles):
             remove_tables(manifest_of(path), family, levels)
             with contextlib.closing(Engine(path, MIB, read_only=True)) as without:
                 rewrite = TableRewrite(
-                    family, engine, without.family(family), self._write, self._token_of, self.note, hooks
+                    name=family,
+                    engine=engine,
+                    without=without.family(family),
+                    write=self._write,
+                    token_of=self._token_of,
+                    note=self.note,
+                    hooks=hooks,
                 )
                 await rewrite.run(sorted(ranges[name] for name in levels))
             async with self._held:

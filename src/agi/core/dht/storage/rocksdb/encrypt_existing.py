@@ -88,6 +88,7 @@ class EncryptionPass:
     async def _run(self) -> None:
         first = self._collector.large.files.finish()
         backoff = Backoff(DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S)
+
         while self._cipher.has_work:
             try:
                 for encrypt in (self._encrypt_records, self._encrypt_hints):
@@ -96,6 +97,7 @@ class EncryptionPass:
                         began = time.perf_counter()
                         position = encrypt(position)
                         await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.
+
                 await self._collector.sweep(first)
                 await self._compact()
                 await self._cipher.finish_pass(self._store)
@@ -105,6 +107,7 @@ class EncryptionPass:
                 _log.warning("encryption_waits_for_repair", error=error.message)
                 self._tables.note(error)
                 await asyncio.sleep(backoff.next_s())
+
             while self._tables.damaged:  # noqa: ASYNC110  # repairs are rare
                 await asyncio.sleep(DAMAGE_PAUSE_S)
 

@@ -61,9 +61,11 @@ class Expiry:
         start = self.floor
         entries_left = limit + STALE_MAX
         bytes_left = BYTES_MAX
+
         while entries_left > 0 and bytes_left > 0:
             if self._prefetcher.is_cold:
                 await self._prefetcher.fetch(self._next_keys(start, bound))
+
             stale: list[bytes] = []
             after = None
             visited = 0
@@ -75,6 +77,7 @@ class Expiry:
                 if is_chunk_full or is_finished:
                     after = entry
                     break
+
                 key = entry[8:]
                 try:
                     record = self._headers((key,))[0]
@@ -85,10 +88,12 @@ class Expiry:
                     found.append((key, record[:HEADER]))
                 else:
                     stale.append(entry)
+
             if not found and stale and self.floor == start:
                 # The next call then starts after the entries deleted here.
                 self.floor = stale[-1] + b"\0" if after is None else after
             self._drop(stale)
+
             if after is None or after[:8] >= bound or len(found) >= limit:
                 break
             start = after

@@ -34,6 +34,7 @@ def as_storage_error(error: BaseException, doing: str, *, opening: bool = False)
     """Converts an error. `doing` begins its message, and `opening` says that it occurred while opening a store."""
     if isinstance(error, StorageError):
         return error
+
     text = str(error)
     message = f"{doing}: {text}"
     if isinstance(error, DbClosedError):
@@ -44,6 +45,7 @@ def as_storage_error(error: BaseException, doing: str, *, opening: bool = False)
         return StorageCorrupt(message)
     if not opening:
         return StorageError(message)
+
     if _LOCKED_HERE in text:
         return FolderUnusable(
             f"{doing}: this process already has it open; give each node its own directory. "

@@ -160,6 +160,7 @@ class KeyCursor:
         options = ReadOptions()
         options.set_iterate_upper_bound(end)
         options.set_max_skippable_internal_keys(skipped_max)
+
         until = monotonic() + STEP_S
         keys: list[bytes] = []
         try:
@@ -169,6 +170,7 @@ class KeyCursor:
                     iterator.seek_to_last()
                 else:
                     iterator.seek(start)
+
                 while iterator.valid():
                     key = iterator.key()
                     if key < start:

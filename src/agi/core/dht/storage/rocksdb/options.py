@@ -121,15 +121,18 @@ def database_options(cache: Cache, *, resident: bool = True) -> Options:
     options.create_if_missing(True)
     options.create_missing_column_families(True)
     options.set_paranoid_checks(True)
+
     # Treat any corruption except a torn last write as an error, never as silent data loss. storage/rocksdb/wal_check.py
     # covers the cases that this mode misses.
     options.set_wal_recovery_mode(DBRecoveryMode.tolerate_corrupted_tail_records())
+
     options.set_db_write_buffer_size(WRITE_BUFFERS_BYTES)
     options.set_max_total_wal_size(WAL_BYTES_MAX)
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX)
     options.set_max_open_files(open_files_max())
     options.set_max_background_jobs(2)
     options.set_bytes_per_sync(MIB)
+
     options.set_skip_stats_update_on_db_open(True)
     options.set_stats_dump_period_sec(0)
     options.set_stats_persist_period_sec(0)

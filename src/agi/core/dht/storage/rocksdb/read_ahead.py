@@ -167,15 +167,18 @@ class _SortedCopy:
             yield len(entries)
             if len(sample) >= SAMPLE_KEYS * buckets:
                 break
+
         inside = sorted(key for key in sample if self._low <= key < self._high)
         if not inside or len(inside) * RANGE_SHARE < len(sample):
             return
+
         spacing = max(1, len(sample) // buckets)
         starts = [self._low, *inside[spacing::spacing], self._high]
         self._starts = starts
         buffers: list[dict[bytes, bytes]] = [{} for _ in range(len(starts) + 1)]
         self._tails = [(0, 0)] * len(buffers)
         chunk_keys = max(16, BUFFER_BYTES * self._records // self._size // len(buffers))
+
         for entries in _steps(engine):
             for place, record in entries:
                 # A reference to a value file changes without a write of its key.
@@ -184,6 +187,7 @@ class _SortedCopy:
                     buffers[bisect_right(starts, key)][key] = record
             self._append(buffers, chunk_keys)
             yield len(entries)
+
         self._append(buffers, 1)
         self._file.flush()
         self.ready = True
@@ -331,12 +335,14 @@ class ReadAhead:
         records, size = versions_of(engine)
         if scan.records * LONG_SHARE < records:
             return
+
         scan.considered = True
         fits = engine.cache_bytes < size <= min(records * RECORD_BYTES_MAX, BUCKETS_MAX * BUCKET_BYTES_MAX)
         if not fits or not self._has_room(size):
             return
         if self._cipher is not None and not self._cipher.whole:
             return  # While a store is being encrypted, a copy would spread its plaintext records.
+
         copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
         self._copy = copy
         try:
@@ -349,6 +355,7 @@ class ReadAhead:
                         async with asyncio.timeout(CHECK_S):
                             await self._progress.wait()
                     continue
+
                 step = next(steps, None)
                 if step is not None:
                     work += step

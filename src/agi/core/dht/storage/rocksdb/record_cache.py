@@ -106,11 +106,13 @@ class RecordCache:
         heads = self.heads
         room = self._room
         large: dict[bytes, bytes] = {}
+
         for key, record in records.items():
             size = len(record)
             if size > RECORD_BYTES_MAX:
                 large[key] = record
                 continue
+
             if heads:
                 heads.pop(key, None)
             before = young.get(key)
@@ -121,6 +123,7 @@ class RecordCache:
             else:
                 room -= size - len(before)
             young[key] = record
+
         too_much = self._room - room > self._budget
         self._room = room
         if too_much:  # These records alone would evict everything else.

@@ -273,11 +273,13 @@ class ValueFileCollector:
         size = sum(length_of(reference) for _, reference in used)
         if number not in self._files.live:
             return True
+
         self._files.live[number] = size
         self._files.candidates.add(number)
         self._seen[number] = state
         if size > used_max:
             return False
+
         has_copies = bool(used)
         while used:
             await self._copy(used, self._cut_bytes if self._short() else sys.maxsize)
@@ -286,9 +288,11 @@ class ValueFileCollector:
                 async with self._held:
                     self._writable()  # As below.
                     self._files.cut_after(used[-1][1])
+
         await self._synced()  # No reference to the old file may survive a power failure.
         if has_copies:
             self._writable()  # Raises after a failed write, since the WAL may then lack the copies.
+
         async with self._held:
             self._files.forget_file(number)
             self._files.live[number] = 0  # Keep the file scheduled until its entries in `values` are deleted.
@@ -305,6 +309,7 @@ class ValueFileCollector:
         """Collects every file numbered below `first`, and drops the undo data (previous records) from `values`."""
         end = self._files.end
         await self._synced()
+
         following: bytes | None = START if self._readable().values is not None else None
         while following is not None:
             engine = self._writable()
@@ -312,6 +317,7 @@ class ValueFileCollector:
             start = following
             following = None
             size = 0
+
             for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
                 if position >= end:
                     break
@@ -320,9 +326,11 @@ class ValueFileCollector:
                     break
                 size += len(entry)
                 self.large.drop_undo_data(engine, writes, position, entry)
+
             if len(writes):
                 self._write(engine, writes)
             await asyncio.sleep(0)
+
         for number in [number for number in self._files.live if number < first]:
             await self.collect(number, sys.maxsize)
 
@@ -334,6 +342,7 @@ class ValueFileCollector:
         used: list[tuple[bytes, bytes]] = []
         synced = self._files.synced
         following: bytes | None = number.to_bytes(4, "big")
+
         while following is not None:
             engine = self._readable()
             writes = WriteBatch(raw_mode=True)
@@ -341,6 +350,7 @@ class ValueFileCollector:
             following = None
             size = 0
             until = time.monotonic() + CHUNK_S
+
             # Do not keep the iterator in a variable: it would hold the directory lock while other tasks run.
             for at, (position, entry) in enumerate(walk(engine.with_values(), start)):
                 if number_of(position) != number:
@@ -348,6 +358,7 @@ class ValueFileCollector:
                 if at == LOOKUP_ITEMS or size >= COPY_BYTES or (at and time.monotonic() > until):
                     following = position
                     break
+
                 size += len(entry)
                 place, _, before = split_entry(entry)
                 reference = entry[:REFERENCE_BYTES]
@@ -355,6 +366,7 @@ class ValueFileCollector:
                     used.append((place, reference))
                 if len(before) > REFERENCE_BYTES and position < synced:
                     self.large.drop_undo_data(engine, writes, position, entry)
+
             if len(writes) and not self._is_full():
                 self._write(self._writable(), writes)
             await asyncio.sleep(0)
@@ -367,6 +379,7 @@ class ValueFileCollector:
             size = 0
             engine = self._writable()
             writes = WriteBatch(raw_mode=True)
+
             while used and size < min(COPY_BYTES, bytes_max):
                 place, reference = used.pop()
                 if engine.db.get(place) == reference:  # It has not been overwritten meanwhile.
@@ -379,6 +392,7 @@ class ValueFileCollector:
                     size += length_of(reference)
                 if time.perf_counter() > began + CHUNK_S:
                     break
+
             self._write(engine, writes)
             bytes_max -= size
             await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.

@@ -72,6 +72,7 @@ def _check_block(path: Path, number: int, block: bytes) -> bool:
     """Returns whether the block ends with zeros in place of records."""
     at = 0
     size = len(block)
+
     while at + RECORD_HEADER.size <= size:
         crc, length, kind = RECORD_HEADER.unpack_from(block, at)
         where = f"{path.name}, offset {number * BLOCK_BYTES + at}"
@@ -81,6 +82,7 @@ def _check_block(path: Path, number: int, block: bytes) -> bool:
             if block[at:].strip(b"\0"):
                 raise _gap_error(path)
             return True
+
         end = at + RECORD_HEADER.size + length
         if end > size:
             # RocksDB reports this in a full block, but in the last block it assumes a torn write, perhaps wrongly.

@@ -117,6 +117,7 @@ class WalSyncer:
         """Performs one sync. Must run in the sync thread. Raises StorageError."""
         if self.error is not None:
             raise copy_error(self.error)
+
         try:
             try:
                 self._large.sync(engine)
@@ -125,6 +126,7 @@ class WalSyncer:
             except Exception as error:
                 if "previous error" not in str(error):
                     raise
+
             # RocksDB cannot sync while it is read-only, or after a failed append. All earlier writes are intact.
             wal_check.fsync_wal(self._directory)
         except Exception as error:
@@ -134,6 +136,7 @@ class WalSyncer:
                 failure = StorageFull(f"a sync failed: {error}")
             else:
                 failure = StorageError(f"a sync failed, so the store rejects writes: {error}")
+
             self.error = failure
             self._on_error(failure, is_full)
             raise copy_error(failure) from error
