@@ -184,9 +184,8 @@ dht:
     # The default request timeout, including retries. (integer, 10 to 600000) [ms]
     timeout_ms: 2000
 
-    # How many times a client retries after a retryable error, within its timeout. A put with an unknown outcome is
-    # retried only if the caller opts in. Unless this is 0, Overloaded is retried until the timeout. (integer, 0 to
-    # 10) [retries]
+    # How many times a client retries after a retryable error, within its timeout. That includes most writes whose
+    # outcome is unknown. Unless this is 0, Overloaded is retried until the timeout. (integer, 0 to 10) [retries]
     retry_count: 3
 
     # The number of connections to each peer. The first carries small messages, and values of 128 KiB or more use the
