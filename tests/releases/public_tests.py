@@ -93,11 +93,21 @@ class Module:
 
     def fingerprint(self, test: Statement) -> str:
         """Returns a hash of the code of a test, without its name, and of everything in this file that it uses."""
+        parts = self._used_by(test)
+        code = "\n".join(part.code for part in parts if part.code).replace(test.name, "", 1)
+        return hashlib.sha256(code.encode()).hexdigest()[:12]
+
+    def uses_support(self, test: Statement) -> bool:
+        """Whether a test uses a `*_support` module, whose changes its fingerprint does not show."""
+        imports = [node for node in self._imports if (getattr(node, "module", "") or "").endswith("_support")]
+        names = {bound_name(alias) for node in imports for alias in node.names}
+        return any(part.uses & names for part in self._used_by(test))
+
+    def _used_by(self, test: Statement) -> list[Statement]:
         parts = [test, *self._autouse_fixtures]
         for part in parts:
             parts += [each for each in self._statements if each.defines & part.uses and each not in parts]
-        code = "\n".join(part.code for part in parts if part.code).replace(test.name, "", 1)
-        return hashlib.sha256(code.encode()).hexdigest()[:12]
+        return parts
 
     def source_with_only(self, tests: Collection[Statement]) -> str:
         """Returns the source without the other tests and the internal statements. Lines keep their numbers."""

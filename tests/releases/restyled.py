@@ -21,18 +21,18 @@ def earlier_forms(fingerprints):
     return {before for before, after in json.loads(TABLE.read_text()).items() if after in fingerprints}
 
 
-def public_fingerprints(root, *, also_internal=False):
+def public_fingerprints(root):
     return {
         (path.name, test.name): module.fingerprint(test)
         for path, module in Suite(root, public_modules(root)).modules.items()
         for test in module.tests
-        if also_internal or test not in module.internal[0]
+        if test not in module.internal[0] and not module.uses_support(test)
     }
 
 
 def record(checkout):
-    today = public_fingerprints(Path(__file__).parents[2], also_internal=True)
-    successors = {before: today[name] for name, before in public_fingerprints(checkout).items()}
+    today = public_fingerprints(Path(__file__).parents[2])
+    successors = {before: today[name] for name, before in public_fingerprints(checkout).items() if name in today}
 
     kept = {first: successors[last] for first, last in json.loads(TABLE.read_text()).items() if last in successors}
     changed = {before: after for before, after in successors.items() if before != after}

@@ -38,7 +38,7 @@ async def test_filters_and_pages_are_exact_with_two_older_nodes(tmp_path: Path) 
                 hits += page
             assert [hit.key for hit in hits] == [key for key in model if holds(where, model[key])], where
         for address in cluster.addresses[:2]:
-            found = await run_released(tmp_path, RELEASED_CLIENT, address)
+            found = await run_released(RELEASED_CLIENT, address)
             assert found == [key for key in model if model[key].get("x") != "a"]
 
 

@@ -45,7 +45,7 @@ async def test_clients_of_both_versions_increment_the_same_keys(tmp_path: Path, 
     old = package("0.7.1")
     async with Mixed(tmp_path, *(old if each else None for each in released)) as cluster, DHTClient() as client:
         await client.connect(cluster.addresses)
-        other = asyncio.ensure_future(run_released(tmp_path, RELEASED_CLIENT, cluster.addresses[0]))
+        other = asyncio.ensure_future(run_released(RELEASED_CLIENT, cluster.addresses[0]))
         seen: list[list[int] | None] = []
 
         async def call() -> None:
