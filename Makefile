@@ -21,7 +21,7 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath $(VENV))/
 BY_TEST = -n $(WORKERS) --dist load --maxschedchunk 1
 # Setting up a file's fixtures in every worker would take longer than its fast tests.
 BY_FILE = -n $(FAST_WORKERS) --dist loadfile
-ONE_PART = -p tests.selection $(addprefix --part ,$(PART)) $(if $(DURATIONS),-p tests.durations)
+ONE_PART = $(if $(DURATIONS),-p tests.durations) -p tests.selection $(addprefix --part ,$(PART))
 SELECTION = $(ONE_PART) $(if $(ALL)$(SLOW),$(BY_TEST) $(if $(SLOW),--slow) $(if $(filter few 0,$(MUTANTS)),--few-mutants),$(BY_FILE) --fast)
 QUICK_TESTS ?= @tests/quick.txt
 # The modules of commands that Windows refuses.

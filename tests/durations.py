@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 RECORDED = Path(__file__).with_name("durations.json")
-CHEAP_S = 0.0
+CHEAP_S = 1.0
 """The cost up to which a test is cheap."""
 WAITING_WEIGHT = 0.25
 """A second of waiting costs less than one of CPU time, because other workers use the core meanwhile."""
@@ -51,7 +51,7 @@ def cpu_so_far_s():
 def record(measured):
     durations = expensive_tests() | measured
     lines = [
-        f"{json.dumps(name)}: [{duration.cpu_s:.3f}, {duration.elapsed_s:.3f}]"
+        f"{json.dumps(name)}: [{duration.cpu_s:.2f}, {duration.elapsed_s:.2f}]"
         for name, duration in sorted(durations.items())
         if duration.cost_s > CHEAP_S
     ]

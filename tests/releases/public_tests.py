@@ -158,8 +158,8 @@ class Suite:
         self._by_name = {path.stem: module for path, module in self.modules.items()}
 
     def is_internal_import(self, module: str, name: str) -> bool:
-        if module in self._by_name:
-            return not name or name in self._by_name[module].internal[1]
+        if imported := self._by_name.get(module.rpartition(".")[2]):
+            return not name or name in imported.internal[1]
         if module.partition(".")[0] in ("lab", "bench"):
             return True
         return module.startswith(PACKAGE) and self.is_internal_path(f"{module}.{name}")
