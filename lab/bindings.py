@@ -50,7 +50,7 @@ def take_turn(root: Path, turn: int) -> None:
         client.put_many(batch(2 * turn + 1))
         if ENDINGS[turn] == "killed":
             cluster.kill(0)
-    print(f"{describe_binding()}: read everything, and was {ENDINGS[turn]}")  # noqa: T201
+    print(f"{describe_binding()}: read everything, and was {ENDINGS[turn]}")
 
 
 def main(first: str, second: str) -> None:

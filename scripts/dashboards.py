@@ -73,7 +73,9 @@ CLUSTER = {
               "docs/errors.md describes each error."),
     ],
     "Sources of latency": [
-        Chart("Wait for disk reads, p99", "s", {p99("dht_read_wait", "instance"): "{{instance}}"}),
+        Chart("Wait for disk reads, p99", "s",
+              {p99("dht_read_wait", "instance") + " >= 0 or 0 * sum by (instance) (dht_read_wait_seconds_count{@})": "{{instance}}"},
+              "Zero while the data that is read fits in memory."),
         Chart("Disk sync latency, p99", "s", {p99("dht_sync_duration", "instance"): "{{instance}}"}),
         Chart("Event loop lag, p99", "s", {p99("dht_event_loop_lag", "instance"): "{{instance}}"},
               "How long work is delayed because the process is busy."),

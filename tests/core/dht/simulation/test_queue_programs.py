@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from agi.core.dht.client.queues import consumer, periodic
+from agi.core.dht.client.queues import consumer, periodic, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
 from agi.core.dht.client.queues.follower import JobFollower
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
@@ -30,6 +30,13 @@ def test_it_does_so_at_size(seed: int, features: str) -> None:
     report = run_program(seed, features.split(","))
     assert not report.findings, f"{report}\n{report.plan}"
     assert report.counts["starts"] > 100
+
+
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_it_does_so_in_a_crowd(seed, monkeypatch):
+    monkeypatch.setattr(view, "CROWD", 0)
+    report = run_program(seed, ["add", "priorities", "delays", "pause", "kill"])
+    assert not report.findings, f"{report}\n{report.plan}"
 
 
 async def first_lane(ready, crash_limit):

@@ -32,6 +32,17 @@ MEANT = {
 all. `votes_later` was always False in a simulation. `subscriber_not_judged` was a debug message about a check that can
 no longer fail. A connect timeout of None is 10 s, unless AGI_DHT_TIMEOUT is longer."""
 
+CALLS = {"leave": 600, "recover": 600, "remove": 600, "set_weight": 600, "wait_healthy": 60, "wait_replaced": 600}
+COMMANDS = {"leave": 600, "remove": 600, "topology recover": 600, "wait-healthy": 60, "weight": 600}
+WITHOUT_PROGRESS_S = {
+    **{f"agi.core.dht: {kind}DHTClient: {name}: timeout": CALLS[name] for kind in ("", "Sync") for name in CALLS},
+    **{f"agi-dht {name}: {option}": COMMANDS[name] for option in ("wait", "timeout") for name in COMMANDS},
+    "agi-dht serve: leave_timeout": 600,
+    "python -m agi.core.dht.server: leave_timeout": 600,
+}
+"""These defaults count only the time without progress, so every wait that used to succeed still does."""
+MEANT |= {f"{name} was {seconds:.1f} unless told, is None" for name, seconds in WITHOUT_PROGRESS_S.items()}
+
 
 @pytest.mark.parametrize("part", describe.STILL)
 def test_released_api_is_still_available(part: str) -> None:
