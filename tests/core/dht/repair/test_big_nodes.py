@@ -173,6 +173,36 @@ async def test_a_node_drops_the_old_data_of_gained_ranges_although_its_estimate_
         assert await client.get(key, consistency="ALL") is None
 
 
+@pytest.mark.parametrize("stray", ["none", "pending", "folded", "overflowed", "untracked"])
+async def test_requests_wait_for_a_scan_of_gained_ranges_only_after_a_stray_write(stray):
+    """T10, for a write that arrives after the node has confirmed the change."""
+    async with Cluster(4) as cluster:
+        client = await loaded(cluster, ["other"])
+        node = cluster.node(0)
+        index = node.antientropy.merkle
+        key = next(key for key in KEYS if index.trees.at(node.replica.token_of(key.encode())) < 0)
+        scanned = []
+
+        async def make_room(topology):
+            if topology.in_transition and stray != "none":
+                cluster.plant(0, key, b"deleted long ago", at_ms=1000, tracked=stray != "untracked")
+            if stray == "folded":
+                await index.fold()
+            elif stray == "overflowed":
+                index.trees.lose()
+            elif stray == "untracked":
+                index.forget()
+            with mock.patch.object(index, "walk", wraps=index.walk) as walk:
+                await node.reclaimer.leftovers.make_room(topology)
+            scanned.append(walk.called)
+
+        with mock.patch.object(node.epochs, "_make_room", make_room):
+            await client.leave("n3")
+
+        assert await client.get(key, consistency="ALL") is None
+        assert scanned[0] == (stray != "none")
+
+
 async def test_collecting_tombstones_reads_only_their_keys():
     async with Cluster() as cluster:
         client = await loaded(cluster)

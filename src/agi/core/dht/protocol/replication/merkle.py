@@ -226,6 +226,7 @@ class MerkleTrees:
             tree still includes, or to 0 for none.
         wake: called when so many keys are pending that the owner should apply them with `fold`.
         lost: how many times all trees were discarded, to be rebuilt.
+        strays: how many of the folded keys belonged to no tree.
         cleanup: where the built trees have records for garbage collection, apart from pending keys.
     """
 
@@ -234,6 +235,7 @@ class MerkleTrees:
         self.pending: dict[bytes, int] = {}
         self.wake: Callable[[], None] = lambda: None
         self.lost = 0
+        self.strays = 0
         self.cleanup = CleanupIndex()
         self._token_of = token_of
         self._lasts: list[int] = []
@@ -353,6 +355,7 @@ class MerkleTrees:
                 at = bisect_left(lasts, token)
                 if at == len(trees) or token < trees[at].first:
                     del pending[key]
+                    self.strays += 1
                     continue
                 tree = trees[at]
                 first = tree.first
@@ -388,6 +391,10 @@ class MerkleTrees:
                     sums.count += 1
                 elif not new:
                     sums.count -= 1
+
+    def has_pending_strays(self) -> bool:
+        """Whether any pending key belongs to no tree."""
+        return -1 in map(self.at, self._tokens(self.pending))
 
     def _tokens(self, keys: Iterable[bytes]) -> Sequence[int]:
         packed = b"".join(map(self._token_of, keys))
