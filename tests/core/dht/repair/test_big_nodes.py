@@ -203,6 +203,17 @@ async def test_requests_wait_for_a_scan_of_gained_ranges_only_after_a_stray_writ
         assert scanned[0] == (stray != "none")
 
 
+async def test_a_node_that_has_made_room_confirms_at_once_while_the_change_waits_for_others():
+    async with Cluster(4) as cluster:
+        await loaded(cluster, ["other"])
+        node = cluster.node(0)
+        await node.reclaimer.leftovers.ready_for_change(gains=True)
+
+        with mock.patch.object(node.reclaimer.leftovers, "drop") as drop:
+            await node.reclaimer.leftovers.ready_for_change(gains=True)
+        assert not drop.called
+
+
 async def test_collecting_tombstones_reads_only_their_keys():
     async with Cluster() as cluster:
         client = await loaded(cluster)

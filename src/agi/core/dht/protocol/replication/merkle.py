@@ -226,7 +226,7 @@ class MerkleTrees:
             tree still includes, or to 0 for none.
         wake: called when so many keys are pending that the owner should apply them with `fold`.
         lost: how many times all trees were discarded, to be rebuilt.
-        strays: how many of the folded keys belonged to no tree.
+        strays: how many folded or damaged keys belonged to no tree.
         cleanup: where the built trees have records for garbage collection, apart from pending keys.
     """
 
