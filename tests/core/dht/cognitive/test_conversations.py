@@ -336,6 +336,24 @@ async def test_a_long_idle_process_deduplicates_the_newest_turns(
         assert writer._older["s"].end == 580
 
 
+async def test_a_repeated_append_loads_its_older_turns_together(client: DHTClient) -> None:
+    sessions = Sessions(client)
+    await sessions.create("s")
+    for i in range(0, 1000, 50):
+        await sessions.append("s", said(i, i + 50))
+
+    with patch.object(sessions, "_load_older", wraps=sessions._load_older) as load:
+        assert await sessions.append("s", said(0, 1001)) == 1001
+    assert load.call_count <= 2
+
+
+@pytest.mark.parametrize("count", [10, 11])
+def test_an_append_that_is_too_long_to_deduplicate_warns(count, monkeypatch, caplog) -> None:
+    monkeypatch.setattr(known_turns, "DEDUPLICATED_TURNS", 10)
+    assert len(known_turns.checked_turns(said(0, count))) == count
+    assert ("safe to retry only with at most 10 turns" in caplog.text) == (count > 10)
+
+
 async def test_unreferenced_chunks_are_deleted_by_their_writer(cluster: Cluster, client: DHTClient) -> None:
     """Concurrent writers spill the same turns with different boundaries, and only one succeeds."""
     sessions = Sessions(client)

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 from cluster import Cluster
-from grpc import aio
+from grpc import StatusCode, aio
 from grpc_health.v1.health_pb2 import HealthCheckRequest
 from grpc_health.v1.health_pb2_grpc import HealthStub
 from served import EXHAUSTED, PATIENT_S, UNAVAILABLE, failure, serving
-from waiting import until
+from waiting import HANG_S, until
 
 from agi.core.dht.node.grpc import health, queues, service
 from agi.core.dht.node.http.endpoints import admin_server
@@ -38,6 +38,14 @@ async def test_every_connection_may_watch_the_health(monkeypatch: pytest.MonkeyP
         assert (await failure(second.Watch(HealthCheckRequest()).read()))[0] == EXHAUSTED
         await stack.aclose()
         await until(lambda: len(served.service._health._connections) <= 1)  # The failed call keeps its channel open.
+
+
+async def test_a_burst_of_calls_is_answered_or_refused_but_never_cancelled() -> None:
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        await served.stub.Get(GET, timeout=PATIENT_S)
+        calls = [served.stub.Get(GET, timeout=HANG_S) for _ in range(2000)]
+
+        assert {await call.code() for call in calls} - {EXHAUSTED} == {StatusCode.OK}
 
 
 async def test_waiting_workers_leave_room_for_calls_and_watches(monkeypatch: pytest.MonkeyPatch) -> None:

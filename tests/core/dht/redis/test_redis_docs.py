@@ -78,6 +78,18 @@ async def test_watch_detects_a_native_delete_of_an_absent_key() -> None:
         assert await ask("EXEC") is NO_LIST
 
 
+async def test_watching_many_absent_keys_does_not_overload_the_port(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("agi.core.dht.redis.model.budget.SLICE_ITEMS", 10)
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        sizes = []
+        cluster.rule(lambda src, dst, message: sizes.append(len(getattr(message, "keys", ()))))
+
+        await ask("WATCH " + " ".join(f"absent{number}" for number in range(95)))
+
+        assert [size for size in sizes if size][-10:] == [10] * 9 + [5]
+
+
 async def test_watch_ignores_writes_that_change_nothing() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())

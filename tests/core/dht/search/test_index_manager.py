@@ -164,3 +164,14 @@ async def test_empty_index_of_a_redefined_collection_is_evicted() -> None:
     assert len(indexes.state()) == 3, "a search may still be in flight"
     indexes.tick(10.0)
     assert [(each.collection, each.dims) for each in indexes.state()] == [("other:", 2), ("notes:", 3)]
+
+
+def test_a_busy_node_does_not_visit_every_index_at_every_tick() -> None:
+    clock = mock.Mock(monotonic=lambda: 0.0)
+    indexes = Indexes("n1", mock.Mock(), clock, lambda work, _: work.close(), 1 << 30)
+    indexes._get_or_create(manager.IndexId(b"notes:", 2, "cosine"))
+
+    with mock.patch.object(indexes, "_shrink") as visit:
+        for tick in range(60):
+            indexes.tick(tick / 20)
+    assert visit.call_count == 3

@@ -171,8 +171,8 @@ class Sessions:
     ) -> int:
         """Appends turns atomically, and returns the session's total number of turns.
 
-        Turns are deduplicated by `turn_id`, so a failed call is safe to retry. A missing id is generated, and `at_ms`
-        defaults to the current time.
+        Turns are deduplicated by `turn_id`, so a failed call of up to 10,000 turns is safe to retry. A missing id is
+        generated, and `at_ms` defaults to the current time.
 
         Raises NotFound, AlreadyExists if the session has a different turn with the same id, InvalidValue, and
         OutcomeUnknown or Unavailable if the cluster does not respond within `timeout` seconds.
@@ -315,16 +315,15 @@ class Sessions:
 
     async def _load_older(self, behind: NeedsOlderTurns, older: SpilledTurns | None) -> SpilledTurns:
         """Loads what an append needs to detect duplicate turn ids: the id hashes of the session's older turns, or the
-        chunk that holds a turn whose hash matches."""
+        chunks that hold turns whose hashes match."""
         session = behind.session
-        place = behind.place
         if older is None or older.incarnation != session.incarnation:
             older = await self._load_index(session)
         start = max(older.end, moved(session) - KNOWN_TURNS)
         lacking = [
             (first, end, name)
             for first, end, name in chunk_names(session)
-            if end > start or (place is not None and first <= place < end)
+            if end > start or not behind.places.isdisjoint(range(first, end))
         ]
         for number in range(0, len(lacking), READ_CHUNKS):
             some = lacking[number : number + READ_CHUNKS]
@@ -332,7 +331,7 @@ class Sessions:
             for first, end, name in some:
                 value = values[name]
                 turns = [] if value is None else _TURNS.decode(value).turns
-                if place is not None:
+                if behind.places:
                     older.see(first, turns, end - first)
                 older.add(hashes_of(turns).ljust(HASH_BYTES * (end - first), b"\0"), end)
         self._remember(session.session_id, older)
