@@ -35,9 +35,14 @@ KEYS = [f"key:{number}" for number in range(10_000)]
 VALUE = bytes(100)
 WARM_S = 0.5
 WAIT_S = 120.0
-OURS = "ours-group"
-STORES = {"etcd": ("etcd", "etcd-rust"), "Redis Cluster": ("redis-cluster-glide-always", "redis-cluster-always")}
-"""The other stores, each with a peer for every client library."""
+TITLES = {
+    "ours-group": "this store",
+    "etcd": "etcd, aetcd",
+    "etcd-rust": "etcd, etcd-client-py",
+    "redis-cluster-glide-always": "Redis Cluster with fsync, valkey-glide",
+    "redis-cluster-always": "Redis Cluster with fsync, redis-py",
+}
+"""The default peers, with their titles in the documentation."""
 
 
 class Load(NamedTuple):
@@ -104,8 +109,8 @@ def measure(running: Running, load: Load) -> Rate:
     return Rate(calls / took_s, 1e6 * cpu_s / calls)
 
 
-async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tuple[str, int], Rate]:
-    """Returns the medians by peer and number of clients."""
+async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tuple[str, int], list[Rate]]:
+    """Returns the rate of each round, by peer and number of clients."""
     peers = {peer.facts.name: peer for peer in PEERS}
     rates = defaultdict(list)
     for name in names * rounds:
@@ -119,33 +124,33 @@ async def compare(names: list[str], loads: list[Load], rounds: int) -> dict[tupl
                     await running.calls.put_many(dict.fromkeys(KEYS[first : first + 1000], VALUE))
                 for load in loads:
                     rates[name, load.clients].append(await asyncio.to_thread(measure, running, load))
-    return {cell: Rate(*map(median, zip(*found, strict=True))) for cell, found in rates.items()}
+    return rates
+
+
+def _cells(rounds: list[Rate]) -> list[str]:
+    ops_per_s, server_cpu_us = zip(*rounds, strict=True)
+    return [pages.with_range(ops_per_s), pages.two_digits(median(server_cpu_us))]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--clients", default="32,256")
-    parser.add_argument("--peers", default=",".join([OURS, *(name for names in STORES.values() for name in names)]))
+    parser.add_argument("--peers", default=",".join(TITLES))
     parser.add_argument("--reads", type=float, default=0.5, help="the share of the calls that are reads")
-    parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--seconds", type=float, default=2.0)
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=3.0)
     pages.add_option(parser)
     options = parser.parse_args()
     names = options.peers.split(",")
     counts = [int(count) for count in options.clients.split(",")]
     loads = [Load(count, options.reads, options.seconds) for count in counts]
     rates = asyncio.run(compare(names, loads, options.rounds))
-    head = [f"{count} separate clients" for count in counts]
-    titles = {p.facts.name: p.facts.title for p in PEERS}
-    rows = [[titles[name], *(" / ".join(map(pages.rounded, rates[name, count])) for count in counts)] for name in names]
-    table = pages.table(["operations per second / server CPU us per call", *head], rows)
+
+    titles = {peer.facts.name: peer.facts.title for peer in PEERS} | TITLES
+    rows = [[str(count), titles[name], *_cells(rates[name, count])] for count in counts for name in names]
+    table = pages.table(["clients", "store and client", "operations per second", "server CPU us per call"], rows)
     print(provenance(), table, sep="\n")
     if options.docs:
-        rows = [["operations per second", *(pages.rounded(rates[OURS, count].ops_per_s) for count in counts)]]
-        for store, libraries in STORES.items():
-            ratios = (rates[OURS, n].ops_per_s / max(rates[name, n].ops_per_s for name in libraries) for n in counts)
-            rows.append([f"relative to {store}", *(f"{ratio:.2f}" for ratio in ratios)])
-        pages.write(options.docs, "clients-headline", pages.table(["", *head], rows))
         pages.write(options.docs, "clients", table)
 
 

@@ -14,6 +14,7 @@ import signal
 import subprocess
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from pathlib import Path
@@ -144,32 +145,29 @@ async def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rounds", type=int, default=3)
+    parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--seconds", type=float, default=4.0, help="how long to go on after the fault")
     pages.add_option(parser)
     options = parser.parse_args()
+
+    version = subprocess.check_output(["etcd", "--version"], text=True, timeout=30).split()[2]
+    titles = {ours: "this store", etcd: f"etcd {version}"}
     rows = []
     for name, fault in FAULTS.items():
-        row = [name]
-        rows.append(row)
-        for system in (ours, etcd):
-            rounds = [asyncio.run(measure(system(fault), options.seconds)) for _ in range(options.rounds)]
-            made, failed, reads, writes = zip(*rounds, strict=True)
-            row += [f"{sum(failed)} of {sum(made):,}", f"{max(reads):.2f} s, {max(writes):.2f} s"]
-    version = subprocess.check_output(["etcd", "--version"], text=True, timeout=30).split()[2]
-    head = (
-        "one node of three",
-        "failed calls",
-        "longest read, write",
-        f"etcd {version}: failed calls",
-        "longest read, write",
-    )
+        rounds = defaultdict(list)
+        for system in [ours, etcd] * options.rounds:
+            rounds[system].append(asyncio.run(measure(system(fault), options.seconds)))
+        for system, results in rounds.items():
+            made, failed, reads, writes = zip(*results, strict=True)
+            failures = f"{sum(failed)} of {sum(made):,}"
+            rows.append([name, titles[system], failures, pages.with_range(reads), pages.with_range(writes)])
+
+    head = ("one node of three", "store", "failed calls", "longest read, s", "longest write, s")
     table = pages.table(head, rows)
     print(table)
     print(provenance())
     if options.docs:
-        for block in ("failover-headline", "failover"):
-            pages.write(options.docs, block, table)
+        pages.write(options.docs, "failover", table)
 
 
 if __name__ == "__main__":

@@ -10,7 +10,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
-import statistics
 import subprocess
 import sys
 import time
@@ -107,12 +106,7 @@ async def compare(sizes: list[int], jobs: int, rounds: int) -> str:
                     rates[row][in_flight].append(jobs / (time.monotonic() - began))
 
     head = ["jobs per second: median (range)", *(f"{size:,} in flight" for size in sizes)]
-    return pages.table(head, [[row, *map(summary, cells.values())] for row, cells in rates.items()])
-
-
-def summary(rates: list[float]) -> str:
-    median, low, high = (pages.rounded(float(f"{pick(rates):.2g}")) for pick in (statistics.median, min, max))
-    return f"{median} ({low} to {high})"
+    return pages.table(head, [[row, *map(pages.with_range, cells.values())] for row, cells in rates.items()])
 
 
 def main() -> None:

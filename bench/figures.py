@@ -40,15 +40,13 @@ class Benchmark(NamedTuple):
 BENCHMARKS = {
     "peers": Benchmark(
         "bench.peers --json dist/figures/peers.json",
-        "--rounds 3 --seconds 0.6",
+        "--rounds 5 --seconds 3",
         "--rounds 1 --seconds 0.05 --keys 1000",
         ("headline", "throughput", "peers"),
-        900,
+        3000,
     ),
-    "clients": Benchmark(
-        "bench.clients", "", "--clients 4 --rounds 1 --seconds 0.05", ("clients-headline", "clients"), 600
-    ),
-    "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis-headline", "redis"), 400),
+    "clients": Benchmark("bench.clients", "", "--clients 4 --rounds 1 --seconds 0.05", ("clients",), 900),
+    "redis": Benchmark("bench.redis_port", "--jobs 150", "--jobs 3", ("redis",), 400),
     "consensus": Benchmark(
         "bench.consensus --isolations 0",
         "--rounds 3 --seconds 0.8",
@@ -56,10 +54,10 @@ BENCHMARKS = {
         ("consensus", "transactions"),
         400,
     ),
-    "failover": Benchmark("bench.failover", "", "--rounds 1 --seconds 0.2", ("failover-headline", "failover"), 400),
-    "links": Benchmark("bench.links", "", "", ("links",), 200),
+    "failover": Benchmark("bench.failover", "", "--rounds 1 --seconds 0.2", ("failover",), 600),
+    "links": Benchmark("bench.links", "", "--rounds 1", ("links",), 600),
     "cold": Benchmark("bench.cold", "", "--delays-ms 0,1 --scale 0.01", ("cold",), 600),
-    "ranks": Benchmark("bench.ranks", "", "--rounds 1 --ranks 2", ("ranks",), 300),
+    "ranks": Benchmark("bench.ranks", "", "--rounds 1 --ranks 2", ("ranks",), 600),
     "delays": Benchmark("bench.delays", "", "--nodes 3,5 --transactions 10", ("delays",), 150),
     "variations": Benchmark("bench.variations", "--rounds 5", "--rounds 1 --seconds 0.005", ("variations",), 500),
     "local": Benchmark("bench.local", "--calls 2000", "--calls 20", ("local",), 150),

@@ -1,7 +1,8 @@
 """Failed calls, and time over the wire's limit, on links of 100 Mbit/s and 1 Gbit/s, beside etcd.
 
 Three nodes run in a network namespace each, and the clients in a fourth. `tc tbf` limits what each of the four sends
-and receives. Both stores have default settings and sync their writes. etcd's clients connect to its leader.
+and receives. Both stores have default settings and sync their writes, and their clients have the same timeout.
+etcd's clients connect to its leader. Each rate gets new connections, because TCP remembers earlier congestion.
 
 The wire's limit is the time in which the clients' link can carry each value once.
 """
@@ -11,14 +12,17 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import itertools
 import os
 import subprocess
 import sys
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 from bench import pages
 from bench.machine import provenance
@@ -30,10 +34,11 @@ from lab.chaos.network import SUBNET, Network, command, enter, obstacle
 NODES = ("n0", "n1", "n2")
 RATES = {"100 Mbit/s": 100_000_000, "1 Gbit/s": 1_000_000_000}
 READERS = 32
-ETCD_TIMEOUT_S = 15
+CALL_TIMEOUT_S = 15
 ETCD_PORT = 2379
 ETCD_PEER_PORT = 2380
 OUR_PORT = 7000
+CONGESTION_CONTROL = Path("/proc/sys/net/ipv4/tcp_congestion_control")
 
 
 @dataclass(frozen=True)
@@ -78,7 +83,9 @@ async def ours(servers: Servers, hosts: dict[str, str]) -> AsyncIterator[list[Cl
     async with contextlib.AsyncExitStack() as stack:
         clients = []
         for _ in range(READERS):
-            opening = DHTClient.open(list(addresses.values()), unix=False, connect_timeout=START_TIMEOUT_S)
+            opening = DHTClient.open(
+                list(addresses.values()), unix=False, timeout=CALL_TIMEOUT_S, connect_timeout=START_TIMEOUT_S
+            )
             client = await stack.enter_async_context(opening)
             clients.append(Client(client.get, client.put, DHTError))
         yield clients
@@ -107,7 +114,7 @@ async def _etcd_leader(hosts: dict[str, str]) -> str:
         while True:
             await asyncio.sleep(0.5)
             with contextlib.suppress(aetcd.exceptions.ClientError):
-                async with aetcd.Client(hosts[NODES[0]], ETCD_PORT, timeout=ETCD_TIMEOUT_S) as client:
+                async with aetcd.Client(hosts[NODES[0]], ETCD_PORT, timeout=CALL_TIMEOUT_S) as client:
                     status = await client.status()
                 if status.leader is not None:
                     return hosts[status.leader.name]
@@ -118,7 +125,7 @@ async def _etcd_client(host: str) -> AsyncIterator[Client]:
     import aetcd
 
     own_connection = {"grpc.use_local_subchannel_pool": 1}
-    async with aetcd.Client(host, ETCD_PORT, timeout=ETCD_TIMEOUT_S, options=own_connection) as client:
+    async with aetcd.Client(host, ETCD_PORT, timeout=CALL_TIMEOUT_S, options=own_connection) as client:
 
         async def get(key: str) -> bytes | None:
             found = await client.get(key.encode())
@@ -167,46 +174,56 @@ async def measure(load: Load, clients: list[Client], values: dict[int, bytes]) -
     return sum(failed), time.monotonic() - began
 
 
-async def compare(came_from: str) -> list[list[str]]:
+async def compare(came_from: str, rounds: int) -> list[list[str]]:
     network = Network(came_from)
     await network.open()
     await add_client_link()
     hosts = {name: await network.attach(name) for name in NODES}
     values = {load.size: os.urandom(load.size) for load in LOADS}
-    rows = {(link, load): [link, load.title] for link in RATES for load in LOADS}
-    for store in (ours, etcd):
+
+    results = defaultdict(list)
+    for _, link, store in itertools.product(range(rounds), RATES, (ours, etcd)):
+        await limit_links(RATES[link])
         with tempfile.TemporaryDirectory() as folder:
             async with Servers(Path(folder)) as servers, store(servers, hosts) as clients:
                 await asyncio.gather(*(client.get("connect") for client in clients))
-                for (link, load), row in rows.items():
-                    await limit_links(RATES[link])
+                for load in LOADS:
                     await asyncio.sleep(1)  # The last replica may still be receiving the previous load.
-                    row += _cells(load, RATES[link], await measure(load, clients, values))
-    return list(rows.values())
+                    results[link, load, store].append(await measure(load, clients, values))
+
+    rows = []
+    for link, load in itertools.product(RATES, LOADS):
+        cells = [cell for store in (ours, etcd) for cell in _cells(load, RATES[link], results[link, load, store])]
+        rows.append([link, load.title, *cells])
+    return rows
 
 
-def _cells(load: Load, bits_per_s: int, result: Result) -> list[str]:
-    failed, seconds = result
+def _cells(load: Load, bits_per_s: int, rounds: list[Result]) -> list[str]:
+    failed, durations = zip(*rounds, strict=True)
+    seconds = median(durations)
     calls = load.calls * load.clients
-    took = f"{pages.rounded(1000 * seconds / load.calls)} ms"
+    took = f"{pages.two_digits(1000 * seconds / load.calls)} ms"
     if load.size >= 1_000_000:  # For a small value, latency is the limit.
         took += f" ({seconds / (8 * load.size * calls / bits_per_s):.1f} \N{MULTIPLICATION SIGN})"
-    return [f"{failed} of {calls}", took]
+    return [f"{sum(failed)} of {calls * len(rounds):,}", took]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--came-from", help=argparse.SUPPRESS)
+    parser.add_argument("--rounds", type=int, default=3)
     pages.add_option(parser)
     options = parser.parse_args()
     if options.came_from is None:
         if reason := obstacle():
             sys.exit(reason)
         enter(sys.argv[1:], "bench.links")
-    rows = asyncio.run(compare(options.came_from))
+    rows = asyncio.run(compare(options.came_from, options.rounds))
     version = subprocess.check_output(["etcd", "--version"], text=True, timeout=30).split()[2]
     took = "time per call (over the wire's limit)"
     table = pages.table(("link", "load", "failed calls", took, f"etcd {version}: failed calls", took), rows)
+    algorithm = CONGESTION_CONTROL.read_text().strip().upper()
+    table += f"\nMedians of {options.rounds} rounds, with {algorithm} as TCP's congestion control."
     print(table, provenance(), sep="\n")
     if options.docs:
         pages.write(options.docs, "links", table)

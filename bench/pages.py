@@ -1,7 +1,8 @@
 """Writes measured figures into the documentation.
 
 A block is the text between `<!-- figures: NAME -->` and `<!-- /figures -->`. Its generator finds it by name, so a block
-can move to another page. Every block ends with a label that states the version and the machine.
+can move to another page. Every block ends with a label that states the version and the machine. Only the first block of
+a page shows its label, and the others have it in a comment.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
+from statistics import median
 
 from bench.machine import provenance
 
@@ -41,7 +43,8 @@ def write(root: Path, name: str, text: str, label: str = "", plot: tuple[str, Pa
     if page.name == "README.md":
         label = label.partition(";")[0].removesuffix(".") + "."  # The linked pages describe the machine in full.
     image = [f"![{plot[0]}]({os.path.relpath(plot[1], page.parent)})"] if plot else []
-    body = "\n\n".join([text.strip(), *image, f"*{label}*"])
+    is_first = BLOCK.search(block.string, endpos=block.start()) is None
+    body = "\n\n".join([text.strip(), *image, f"*{label}*" if is_first else f"<!-- {label} -->"])
     page.write_text(f"{block.string[: block.start(2)]}\n{body}\n\n{block.string[block.end(2) :]}", encoding="utf-8")
 
 
@@ -54,6 +57,17 @@ def rounded(value: float) -> str:
     """Formats a value with three significant digits."""
     value = float(f"{value:.3g}")
     return f"{value:,.0f}" if value >= 100 else f"{value:g}"
+
+
+def two_digits(value: float) -> str:
+    """Formats a value with two significant digits, which is as many as repeat between runs."""
+    value = float(f"{value:.2g}")
+    return f"{value:,.0f}" if value >= 10 else f"{value:#.2g}"
+
+
+def with_range(values: Sequence[float]) -> str:
+    """Formats the median of several rounds, with their lowest and highest value."""
+    return f"{two_digits(median(values))} ({two_digits(min(values))} to {two_digits(max(values))})"
 
 
 def callers(count: int | str) -> str:

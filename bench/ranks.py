@@ -1,6 +1,7 @@
 """CPU time per rank, in the rank and in the servers, of one job on this store, etcd and PyTorch's TCPStore.
 
-The ranks are forked after their imports, and take each step together. Only this store encrypts its links.
+The ranks are forked after their imports, and take each step together. This store and etcd run both without TLS and
+with mutual TLS on every link. TCPStore has no TLS.
 """
 
 from __future__ import annotations
@@ -17,8 +18,10 @@ import sys
 import tempfile
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from datetime import timedelta
+from functools import partial
 from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from typing import Any
@@ -28,11 +31,15 @@ from bench.machine import provenance
 from bench.peers.processes import HOST, free_ports
 
 from agi.core.dht import SyncDHTClient
+from agi.core.dht.protocol.access import NODE, Principal
+from agi.core.dht.security.authority import open_authority
 
 STEPS = "connect", "first_barrier", "all_gather", "broadcast", "counter", "lock", "repeated_barrier"
 BROADCAST_BYTES = 10_000_000
 WAIT_S = 120
 GATHERED = bytes(100)
+ETCD_IDENTITY = "BENCH_ETCD_IDENTITY"
+"""The variable that names the file with a key, its certificate and that of the CA."""
 
 
 class Job:
@@ -100,6 +107,8 @@ class Etcd(Job):
     parts = 10  # It limits the size of a request.
 
     def connect(self) -> None:
+        if ETCD_IDENTITY in os.environ:
+            _secure_aetcd(Path(os.environ[ETCD_IDENTITY]).read_bytes())
         loop = asyncio.new_event_loop()
         asyncio.set_event_loop(loop)
         self._run = run = loop.run_until_complete
@@ -115,6 +124,13 @@ class Etcd(Job):
         lock = self._client.lock(b"lock", ttl=60)
         assert self._run(lock.acquire(timeout=WAIT_S))
         assert self._run(lock.release())
+
+
+def _secure_aetcd(identity: bytes) -> None:
+    """Makes aetcd connect with TLS, for which it has no option."""
+    grpc = sys.modules["grpc"]
+    credentials = grpc.ssl_channel_credentials(identity, identity, identity)
+    sys.modules["aetcd"].rpc.insecure_channel = partial(grpc.aio.secure_channel, credentials=credentials)
 
 
 class TCPStore(Job):
@@ -136,36 +152,55 @@ class TCPStore(Job):
         self.put(f"turn:{ticket + 1}", b"1")
 
 
+STORES = (
+    ("this store", Ours, "agi.core.dht", (False, True)),
+    ("etcd", Etcd, "aetcd", (False, True)),
+    ("TCPStore", TCPStore, "torch.distributed", (False,)),
+)
+"""Each store's title, job and library, and whether it runs with TLS."""
+
 _TCP_STORE = """import socket, sys; from torch.distributed import TCPStore
 listener = socket.socket(); listener.bind(address := (sys.argv[1], int(sys.argv[2])))
 store = TCPStore(*address, is_master=True, master_listen_fd=listener.fileno()); print(flush=True); sys.stdin.read()"""
 
 
-def _server_commands(kind: type[Job], ports: list[int]) -> list[list[str]]:
+def _issue_identity(directory: Path) -> dict[str, str]:
+    """Writes the files for etcd, with the same kind of key as our nodes use. Returns its clients' environment."""
+    authority, _ = open_authority(directory, "bench")
+    path = directory / "etcd.pem"
+    path.write_bytes(authority.issue(Principal("bench", NODE, "etcd"), [HOST]))
+    return {ETCD_IDENTITY: str(path)}
+
+
+def _server_commands(kind: type[Job], ports: list[int], *, tls: bool) -> list[list[str]]:
     if kind is Ours:
         program = "sh", "-c", "env | grep ^AGI_DHT_; echo; exec cat"
-        return [[sys.executable, "-m", "agi.core.dht.cli", "launch", "--per-host", "3", "--", *program]]
+        security = [] if tls else ["--open"]
+        return [[sys.executable, "-m", "agi.core.dht.cli", "launch", "--per-host", "3", *security, "--", *program]]
     if kind is TCPStore:
         return [[sys.executable, "-c", _TCP_STORE, HOST, str(ports[0])]]
-    urls = [f"http://{HOST}:{port}" for port in ports]
+
+    flags = ("cert-file etcd.pem", "key-file etcd.pem", "trusted-ca-file ca.crt", "client-cert-auth") if tls else ()
+    certificates = " ".join(f"--{side}{flag}" for side in ("", "peer-") for flag in flags)
+    urls = [f"{'https' if tls else 'http'}://{HOST}:{port}" for port in ports]
     members = ",".join(f"e{n}={urls[3 + n]}" for n in range(3))
     return [
         f"etcd --name e{n} --listen-client-urls {urls[n]} --advertise-client-urls {urls[n]} "
         f"--initial-cluster {members} --listen-peer-urls {urls[3 + n]} "
-        f"--initial-advertise-peer-urls {urls[3 + n]}".split()
+        f"--initial-advertise-peer-urls {urls[3 + n]} {certificates}".split()
         for n in range(3)
     ]
 
 
 @contextlib.contextmanager
-def _servers(kind: type[Job], ports: list[int]) -> Iterator[dict[str, str]]:
+def _servers(kind: type[Job], ports: list[int], *, tls: bool) -> Iterator[dict[str, str]]:
     """Starts servers that keep their data in memory, and yields the environment for their clients."""
     with tempfile.TemporaryDirectory(dir="/dev/shm") as directory, contextlib.ExitStack() as stack:
         pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-        for command in _server_commands(kind, ports):
+        variables = _issue_identity(Path(directory)) if tls and kind is Etcd else {}
+        for command in _server_commands(kind, ports, tls=tls):
             server = stack.enter_context(subprocess.Popen(command, cwd=directory, text=True, **pipes))
             stack.callback(server.kill if kind is Etcd else server.terminate)
-        variables = {}
         while kind is not Etcd and server.stdout and (line := server.stdout.readline().strip()):
             name, _, variables[name] = line.partition("=")
         threading.Event().wait(3)  # Their own start, such as an election, must not count.
@@ -188,13 +223,13 @@ def _rank(job: Job, variables: dict[str, str], together: Barrier) -> None:
     together.wait()
 
 
-def measure(kind: type[Job], size: int) -> list[float]:
+def measure(kind: type[Job], size: int, *, tls: bool) -> list[float]:
     """Returns the milliseconds per rank of each step, and of all."""
     context = multiprocessing.get_context("fork")
     ports = free_ports(6)
     costs = []
     together = context.Barrier(size + 1, timeout=WAIT_S)
-    with _servers(kind, ports) as variables, contextlib.ExitStack() as stack:
+    with _servers(kind, ports, tls=tls) as variables, contextlib.ExitStack() as stack:
         for rank in range(size):
             process = context.Process(target=_rank, args=(kind(rank, size, ports), variables, together))
             process.start()
@@ -209,19 +244,26 @@ def measure(kind: type[Job], size: int) -> list[float]:
     return [*costs, sum(costs)]
 
 
+def _medians(rounds: list[list[float]]) -> list[str]:
+    return [pages.two_digits(statistics.median(step)) for step in zip(*rounds, strict=True)]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--ranks", type=int, default=32)
     parser.add_argument("--rounds", type=int, default=3)
     pages.add_option(parser)
     options = parser.parse_args()
-    columns = []
-    for kind, library in ((Ours, "agi.core.dht"), (Etcd, "aetcd"), (TCPStore, "torch.distributed")):
+
+    rounds = defaultdict(list)
+    for title, kind, library, modes in STORES:
         importlib.import_module(library)  # In this order, because a larger process makes its forks slower.
-        rounds = [measure(kind, options.ranks) for _ in range(options.rounds)]
-        columns.append([f"{statistics.median(step):.1f}" for step in zip(*rounds, strict=True)])
+        for tls in modes * options.rounds:
+            rounds[f"{title}, TLS" if tls else title].append(measure(kind, options.ranks, tls=tls))
+
+    columns = [_medians(costs) for costs in rounds.values()]
     names = [*(step.replace("_", " ") for step in STEPS), "total"]
-    head = f"CPU ms per rank, {options.ranks} ranks", "this store, TLS", "etcd", "TCPStore"
+    head = f"CPU ms per rank, {options.ranks} ranks", *rounds
     table = pages.table(head, zip(names, *columns, strict=True))
     print(table)
     print(provenance())

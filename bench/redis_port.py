@@ -269,13 +269,6 @@ def publish(costs: dict[str, dict[str, float]], jobs: int, root: Path) -> None:
     ]
     table = pages.table(["ms of CPU per job", *(TITLES.get(name, name) for name in costs)], rows)
     pages.write(root, "redis", f"{table}\nMeans of {jobs} jobs.")
-    pages.write(
-        root,
-        "redis-headline",
-        "Redis compatibility has a price. Task queues such as Celery and RQ need\n"
-        f"[{min(ratios):.0f} to {max(ratios):.0f} times](docs/benchmarks.md#redis-port)"
-        " as much server CPU time here as on Redis itself.",
-    )
 
 
 def main() -> None:

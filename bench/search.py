@@ -2,9 +2,11 @@
 
     make bench-search SERVERS=/opt/servers/bin ITEMS=8000
 
-Every store gets the same items and queries, and uses its defaults, except that Redis also syncs each write. SERVERS is
-a directory with `postgres`, its pgvector extension, and `redis-server` 8 or later. Chroma and `psycopg` come from PyPI.
-Missing stores are skipped and reported. CPU time includes the client and the servers.
+Every store gets the same items and queries, and uses its defaults, except that Redis also syncs each write, and that
+pgvector is set up for filters as its manual advises.
+
+SERVERS is a directory with `postgres`, its pgvector extension, and `redis-server` 8 or later. Chroma and `psycopg` come
+from PyPI. Missing stores are skipped and reported. CPU time includes the client and the servers.
 
 A second table shows what a large collection's embeddings cost one node, with numpy alone and with faiss. A third
 shows what filters cost (bench/search_filters.py), and a fourth how soon a directory with a large collection answers
@@ -28,6 +30,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -229,6 +232,9 @@ def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]
         (version,) = held.execute("select extversion from pg_extension where extname = 'vector'").fetchone()
         held.execute(f"create table notes(id int primary key, part int, body text, embedding vector({DIMS}))")
         held.execute("create index on notes using hnsw (embedding vector_cosine_ops)")
+        # Otherwise the filter applies only to the 40 candidates that the graph returns.
+        held.execute("create index on notes (part)")
+        held.execute("set hnsw.iterative_scan = strict_order")
 
         def put(start: int, end: int) -> None:
             rows = [
@@ -237,7 +243,10 @@ def postgres(directory: Path, data: Data, servers: Path | None) -> Iterator[str]
             with held.cursor() as cursor:
                 cursor.executemany("insert into notes values (%s, %s, %s, %s)", rows)
 
+        analyze_once = cache(lambda: held.execute("analyze notes"))
+
         def search(query: Any, group: int | None) -> list[int]:
+            analyze_once()  # The first search is not timed.
             fits, given = ("", []) if group is None else ("where part = %s", [group])
             asked = f"select id, body from notes {fits} order by embedding <=> %s limit {K}"
             return [row[0] for row in held.execute(asked, [*given, str(query.tolist())])]

@@ -23,8 +23,6 @@ from agi.core.dht.runtime.tasks import until_sigterm
 QUICK_BUDGET_S = 6.5 * 60
 """The last turn's end, the bare loop and the report take the rest of 8 minutes."""
 FULL_BUDGET_S = 6 * 3600.0
-DOCS_BUDGET_S = 5 * 60.0
-"""This benchmark's share of `make figures`."""
 QUICK_TURN_S = 40.0
 FULL_TURN_S = 900.0
 QUICK_SKIPS = (
@@ -97,7 +95,6 @@ def _run(parser: argparse.ArgumentParser, options: argparse.Namespace) -> Result
     if options.docs is not None:
         peers = tuple(peer for peer in PEERS if peer.facts.name in summary.OURS | summary.PEERS)
         plan = Plan(summary.CELLS, keys, seconds)
-        budget = DOCS_BUDGET_S if rounds > 1 else budget
     logging.disable(logging.CRITICAL)  # Clients log each error that they also raise.
     choice = Options(plan, rounds, budget, turn, options.bare, _command(options), _say)
     results = uvloop.run(until_sigterm(run(peers, choice)))

@@ -447,26 +447,24 @@ def test_the_documentation_gets_the_fastest_peer_and_refuses_a_partial_run(tmp_p
     found = results(
         **{
             about.name: named(
-                about.title, about.against, {cell: [sample(speeds.get(about.name, 100))] for cell in report.MIXED}
+                about.title, about.against, {cell: [sample(speeds.get(about.name, 100))] * 3 for cell in report.MIXED}
             )
             for about in (peer.facts for peer in PEERS)
             if about.name in summary.OURS | summary.PEERS
         }
     )
-    found.peers["tarantool-write"].guarantee = "may lose writes"
+    found.peers["nats"].cells[report.MIXED[0]] = [sample(500), sample(125), sample(2000)]
     page = tmp_path / "README.md"
     page.write_text("".join(f"<!-- figures: {n} -->\n<!-- /figures -->\n" for n in ("headline", "throughput", "peers")))
     summary.write(found, tmp_path)
     headline, _, peers = (block[2] for _, block in pages.blocks(tmp_path))
     assert "| operations per second | 100 | 100 | 100 |\n| relative to etcd | 0.40 | 0.40 | 0.40 |" in headline
-    assert "| relative to Redis Cluster | 0.50 | 0.50 | 0.50 |\n| relative to Tarantool | 1.00 |" in headline
-    assert "throughput is 0.25 to 0.25\n" in headline
-    assert "| may lose writes (some) |" in peers
-    assert "| Redis Cluster, valkey-glide | 10.00 | 10.00 | 10.00 | - | - | 10 + 5 | some (some) |" in peers
+    assert "| relative to Redis Cluster | 0.50 | 0.50 | 0.50 |\n| relative to Tarantool | 1.0 |" in headline
+    assert "| NATS JetStream KV | 2.0 (0.50 to 8.0) | 10 (10 to 10) | 10 (10 to 10) | - | - | 10 + 5.0 |" in peers
     assert "(docs/benchmarks/callers.svg)" in peers
     assert MEASURED in peers
     assert 'id="callers-etcd"' in (tmp_path / "docs/benchmarks/callers.svg").read_text()
-    del found.peers["tarantool-write"].cells[report.MIXED[0]]
+    found.peers["tarantool-write"].cells[report.MIXED[0]].pop()
     with pytest.raises(ValueError, match="too few of tarantool-write"):
         summary.write(found, tmp_path)
 

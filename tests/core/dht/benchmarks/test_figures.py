@@ -9,7 +9,9 @@ import pytest
 from bench import figures, pages
 from bench.machine import provenance
 
-LABEL = re.compile(r"^\*Measured with version (\d+)\.(\d+)\.\S+ on [\d-]+: .+\.\*\n\n\Z", re.MULTILINE)
+LABEL = re.compile(
+    r"^(?:\*|<!-- )Measured with version (\d+)\.(\d+)\.\S+ on [\d-]+: ([^;\n]+).*\.(?:\*| -->)\n\n\Z", re.MULTILINE
+)
 
 
 def _minor_version(block: str) -> tuple[int, int] | None:
@@ -28,6 +30,24 @@ def test_every_block_was_measured_with_this_minor_version() -> None:
     stale = {block[1] for _, block in pages.blocks(pages.ROOT) if _minor_version(block[2]) != current}
     names = [name for name, benchmark in figures.BENCHMARKS.items() if stale.intersection(benchmark.blocks)]
     assert not stale, f"run `make figures ONLY={','.join(names)}` on an idle machine"
+
+
+def test_every_block_comes_from_the_same_processor() -> None:
+    """A page shows only its first label, which therefore has to hold for the others."""
+    assert len({LABEL.search(block[2])[3] for _, block in pages.blocks(pages.ROOT)}) == 1
+
+
+def test_only_the_first_block_of_a_page_shows_its_label(tmp_path: Path) -> None:
+    (tmp_path / "README.md").write_text("".join(f"<!-- figures: {name} -->\n<!-- /figures -->\n" for name in "ab"))
+    for name in "ab":
+        pages.write(tmp_path, name, "table", "Label.")
+
+    assert [block[2].splitlines()[3] for _, block in pages.blocks(tmp_path)] == ["*Label.*", "<!-- Label. -->"]
+
+
+@pytest.mark.parametrize(("value", "shown"), [(24_949, "25,000"), (9.96, "10"), (2, "2.0"), (0.0304, "0.030")])
+def test_figures_have_two_significant_digits(value: float, shown: str) -> None:
+    assert pages.two_digits(value) == shown
 
 
 def test_a_block_is_replaced_wherever_it_is_and_gets_a_label(tmp_path: Path) -> None:
