@@ -218,8 +218,8 @@ class SessionsForwarders(SyncWrapper[Sessions]):
     def append(self, session_id: str, turns: Sequence[Turn | Mapping[str, Any]], *, timeout: float = TIMEOUT_S) -> int:
         """Appends turns atomically, and returns the session's total number of turns.
 
-        Turns are deduplicated by `turn_id`, so a failed call is safe to retry. A missing id is generated, and `at_ms`
-        defaults to the current time.
+        Turns are deduplicated by `turn_id`, so a failed call of up to 10,000 turns is safe to retry. A missing id is
+        generated, and `at_ms` defaults to the current time.
 
         Raises NotFound, AlreadyExists if the session has a different turn with the same id, InvalidValue, and
         OutcomeUnknown or Unavailable if the cluster does not respond within `timeout` seconds.

@@ -323,7 +323,7 @@ class Sessions:
         lacking = [
             (first, end, name)
             for first, end, name in chunk_names(session)
-            if end > start or not behind.places.isdisjoint(range(first, end))
+            if end > start or (behind.places and not behind.places.isdisjoint(range(first, end)))
         ]
         for number in range(0, len(lacking), READ_CHUNKS):
             some = lacking[number : number + READ_CHUNKS]
