@@ -65,6 +65,7 @@ def test_a_store_is_cold_only_while_its_reads_wait(monkeypatch, cpu_ms, waits_ms
     assert prefetcher.is_cold == is_cold
 
     clocks["wall"] += cold_reads.SAMPLE_S
+    prefetcher.timed(read, 50)  # A preempted read must not postpone the sample.
     prefetcher._sample(mock.Mock(db=mock.Mock(get=read)), None, [0] * 100)
     assert not prefetcher.is_cold
 

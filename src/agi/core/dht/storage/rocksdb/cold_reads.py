@@ -111,6 +111,9 @@ class ColdReads(Prefetcher):
         waited_s = max(0.0, perf_counter() - began - cpu_s)
         if is_sample or waited_s > THREAD_COST_S or not self.is_cold:  # A prefetched read is no sign of a warm store.
             self._note_wait(waited_s)
+        # Only a sample postpones the next one. Preempted reads would otherwise keep the store cold on a busy CPU.
+        if is_sample and waited_s > THREAD_COST_S:
+            self._sample_at = perf_counter() + SAMPLE_S
         return found
 
     def _note_wait(self, waited_s: float) -> None:
@@ -121,7 +124,6 @@ class ColdReads(Prefetcher):
         if waited_s <= THREAD_COST_S:
             return
         self.waits += 1
-        self._sample_at = perf_counter() + SAMPLE_S
         if excess_s >= COLD_AT_S:
             self._cold_until = perf_counter() + COLD_FOR_S
             self.on_cold()
