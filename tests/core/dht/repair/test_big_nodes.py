@@ -159,6 +159,27 @@ async def test_healing_gets_its_share_of_a_saturated_event_loop(iteration_s):
     assert 0.25 < 1 / (loop.time() - began) < 0.6
 
 
+@pytest.mark.parametrize("collection_share", [0.0, 0.2])
+async def test_routine_scans_give_way_to_a_rebuild_and_still_advance(collection_share):
+    loop = asyncio.get_running_loop()
+    pace = BackgroundPace(itertools.count().__next__, mock.Mock(monotonic=loop.time), 1e9)
+    pace.share = lambda: collection_share
+    pace.is_rebuilding = lambda: True
+    routine_steps = []
+
+    async def scan(number):
+        routine_steps.append(number)
+        loop.take(0.001)
+        await pace.turn()
+
+    async with repeating(scan), repeating(scan):
+        for _ in range(1000):
+            loop.take(0.001)
+            await pace.turn(HEALING_SHARE)
+
+    assert 10 < len(routine_steps) < 100
+
+
 async def test_a_node_drops_the_old_data_of_gained_ranges_although_its_estimate_is_zero():
     """T10."""
     async with Cluster(4, store=underestimated) as cluster:
