@@ -29,7 +29,7 @@ NOT_ON_WINDOWS := dht/launch/|dht/cli/(screen|subprocesses)\.py
 # What runs on macOS and Windows, here and in .github/workflows/platforms.yml. SHORT=1 runs only the first of these.
 LAPTOP_TESTS = $(addprefix tests/core/dht/,end_to_end/test_laptop.py system $(if $(SHORT),,end_to_end/test_laptop_extended.py))
 LAPTOP_UNIT_TESTS = -m "not heavy" $(QUICK_TESTS) tests/core/dht/integrations \
-  $(patsubst %,tests/core/dht/security/test_%.py,audited_access authority renewal) \
+  $(patsubst %,tests/core/dht/security/test_%.py,audited_access certificate_authority renewal) \
   $(patsubst %,tests/core/dht/storage/test_%.py,encryption key_filter missing_files read_ahead record_cache retire rocksdb_scan sync_thread)
 LAPTOP_INTEGRATIONS = tests/frameworks/test_documented_integrations.py -k "LangGraph or LangChain or joblib or Optuna"
 MORE_MACOS_TESTS ?= $(addprefix tests/core/dht/,local_mode queues/test_queue_processes.py end_to_end/test_one_port.py \

@@ -69,6 +69,18 @@ def test_ci_runs_every_step_and_fails_if_any_has(tmp_path, failing):
     assert run.returncode == (failing != "nothing")
 
 
+@pytest.mark.linux
+def test_the_targets_that_ci_leaves_out_name_existing_tests():
+    root = Path(__file__).parents[1]
+    dry_run = ["make", "--dry-run", "SHORT=", "test-windows", "test-macos", "test-containers", "test-deployments"]
+
+    commands = subprocess.check_output(dry_run, cwd=root, text=True, timeout=120)
+
+    paths = re.findall(r"[ @](tests/\S+)", commands)
+    assert len(paths) > 20
+    assert [path for path in paths if not (root / path).exists()] == []
+
+
 def test_the_budget_goes_to_smoke_tests_then_to_new_lines_and_then_to_the_quickest():
     def lines(first, count):
         return ((1 << count) - 1) << first

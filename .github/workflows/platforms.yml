@@ -50,7 +50,7 @@ jobs:
       - name: Run the quick tests
         run: |
           python -m pytest -n auto -m "not heavy" @tests/quick.txt tests/core/dht/integrations \
-            tests/core/dht/security/test_{audited_access,authority,renewal}.py \
+            tests/core/dht/security/test_{audited_access,certificate_authority,renewal}.py \
             tests/core/dht/storage/test_{encryption,key_filter,missing_files,read_ahead,record_cache,retire,rocksdb_scan,sync_thread}.py
       - name: Run the integrations
         run: |
