@@ -10,6 +10,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from contract.storage_harness import all_by_token
 
 from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.ring import token_bytes
@@ -31,7 +32,7 @@ async def _cached_by_a_scan(folder: Path) -> int:
     try:
         assert store._engine is not None
         before = store._engine.db.property_int_value("rocksdb.block-cache-usage")
-        assert len((await store.scan_tokens(0, LAST, 10_000)).items) == 2000
+        assert len(await all_by_token(store, 0, LAST, 500)) == 2000
         return (store._engine.db.property_int_value("rocksdb.block-cache-usage") or 0) - (before or 0)
     finally:
         await store.close()
@@ -63,6 +64,23 @@ async def test_consecutive_keys_in_token_order_are_read_and_purged_without_looku
         assert (await store.count()).records == len(records.keys() - set(run))
     finally:
         await store.close()
+
+
+@pytest.mark.parametrize("chunk_s", [pytest.param(60, id="fast disk"), pytest.param(-1, id="slow disk")])
+async def test_a_page_of_large_records_is_limited_by_its_size(tmp_path, monkeypatch, chunk_s):
+    monkeypatch.setattr(scan, "CHUNK_S", chunk_s)
+    keys = [b"%d" % number for number in range(20)]
+    records = {key: pack(key, bytes(scan.CHUNK_BYTES_MAX // 4), 1 << 40, 1) for key in keys}
+    store = RocksStore(tmp_path, token_bytes("xxh3"))
+    await store.open()
+    try:
+        store.write(RecordBatch(records, keys))
+        page = await store.scan_tokens(0, LAST, len(keys))
+    finally:
+        await store.close()
+
+    assert len(page.items) == 4
+    assert not page.complete
 
 
 async def test_streamed_records_do_not_evict_those_in_use(tmp_path: Path) -> None:
