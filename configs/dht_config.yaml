@@ -351,8 +351,8 @@ dht:
     bytes_per_s: 8388608
 
     # How fast a node scans its keys while it serves clients, to build its Merkle trees after a crash or to drop old
-    # data. Repair cannot begin until the trees are built, after at most keys / build_keys_per_s seconds. (integer,
-    # 100 to 10000000) [keys per second]
+    # data. Repair cannot begin until the trees are built, which takes a busy node at least keys / build_keys_per_s
+    # seconds. (integer, 100 to 10000000) [keys per second]
     build_keys_per_s: 50000
 
     # How fast a node verifies its records in the background. It pauses for a day after each pass. 0: never. (integer,
