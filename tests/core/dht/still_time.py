@@ -101,6 +101,7 @@ class StillLoop(asyncio.SelectorEventLoop):
         self._start_ms = time.time_ns() // 1_000_000
         self._patches = contextlib.ExitStack()
         super().__init__(self._waits)
+        self._clock_resolution = 1e-9  # Timers may fire this much early, which would be 16 ms on Windows.
         if self._waits.is_virtual:
             self._watch_threads()
 

@@ -12,6 +12,7 @@ import pytest
 from cluster import Cluster
 from served import failure, serving
 from waiting import HANG_S, until
+from wine import large_grpc_messages
 
 from agi.core.dht.errors import JobCancelled
 from agi.core.dht.node.grpc import jobs
@@ -60,6 +61,7 @@ async def test_grpc_cancels_a_job_of_a_python_handle() -> None:
         assert not (await stub.CancelJob(pb.CancelJobRequest(queue="other", id=handle.id))).found
 
 
+@large_grpc_messages
 async def test_a_large_result_is_returned_whole_or_its_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     result = random.Random(1).randbytes(9 << 20)
     async with Cluster(1) as cluster, serving(cluster.node(0)) as served:

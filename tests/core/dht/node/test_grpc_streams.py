@@ -13,6 +13,7 @@ import pytest
 from cluster import Cluster
 from served import EXHAUSTED, FAILED, INVALID, UNAVAILABLE, Served, failure, serving
 from waiting import result_of
+from wine import large_grpc_messages
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api import chunk_store, large_values
@@ -89,6 +90,7 @@ async def test_streams_and_python_read_each_others_values() -> None:
             await left(client, -(-len(value) // CHUNK) if len(value) > CHUNK else 0)
 
 
+@large_grpc_messages
 async def test_a_value_over_the_limits_of_grpc_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.undo()
     value = random.Random(3).randbytes(1 << 16) * 290
