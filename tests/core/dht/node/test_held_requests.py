@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from types import SimpleNamespace
 from unittest import mock
 
@@ -35,8 +36,11 @@ class SlowDisk(Prefetcher):
         super().__init__()
         self.fetched = []
 
+    def reads_for(self, keys, *, values):
+        return sum(key.startswith(b"cold") for key in keys) if self.is_cold else 0
+
     def start(self, keys, *, values):
-        if not self.is_cold or not any(key.startswith(b"cold") for key in keys):
+        if not self.reads_for(keys, values=values):
             return None
         self.fetched += keys
         loop = asyncio.get_running_loop()
@@ -113,6 +117,28 @@ async def test_a_link_keeps_its_order_except_for_unrelated_cached_reads(cluster)
 
     assert [reply.id for reply in heard] == [4, 1, 2, 3]
     assert heard[-1].records[0][HEADER:] == b"2"
+
+
+@pytest.mark.parametrize("batch", [1, 2, 3, 5])
+async def test_a_backlog_is_prefetched_one_window_at_a_time_and_delays_nobody_else(cluster, batch):
+    disk = cluster.node(0).store.prefetcher
+    disk.window = 4
+    per_window = math.ceil(disk.window / batch)
+    cold_keys = [b"cold%d" % number for number in range(batch)]
+    backlog = [get(number, b"warm", *cold_keys) for number in range(1, 9)]
+    wire = await cluster.wire(0)
+    other = await cluster.wire(0)
+    began = asyncio.get_running_loop().time()
+
+    answered = asyncio.ensure_future(replies(wire, *backlog, get(9, b"cached")))
+    await asyncio.sleep(disk.delay_s / 2)
+    assert disk.fetched.count(b"cold0") == per_window
+    await replies(other, get(1, b"cold"))
+    assert not answered.done()
+
+    assert [reply.id for reply in await answered] == [9, *range(1, 9)]
+    assert disk.fetched.count(b"cold0") == 8
+    assert asyncio.get_running_loop().time() - began == pytest.approx(8 / per_window * disk.delay_s, abs=0.1)
 
 
 async def test_held_writes_are_handled_before_their_link_is_forgotten(cluster):

@@ -50,7 +50,7 @@ def test_a_store_is_cold_only_while_its_reads_wait(monkeypatch, cpu_ms, waits_ms
     clocks = {"wall": 0.0, "cpu": 0.0}
     monkeypatch.setattr(cold_reads, "perf_counter", lambda: clocks["wall"])
     monkeypatch.setattr(cold_reads, "thread_time", lambda: clocks["cpu"])
-    prefetcher = cold_reads.ColdReads(mock.Mock(), mock.Mock(), is_encrypted=False)
+    prefetcher = cold_reads.ColdReads(mock.Mock(), mock.Mock(), cache_bytes=0, is_encrypted=False)
 
     def read(wait_ms):
         clocks["cpu"] += cpu_ms / 1000

@@ -20,7 +20,7 @@ from typing import TypeVar
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, REGISTER
-from agi.core.dht.storage.prefetch import Prefetcher
+from agi.core.dht.storage.prefetch import WINDOW_MIN, Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles, length_of
 from agi.core.dht.types import BATCH_BYTES_MAX
@@ -41,6 +41,8 @@ SAMPLE_S = 0.25
 INLINE_WAITS_MAX = 4
 INLINE_KEYS_MAX = 1000
 """After INLINE_WAITS_MAX waits within a batch that was not prefetched, this many further keys are read in parallel."""
+CACHE_BYTES_PER_READ = 8 * 4096
+"""A read takes a block, and one caller's window may fill an eighth of the block cache."""
 JOIN_TIMEOUT_S = 10.0
 
 _T = TypeVar("_T")
@@ -64,6 +66,7 @@ class ColdReads(Prefetcher):
     Args:
         sources: returns the open database and its value files. Raises StorageError.
         uncached_places: returns the RocksDB keys of those keys whose records, or else headers, have to be read.
+        cache_bytes: the size of the block cache.
         is_encrypted: whether reading a header takes the whole record.
 
     Attributes:
@@ -75,9 +78,11 @@ class ColdReads(Prefetcher):
         sources: Callable[[], tuple[Engine, ValueFiles]],
         uncached_places: Callable[[Sequence[bytes], bool], list[bytes]],
         *,
+        cache_bytes: int,
         is_encrypted: bool,
     ) -> None:
         super().__init__()
+        self.window = max(WINDOW_MIN, cache_bytes // CACHE_BYTES_PER_READ)
         self.waits = 0
         self._sources = sources
         self._uncached_places = uncached_places
@@ -141,6 +146,9 @@ class ColdReads(Prefetcher):
                     self.timed(partial(files.beginning, length=HEADER), stored, is_sample=True)
 
     # --- prefetching
+
+    def reads_for(self, keys: Sequence[bytes], *, values: bool) -> int:
+        return len(self._uncached_places(keys, values)) if self.is_cold else 0
 
     def start(self, keys: Sequence[bytes], *, values: bool) -> asyncio.Future[None] | None:
         batch = self._submit("prefetch", keys, values=values)
