@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
@@ -243,8 +244,17 @@ async def test_many_changes_are_folded_without_an_exchange(monkeypatch: pytest.M
         assert index.trees.lost == 0
 
 
-async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(kept: LoneIndex) -> None:
+@pytest.mark.parametrize("prefetch_iterations", [0, 3])
+async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(
+    kept: LoneIndex, prefetch_iterations: int
+) -> None:
     """Otherwise the cache drops changed records before they are folded, and each of them costs a read."""
+
+    async def prefetch(keys):
+        for _ in range(prefetch_iterations):
+            await asyncio.sleep(0)
+
+    kept.bench.store.prefetcher = mock.Mock(fetch=prefetch, window=1)
     await until(lambda: kept.merkle.unknown == 0)
     trees = kept.merkle.trees
     most = 0
@@ -264,7 +274,7 @@ async def test_folds_keep_up_with_a_load_that_changes_more_keys_per_iteration(ke
         await kept.merkle.fold()
         await asyncio.sleep(0)
     await loader
-    assert most < 12 * merkle_index.FOLD_STEP
+    assert most < 12 * (1 + prefetch_iterations) * merkle_index.FOLD_STEP
 
 
 async def test_range_that_outgrows_its_leaves_is_rebuilt_while_it_serves(monkeypatch: pytest.MonkeyPatch) -> None:
