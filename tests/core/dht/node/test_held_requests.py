@@ -141,6 +141,37 @@ async def test_a_backlog_is_prefetched_one_window_at_a_time_and_delays_nobody_el
     assert asyncio.get_running_loop().time() - began == pytest.approx(8 / per_window * disk.delay_s, abs=0.1)
 
 
+@pytest.mark.parametrize("disturbance", ["stalled read", "warm while waiting", "warm on arrival"])
+async def test_a_backlog_is_not_read_on_the_event_loop_after_a_disturbance(cluster, disturbance):
+    disk = cluster.node(0).store.prefetcher
+    disk.window = 4
+    missed = []
+    ahead = []
+
+    def handle(request):
+        ahead.append(len(disk.fetched) - request.id)
+        if request.keys[0] not in disk.fetched:
+            missed.append(request.id)
+            disk.is_cold = True
+
+    start = cluster.node(0).held.prefetching(handle)
+    stalled = asyncio.get_running_loop().create_future()
+    asyncio.get_running_loop().call_later(1.0 if disturbance == "stalled read" else 0.05, resolve, stalled, None)
+    with mock.patch.object(disk, "start", return_value=stalled):
+        start(put(0, b"cold"))
+    disk.fetched.append(b"cold")
+
+    disk.delay_s = 0.02
+    disk.is_cold = disturbance != "warm on arrival"
+    for number in range(1, 40):
+        start(put(number, b"cold%d" % number))
+    disk.is_cold = disturbance != "warm while waiting"
+    await until(lambda: len(ahead) == 40)
+
+    assert missed == ([disk.window] if disturbance == "warm while waiting" else [])
+    assert max(ahead) <= disk.window + (5 if disturbance == "stalled read" else 0)
+
+
 async def test_held_writes_are_handled_before_their_link_is_forgotten(cluster):
     wire = await holding(cluster, put(1, b"cold"))
     links = cluster.node(0).links

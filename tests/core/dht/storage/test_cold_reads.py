@@ -89,12 +89,16 @@ async def test_a_prefetch_reads_as_much_of_a_value_file_as_its_request(store, va
     assert [call.args[1] for call in warm.call_args_list] == [length]
 
 
-async def test_a_batch_that_finds_the_store_cold_reads_its_other_keys_in_parallel(store):
+async def test_a_batch_that_finds_the_store_cold_reads_its_other_keys_in_parallel(store, monkeypatch):
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.store.INLINE_KEYS_MAX", 32)
+    read = mock.Mock(wraps=cold_reads._read)
+    monkeypatch.setattr(cold_reads, "_read", read)
     engine = store._open_engine()
 
     def slow_until_prefetched(place):
-        if not store.prefetcher.completed:
-            slow_reads.append(threading.Event().wait(0.002))
+        if not any(place in call.args[1] for call in read.call_args_list):
+            slow_reads.append(place)
+            threading.Event().wait(0.002)
         return engine.db.get(place)
 
     slow_reads = []
@@ -103,6 +107,7 @@ async def test_a_batch_that_finds_the_store_cold_reads_its_other_keys_in_paralle
         assert store.read(list(SMALL)) == list(SMALL.values())
 
     assert len(slow_reads) < 20
+    assert slow_reads == [token_of(key) + key for key in islice(SMALL, len(slow_reads))]
 
 
 async def test_a_scan_omits_a_key_that_is_purged_during_its_prefetch(store):
