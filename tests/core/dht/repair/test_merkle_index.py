@@ -190,6 +190,37 @@ async def test_keys_are_found_by_adjacent_and_by_sparse_tokens(kept: LoneIndex, 
     assert sorted((await kept.merkle.records_at(tokens[::-1]))[0]) == sorted(keys)
 
 
+@pytest.mark.parametrize(
+    ("is_cold", "value_bytes", "shares_seeks"), [(True, 1, True), (False, 1, False), (True, 2000, False)]
+)
+async def test_nearby_small_records_share_a_seek_on_a_slow_disk(monkeypatch, is_cold, value_bytes, shares_seeks):
+    monkeypatch.setattr(merkle_index, "CUT_TOKENS", 1 << 64)
+    store = DiskStore()
+    await store.open()
+    index = LoneIndex(Bench(store))
+    index.bench.write(*(record(b"k%d" % i, bytes(value_bytes), NOW_MS) for i in range(2000)))
+    await index.bench.land()
+    await index.check()
+    entries, _ = await index.merkle.listing([(0, (1 << 64) - 1)])
+    wanted = entries[:: 5 if value_bytes == 1 else 50]
+    store.prefetcher = mock.Mock(is_cold=is_cold)
+    store.scan_tokens = seek = mock.AsyncMock(wraps=store.scan_tokens)
+
+    listed = await index.merkle.listing([(entry.token, entry.token) for entry in wanted])
+    asked = wanted[::2] + wanted[1::2]  # An exchange asks for stale keys first, and then for missing ones.
+    keys, _, taken = await index.merkle.records_at([entry.token for entry in asked])
+    await index.stop()
+    await store.close()
+
+    assert listed == (wanted, None)
+    assert keys == [entry.key for entry in asked]
+    assert taken == len(asked)
+    if shares_seeks:
+        assert seek.call_count < len(wanted) / 4
+    else:
+        assert seek.call_count == 2 * len(wanted)
+
+
 @pytest.mark.parametrize("kept", [DiskStore], indirect=True)  # The other store does not have it.
 async def test_fetch_waits_until_a_record_is_synced(kept: LoneIndex) -> None:
     kept.bench.write(record(b"synced", b"v", NOW_MS))
