@@ -25,20 +25,39 @@ from agi.core.dht.queues import slots
 from agi.core.dht.queues.operations import QueueSteps
 
 
-def test_the_slot_table_is_bounded_in_size_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_slot_table_is_bounded_in_size(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slot_table, "REMEMBERED_SLOTS_MAX", 3)
     value = None
     for number, slot in enumerate([Slot(1, 1), Slot(2, 256), Slot(3, 1), Slot(1, 2), Slot(256, 1)]):
-        value, _ = changed(value, AddJobs(number.to_bytes(8), [b"job"], slot=slot), 10_000 * number)
+        value, _ = changed(value, AddJobs(number.to_bytes(8), [b"job"], slot=slot), 1000 * number)
 
-    def remembered(now_ms: int) -> list[int]:
-        table = head_of(changed(value, JobsDue(0), now_ms)[0]).slots
-        return [number for number in (1, 2, 3, 256) if slot_table.has_seen(table, Slot(number, 1))]
-
-    assert head_of(value).ready == 5
-    assert [remembered(ms) for ms in (80_000, 81_000, 101_000)] == [[1, 3, 256], [1, 256], []]
+    head = head_of(value)
+    assert head.ready == 5
+    assert [number for number in (1, 2, 3, 256) if slot_table.has_seen(head.slots, Slot(number, 1))] == [1, 3, 256]
     with pytest.raises(InvalidRequest, match="slot"):
         changed(value, AddJobs(bytes(8), slot=Slot(-1, 1)), 0)
+
+
+@pytest.mark.parametrize(
+    ("gaps_s", "remembered_for"),
+    [
+        pytest.param([1] * 100, 60, id="a busy queue"),
+        pytest.param([3600] * 10, 3, id="rare commands"),
+        pytest.param([3600] + [1] * 100, 41, id="a step forward"),
+        pytest.param([-3600] + [1] * 100, 61, id="a step back"),
+        pytest.param([-3600, 3600] + [1] * 100, 42, id="a step and its correction"),
+    ],
+)
+def test_a_slot_outlasts_a_clock_step_and_is_then_forgotten(gaps_s, remembered_for):
+    now_ms = 10**9
+    slot = Slot(1, 1)
+    value, _ = changed(None, AddJobs(bytes(8), [b"job"], slot=slot), now_ms)
+
+    for commands, gap_s in enumerate(gaps_s, 1):
+        now_ms += 1000 * gap_s
+        value, _ = changed(value, JobsDue(0), now_ms)
+        table = head_of(value).slots
+        assert slot_table.has_seen(table, slot) if commands <= remembered_for else not table
 
 
 @in_virtual_time()

@@ -14,6 +14,10 @@ import msgspec
 
 IDLE_S = 60
 """An unused slot is forgotten after this time."""
+TICK_S = 10
+GAP_S_MAX = 20
+"""The table notes the time at most every TICK_S, and a longer gap than GAP_S_MAX counts as that long. It may be a clock
+step, which must not make the table forget the additions in flight."""
 REMEMBERED_SLOTS_MAX = 8192
 """The number of slots beyond which the least recently used one is forgotten early."""
 _ENTRY = struct.Struct(">QQI")
@@ -35,6 +39,8 @@ class Slot(NamedTuple):
 
 
 msgspec.msgpack.Decoder(Slot)  # Resolves its fields before other modules share it (runtime/decoders.py).
+_TICK = Slot(0, 0)
+"""The entry that only notes the time. To an older node, it is an ordinary slot."""
 
 
 def has_seen(table: bytes, slot: Slot) -> bool:
@@ -59,6 +65,10 @@ def record_slot(table: bytes, slot: Slot, now_ms: int) -> bytes:
 def without_idle_slots(table: bytes, now_ms: int) -> bytes:
     """Returns the table without the slots unused for IDLE_S. A time far in the future counts as idle too, because it
     comes from a clock that was ahead."""
+    if not table or len(table) % _ENTRY.size:  # A client can store anything in a head record.
+        return b""
+    table = _advanced(table, now_ms)
+
     now_s = _timestamp_s(now_ms)
     offset = 0
     while offset + _ENTRY.size <= len(table):
@@ -66,7 +76,26 @@ def without_idle_slots(table: bytes, now_ms: int) -> bytes:
         if abs(now_s - used_s) <= IDLE_S:
             break
         offset += _ENTRY.size
-    return table[offset:]
+
+    table = table[offset:]
+    return b"" if len(table) == _ENTRY.size and _find(table, _TICK) == 0 else table
+
+
+def _advanced(table: bytes, now_ms: int) -> bytes:
+    """Notes the time if that is due, and moves the entries' times along with a clock step."""
+    now_s = _timestamp_s(now_ms)
+    _, _, last_s = _ENTRY.unpack_from(table, len(table) - _ENTRY.size)
+    gap_s = now_s - last_s
+    if -IDLE_S <= gap_s < TICK_S:
+        return table
+
+    step_s = gap_s - min(max(0, gap_s), GAP_S_MAX)
+    if step_s:
+        table = b"".join(
+            _ENTRY.pack(slot_id, sequence, min(max(0, used_s + step_s), now_s))
+            for slot_id, sequence, used_s in _ENTRY.iter_unpack(table)
+        )
+    return record_slot(table, _TICK, now_ms)
 
 
 def _timestamp_s(now_ms: int) -> int:
