@@ -221,6 +221,8 @@ class ComparisonProgress(TypedDict):
     """The fraction of the work that is done."""
     keys: int
     """The number of keys copied."""
+    steps: NotRequired[int]
+    """The number of requests that the peer has answered. It also grows while a second pass checks the result."""
     left_s: float | None
     """An estimate of the remaining seconds, or None at first."""
 

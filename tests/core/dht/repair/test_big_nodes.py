@@ -126,6 +126,30 @@ async def test_a_leave_may_take_as_long_as_data_moves(monkeypatch, route):
         assert len((await client.topology())["members"]) == 3
 
 
+@pytest.mark.parametrize("behind", ["n1", "n2"])
+async def test_a_wait_outlasts_any_exchange_that_holds_up_healing_although_it_copies_nothing(monkeypatch, behind):
+    monkeypatch.setattr(membership, "HEALING_STALL_S", 15)
+    async with Cluster(settings=SLOW_BUILDS) as cluster:
+        client = await loaded(cluster)
+        repair = cluster.node(0).antientropy
+        perform = repair._perform
+
+        async def long_second_pass(name, core, counts, **options):
+            repair._perform = perform
+            repair._progress.follow(core.report, lambda: 1)
+            repair.schedule.connected(behind, repair.schedule._boots[behind])
+            for _ in range(40):
+                await repair._ask(name, core.begin().message, counts)
+                await asyncio.sleep(1)
+
+        repair._perform = long_second_pass
+        exchange = asyncio.ensure_future(repair.exchange("n1"))
+        await until(lambda: repair.coverage.not_compared == [behind])
+        await client.wait_healthy()
+
+        assert exchange.done()
+
+
 @pytest.mark.parametrize(("timeout", "expires_at"), [(None, 72), (15, 15)])
 async def test_progress_extends_a_deadline_for_three_passes_and_never_a_given_timeout(timeout, expires_at):
     began = asyncio.get_running_loop().time()

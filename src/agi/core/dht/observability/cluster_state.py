@@ -510,9 +510,10 @@ def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tupl
         if rebuild := repair.get("rebuild"):
             positions[name, "rebuild", change] = rebuild["done"]
         comparison = repair.get("progress")
-        if comparison and comparison["peer"] in repair["not_compared"]:
+        if comparison and repair["not_compared"]:  # With any peer, because a node's exchanges wait for each other.
             positions[name, "repair", comparison["peer"], change] = comparison["done"]
             positions[name, "copied", comparison["peer"], change] = comparison["keys"]
+            positions[name, "steps", comparison["peer"], change] = comparison.get("steps", 0)
         for target, count in state.get("hints", {}).items():
             if states.get(target, {}).get("ready"):  # Until then they only pile up.
                 positions[name, "hints", target] = -count

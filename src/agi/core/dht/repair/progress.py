@@ -18,9 +18,13 @@ class RepairProgress:
 
     Args:
         later: the width of the token ranges that are behind too, but are shared only with other peers.
+
+    Attributes:
+        steps: the number of requests that the peer has answered.
     """
 
     def __init__(self, peer: str, later: int, clock: Clock) -> None:
+        self.steps = 0
         self._peer = peer
         self._later = later
         self._clock = clock
@@ -39,8 +43,7 @@ class RepairProgress:
             self._total = self._left = tokens_left()
 
     def state(self) -> ComparisonProgress | None:
-        """Returns the peer, the share of the work that is done, the number of keys copied, and the estimated seconds
-        left, which are None at first. Returns None while there is nothing to show."""
+        """Returns None while there is nothing to show."""
         elapsed_s = self._clock.monotonic() - self._began
         if not self._total or elapsed_s < SHOWN_S:
             return None
@@ -51,6 +54,7 @@ class RepairProgress:
             "peer": self._peer,
             "done": round(done / (done + left), 6),
             "keys": self._copied_before + self._report.sent + self._report.received,
+            "steps": self.steps,
             "left_s": estimate_left_s(elapsed_s, done, left),
         }
 
