@@ -191,14 +191,14 @@ async def test_keys_are_found_by_adjacent_and_by_sparse_tokens(kept: LoneIndex, 
 
 
 @pytest.mark.parametrize(
-    ("is_cold", "value_bytes", "shares_seeks"), [(True, 1, True), (False, 1, False), (True, 2000, False)]
+    ("is_cold", "value_bytes", "shares_seeks"), [(True, 1, True), (False, 1, False), (True, 10_000, False)]
 )
 async def test_nearby_small_records_share_a_seek_on_a_slow_disk(monkeypatch, is_cold, value_bytes, shares_seeks):
     monkeypatch.setattr(merkle_index, "CUT_TOKENS", 1 << 64)
     store = DiskStore()
     await store.open()
     index = LoneIndex(Bench(store))
-    index.bench.write(*(record(b"k%d" % i, bytes(value_bytes), NOW_MS) for i in range(2000)))
+    index.bench.write(*(record(b"k%d" % i, bytes(1 if i % 5 else value_bytes), NOW_MS) for i in range(2000)))
     await index.bench.land()
     await index.check()
     entries, _ = await index.merkle.listing([(0, (1 << 64) - 1)])
