@@ -14,6 +14,7 @@ from waiting import until
 from agi.core.dht.client.api import membership
 from agi.core.dht.errors import TimedOut
 from agi.core.dht.node.lifecycle import leave
+from agi.core.dht.observability.cluster_state import healing_positions
 from agi.core.dht.protocol.replication import merkle
 from agi.core.dht.repair import antientropy, merkle_index
 from agi.core.dht.repair.pacing import HEALING_SHARE, BackgroundPace
@@ -148,6 +149,13 @@ async def test_a_wait_outlasts_any_exchange_that_holds_up_healing_although_it_co
         await client.wait_healthy()
 
         assert exchange.done()
+
+
+def test_routine_exchanges_are_no_progress_towards_a_dead_node():
+    progress = {"peer": "n1", "done": 0.5, "keys": 1, "steps": 9}
+    states = {"n0": {"repair": {"progress": progress, "not_compared": ["n2"]}}, "n1": {"ready": True}}
+
+    assert healing_positions({"note": "", "in_transition": False}, states) == {}
 
 
 @pytest.mark.parametrize(("timeout", "expires_at"), [(None, 72), (15, 15)])

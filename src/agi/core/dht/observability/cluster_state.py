@@ -510,7 +510,8 @@ def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tupl
         if rebuild := repair.get("rebuild"):
             positions[name, "rebuild", change] = rebuild["done"]
         comparison = repair.get("progress")
-        if comparison and repair["not_compared"]:  # With any peer, because a node's exchanges wait for each other.
+        # An exchange with any peer counts while the node needs one, because its exchanges wait for each other.
+        if comparison and any(states.get(peer, {}).get("ready") for peer in repair["not_compared"]):
             positions[name, "repair", comparison["peer"], change] = comparison["done"]
             positions[name, "copied", comparison["peer"], change] = comparison["keys"]
             positions[name, "steps", comparison["peer"], change] = comparison.get("steps", 0)

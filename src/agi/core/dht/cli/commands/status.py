@@ -67,8 +67,8 @@ def status() -> None:
     clients}, "ucx": {"open", "bytes": sent and received}}, each only if enabled, "audit_trouble", "keys", "keys_exact",
     "bytes", "generation", "epoch", "boot", "hints": {node id: hints stored for it}, "hints_lost": {node id: dropped
     hints that it has not been notified of}, "repair": {"last_round_s", "unknown_ranges", "pending_keys", "checked",
-    "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "left_s"} during a long repair, or null,
-    "rebuild": {"done", "keys", "left_s"} while it builds its Merkle trees, or null},
+    "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "steps", "left_s"} during a long repair,
+    or null, "rebuild": {"done", "keys", "left_s"} while it builds its Merkle trees, or null},
     "change": {"note", "ready", "arcs", "arcs_done", "keys", "bytes", "left_s"}, "reclaim":
     {"floor_age_s", "tombstones", "oldest_tombstone_s": both null before the first count, "reclaimed", "retired",
     "stopped_by": [down nodes that block garbage collection], "failure": why its rounds keep failing,
