@@ -38,6 +38,21 @@ def test_the_slot_table_is_bounded_in_size(monkeypatch: pytest.MonkeyPatch) -> N
         changed(value, AddJobs(bytes(8), slot=Slot(-1, 1)), 0)
 
 
+def test_each_slot_expires_a_minute_after_its_own_last_use():
+    additions = {0: Slot(1, 1), 20: Slot(3, 1), 30: Slot(1, 2), 40: Slot(256, 1)}
+    value = None
+    remembered = []
+
+    for second in range(102):
+        slot = additions.get(second)
+        command = AddJobs(second.to_bytes(8), [b"job"], slot=slot) if slot else JobsDue(0)
+        value, _ = changed(value, command, 1000 * second)
+        table = head_of(value).slots
+        remembered.append([number for number in (1, 3, 256) if slot_table.has_seen(table, Slot(number, 1))])
+
+    assert [remembered[second] for second in (80, 81, 101)] == [[1, 3, 256], [1, 256], []]
+
+
 @pytest.mark.parametrize(
     ("gaps_s", "remembered_for"),
     [
