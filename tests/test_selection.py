@@ -55,7 +55,7 @@ def test_an_expensive_test_stays_in_one_part_and_the_others_are_in_all(tmp_path)
 @pytest.mark.parametrize("failing", ["nothing", "check", "test", "test-redis"])
 def test_ci_runs_every_step_and_fails_if_any_has(tmp_path, failing):
     make = tmp_path / "make"
-    make.write_text(f'#!/bin/sh\n[ "$2" != {failing} ]\n')
+    make.write_text(f'#!/bin/sh\necho "E $2"\n[ "$2" != {failing} ]\n')
     make.chmod(0o755)
     environment = {**os.environ, "PATH": f"{tmp_path}:{os.environ['PATH']}"}
 
@@ -67,6 +67,7 @@ def test_ci_runs_every_step_and_fails_if_any_has(tmp_path, failing):
     assert results.keys() > {"check", "test", "test-redis", "test-wheels"}
     assert all((result == "FAILED") == (target == failing) for target, result in results.items())
     assert run.returncode == (failing != "nothing")
+    assert all(run.stdout.count(f"E {target}\n") == 1 + (target == failing) for target in results)
 
 
 @pytest.mark.linux
