@@ -151,11 +151,18 @@ async def test_a_wait_outlasts_any_exchange_that_holds_up_healing_although_it_co
         assert exchange.done()
 
 
-def test_routine_exchanges_are_no_progress_towards_a_dead_node():
-    progress = {"peer": "n1", "done": 0.5, "keys": 1, "steps": 9}
-    states = {"n0": {"repair": {"progress": progress, "not_compared": ["n2"]}}, "n1": {"ready": True}}
+@pytest.mark.parametrize(
+    ("node", "behind", "counts"),
+    [("n0", "n1", True), ("n1", "n0", True), ("n0", "dead", False), ("n1", "dead", False), ("n2", "n0", False)],
+)
+def test_an_exchange_is_progress_while_either_of_its_nodes_is_behind_a_live_one(node, behind, counts):
+    states = {name: {"ready": True, "repair": {"not_compared": []}} for name in ("n0", "n1", "n2")}
+    states["n0"]["repair"]["progress"] = {"peer": "n1", "done": 0.5, "keys": 1, "steps": 9}
+    states[node]["repair"]["not_compared"] = [behind]
 
-    assert healing_positions({"note": "", "in_transition": False}, states) == {}
+    positions = healing_positions({"note": "", "in_transition": False}, states)
+
+    assert bool(positions) == counts
 
 
 @pytest.mark.parametrize(("timeout", "expires_at"), [(None, 72), (15, 15)])

@@ -510,8 +510,8 @@ def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tupl
         if rebuild := repair.get("rebuild"):
             positions[name, "rebuild", change] = rebuild["done"]
         comparison = repair.get("progress")
-        # An exchange with any peer counts while the node needs one, because its exchanges wait for each other.
-        if comparison and any(states.get(peer, {}).get("ready") for peer in repair["not_compared"]):
+        # Any exchange counts while one of its nodes needs a repair, because a node's exchanges wait for each other.
+        if comparison and (_awaits_repair(name, states) or _awaits_repair(comparison["peer"], states)):
             positions[name, "repair", comparison["peer"], change] = comparison["done"]
             positions[name, "copied", comparison["peer"], change] = comparison["keys"]
             positions[name, "steps", comparison["peer"], change] = comparison.get("steps", 0)
@@ -522,6 +522,12 @@ def healing_positions(topology: Mapping[str, Any], states: Answers) -> dict[tupl
             for counter in ("steps", "arcs_done"):
                 positions[name, counter, change] = state.get("change", {}).get(counter, 0)
     return positions
+
+
+def _awaits_repair(name: str, states: Answers) -> bool:
+    """Whether a node has yet to compare its data with a peer that is ready."""
+    peers = states.get(name, {}).get("repair", {}).get("not_compared", ())
+    return any(states.get(peer, {}).get("ready") for peer in peers)
 
 
 def _missed_writes(name: str, state: Mapping[str, Any], described: Collection[str]) -> Iterator[str]:
