@@ -37,6 +37,7 @@ from bench.machine import provenance
 from bench.peers.base import importable, program
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
+from bench.transport import OVER_TCP
 from bench.watching import cpu_s
 
 from agi.core.dht.client import DHTClient, Transaction
@@ -130,7 +131,7 @@ async def speed(nodes: int, storage: str, rounds: int, seconds: float) -> dict[s
     found: dict[str, dict[int, list[Row]]] = {}
     with tempfile.TemporaryDirectory() as directory:
         client = DHTClient(unix=False, timeout=10)
-        async with LocalCluster(nodes, Path(directory), storage=storage) as cluster, client:
+        async with LocalCluster(nodes, Path(directory), storage=storage, settings=OVER_TCP) as cluster, client:
             await client.connect(cluster.addresses)
             pids = [cluster.node(number).process.pid for number in range(nodes)]
             await client.put_many({f"account:{count}:{n}": b"0" for count in ACCOUNTS for n in range(count)})

@@ -24,6 +24,7 @@ from bench import pages
 from bench.machine import provenance
 from bench.peers.processes import HOST
 from bench.peers.systems.etcd import leader
+from bench.transport import OVER_TCP
 
 from agi.core.dht import DHTClient, DHTError
 from agi.core.dht.client.api.base import core_of
@@ -43,7 +44,7 @@ ETCD_CALL_S = 10.0
 
 @contextlib.asynccontextmanager
 async def ours(fault: int) -> AsyncIterator[Setup]:
-    cluster = LocalCluster(3, storage="rocksdb")
+    cluster = LocalCluster(3, storage="rocksdb", settings=OVER_TCP)
     async with contextlib.AsyncExitStack() as stack:
         await stack.enter_async_context(cluster)
         clients = [await stack.enter_async_context(DHTClient.open(cluster.addresses)) for _ in range(CLIENTS)]

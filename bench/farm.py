@@ -21,6 +21,7 @@ from typing import TypeAlias
 
 from bench import pages
 from bench.machine import provenance
+from bench.transport import OVER_TCP
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -59,7 +60,7 @@ async def our_farm(in_flight: int) -> AsyncIterator[Farm]:
             await asyncio.sleep(POLL_S)
 
     async with contextlib.AsyncExitStack() as stack:
-        cluster = await stack.enter_async_context(LocalCluster(3))
+        cluster = await stack.enter_async_context(LocalCluster(3, settings=OVER_TCP))
         client = await stack.enter_async_context(DHTClient.open(cluster.addresses))
         queue = client.queue("farm")
         command = [sys.executable, "-m", "bench.farm", "--work", cluster.addresses[0], "--in-flight", str(in_flight)]

@@ -30,6 +30,7 @@ from typing import Any
 from bench import pages
 from bench.machine import provenance
 from bench.queues import JOB, PROCESSES, WARM_S, redis_server
+from bench.transport import OVER_TCP
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.local import LocalCluster
@@ -176,7 +177,7 @@ def gather(kind: str, address: str, count: int) -> list[object]:
 
 async def of_nodes(nodes: int, run: Callable[[str, str], dict[str, float]]) -> dict[str, float]:
     with tempfile.TemporaryDirectory() as directory:
-        async with LocalCluster(nodes, Path(directory)) as cluster:
+        async with LocalCluster(nodes, Path(directory), settings=OVER_TCP) as cluster:
             return await asyncio.to_thread(run, "dht", ",".join(cluster.addresses))
 
 

@@ -31,6 +31,7 @@ from typing import Any
 
 from bench import pages
 from bench.machine import provenance
+from bench.transport import OVER_TCP
 
 from agi.core.dht import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -116,7 +117,7 @@ async def rate(done: Callable[[], Awaitable[int]], seconds: float) -> float:
 
 async def of_queue(count: int, seconds: float) -> float:
     with tempfile.TemporaryDirectory() as directory:
-        async with LocalCluster(3, Path(directory)) as nodes:
+        async with LocalCluster(3, Path(directory), settings=OVER_TCP) as nodes:
             client = await DHTClient.open(",".join(nodes.addresses))
             queue = client.queue("bench")
             await queue.add_many([JOB] * WAITING)
@@ -134,7 +135,7 @@ async def cpu_ms(waiting: int) -> float:
     """Returns the CPU time per job, from claim to acknowledgement, for one sequential worker. The nodes' idle CPU use
     is subtracted."""
     with tempfile.TemporaryDirectory() as directory:
-        async with LocalCluster(3, Path(directory)) as nodes:
+        async with LocalCluster(3, Path(directory), settings=OVER_TCP) as nodes:
             client = await DHTClient.open(",".join(nodes.addresses))
             queue = client.queue("bench")
             await queue.add_many(itertools.repeat(JOB, waiting + 2 * MEASURED))

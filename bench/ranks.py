@@ -29,6 +29,7 @@ from typing import Any
 from bench import pages
 from bench.machine import provenance
 from bench.peers.processes import HOST, free_ports
+from bench.transport import OVER_TCP
 
 from agi.core.dht import SyncDHTClient
 from agi.core.dht.protocol.access import NODE, Principal
@@ -176,7 +177,9 @@ def _server_commands(kind: type[Job], ports: list[int], *, tls: bool) -> list[li
     if kind is Ours:
         program = "sh", "-c", "env | grep ^AGI_DHT_; echo; exec cat"
         security = [] if tls else ["--open"]
-        return [[sys.executable, "-m", "agi.core.dht.cli", "launch", "--per-host", "3", *security, "--", *program]]
+        settings = [f"--set={name}={value}" for name, value in OVER_TCP.items()]
+        options = ["--per-host", "3", *security, *settings]
+        return [[sys.executable, "-m", "agi.core.dht.cli", "launch", *options, "--", *program]]
     if kind is TCPStore:
         return [[sys.executable, "-c", _TCP_STORE, HOST, str(ports[0])]]
 

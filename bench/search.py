@@ -37,6 +37,7 @@ from typing import Any
 import numpy as np
 from bench import pages, search_filters, search_start
 from bench.machine import provenance
+from bench.transport import OVER_TCP
 
 from agi.core.dht import DHTClient, NewItem
 from agi.core.dht.local import LocalCluster
@@ -125,7 +126,7 @@ def _cpu_s(servers: tuple[int, ...]) -> float:
 
 def this_store(directory: Path, data: Data, servers: Path | None) -> Iterator[str]:
     with asyncio.Runner() as runner:
-        cluster = LocalCluster(3, directory)
+        cluster = LocalCluster(3, directory, settings=OVER_TCP)
         client = DHTClient()
         runner.run(cluster.__aenter__())
         try:

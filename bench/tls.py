@@ -17,6 +17,7 @@ from statistics import median
 
 import uvloop
 from bench.machine import provenance
+from bench.transport import OVER_TCP
 
 from agi.core.dht.cli.loadgen import Load, measure, preload
 from agi.core.dht.client import DHTClient
@@ -38,9 +39,13 @@ async def compare(rounds: int, seconds: float) -> dict[str, dict[str, float]]:
         certs = directory / "certs"
         admin = certs / "admin.pem"
         async with (
-            LocalCluster(3, directory / "plain", storage="memory") as plain,
+            LocalCluster(3, directory / "plain", storage="memory", settings=OVER_TCP) as plain,
             LocalCluster(
-                3, directory / "tls", storage="memory", settings={"security.certs": str(certs)}, identity=admin
+                3,
+                directory / "tls",
+                storage="memory",
+                settings=OVER_TCP | {"security.certs": str(certs)},
+                identity=admin,
             ) as secured,
             DHTClient(unix=False) as open_client,
             DHTClient(unix=False, identity=admin) as known_client,

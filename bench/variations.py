@@ -27,6 +27,7 @@ from typing import Any
 import uvloop
 from bench import pages
 from bench.machine import provenance
+from bench.transport import OVER_TCP
 
 from agi.core.dht import DHTClient, SyncDHTClient, Transaction
 from agi.core.dht.local import LocalCluster
@@ -103,7 +104,7 @@ async def cluster(
     """Starts a cluster. With a `role` it uses TLS, and the role "agent" is restricted to the benchmark's keys."""
     async with AsyncExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        settings = {}
+        settings = dict(OVER_TCP)
         certs = directory / "certs"
         if encrypted:
             await _command("key-file", directory / "key")

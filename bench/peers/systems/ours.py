@@ -10,6 +10,7 @@ from pathlib import Path
 
 from bench.peers.base import CALL_TIMEOUT_S, Calls, Facts, Running
 from bench.peers.loads import BATCH_KEYS
+from bench.transport import OVER_TCP
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.local import LocalCluster
@@ -28,8 +29,8 @@ class Ours:
 
     @asynccontextmanager
     async def running(self, directory: Path) -> AsyncIterator[Running]:
-        settings = {"storage.wal_sync": self.wal_sync} if self.wal_sync else {}
-        async with LocalCluster(NODES, directory, storage=self.storage, settings=settings) as cluster:
+        syncing = {"storage.wal_sync": self.wal_sync} if self.wal_sync else {}
+        async with LocalCluster(NODES, directory, storage=self.storage, settings=OVER_TCP | syncing) as cluster:
             connect = partial(_connect, cluster.addresses)
             async with connect() as calls:
                 yield Running(calls, tuple(cluster.node(i).process.pid for i in range(NODES)), connect=connect)
