@@ -262,6 +262,7 @@ class ClusterState:
             # Scripts match these words, so they stay as released.
             yield "replication is not whole:" if reasons else "replication is whole"
             yield from reasons
+
         for node in self.nodes:
             yield from (line for line in self._troubles(node) if line not in reasons)
             for peer, link in sorted(node["peers"].items()) if node["reachable"] else ():
@@ -273,6 +274,7 @@ class ClusterState:
                     line = f"{node['node_id']} to {peer}: {link['error']}"
                     if line not in reasons:
                         yield line
+
         yield from backlog_warnings({node["node_id"]: node for node in self.nodes})
         yield from self._local_mode_advice()
         yield from self._open_or_unchecked()
@@ -473,6 +475,7 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
         lines.append(f"a membership change is in progress: {describe_note(topology['note'])}")
     names = [member["node_id"] for member in topology["members"]]
     lines += [f"{name} was not asked: it is not known here yet" for name in names if name not in states]
+
     silent = {name for name, state in states.items() if "error" in state}
     for name, state in sorted(states.items()):
         is_described = name in described
@@ -487,11 +490,13 @@ def missing(topology: Mapping[str, Any], states: Answers, described: Collection[
         lines += _missed_writes(name, state, described)
         lines += _broken_links(name, state, silent)
         lines += damage({name: state})
+
         change = state.get("change", {})
         is_filling = topology["in_transition"] and change.get("arcs_done", 0) < change.get("arcs", 0)
         if is_filling and not is_described:
             left = left_text(change.get("left_s"))
             lines.append(f"{name} has filled {change['arcs_done']} of {change['arcs']} token ranges{left}")
+
         if not_compared := [peer for peer in state["repair"].get("not_compared", ()) if peer not in silent]:
             if rebuild := state["repair"].get("rebuild"):
                 lines.append(rebuild_text(name, rebuild["done"], rebuild["left_s"]))
@@ -744,6 +749,7 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     where = f" --connect {shlex.quote(at)}" if at else ""
     if at == NOWHERE:
         return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
+
     found: list[tuple[str, str]] = []
     alive = {each["node_id"] for each in topology["members"] if each.get("reachable") and each["status"] == "ALIVE"}
     remedy = Remedy()
@@ -758,6 +764,7 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     elif len(members) < topology["factor"]:
         more = count_text(topology["factor"] - len(members), "more node")
         found.append((f"For {topology['factor']} copies of each key start {more}:", f"agi-dht serve --peers {at}"))
+
     is_behind = any("compared" in why for answer in heard.values() for why in answer.get("missing", ()))
     if is_behind and len(heard) == len(members):
         why = "Replicas have not been compared since a node was down. To repair them now:"

@@ -38,12 +38,12 @@ class CountingSink:
         self._left = keys
         self._ended = ended
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
-        self._sink.ok(places, results)
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
+        self._sink.ok(positions, results)
         self._count(len(results), True)
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
-        failed = list(places)
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
+        failed = list(positions)
         self._sink.fail(failed, error)
         self._count(len(failed), False)
 

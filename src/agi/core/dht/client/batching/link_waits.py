@@ -44,14 +44,14 @@ class LinkWaits:
         if left_s < 2 * SILENT_S:  # The call would time out before the client could find that a node is gone.
             missing = {index: name for index, name in missing.items() if cluster.nodes[name].busy_until > now}
 
-        places_by_node: dict[str | None, list[int]] = {}  # The keys that need not wait are under None.
+        positions_by_node: dict[str | None, list[int]] = {}  # The keys that need not wait are under None.
         for index in range(len(batch.keys)):
-            places_by_node.setdefault(missing.get(index), []).append(index)
+            positions_by_node.setdefault(missing.get(index), []).append(index)
 
         until = batch.deadline - min(REPLY_S, left_s / 4)
         rest = None
-        for name, places in places_by_node.items():
-            part = batch if len(places_by_node) == 1 else batch.part(places)
+        for name, positions in positions_by_node.items():
+            part = batch if len(positions_by_node) == 1 else batch.part(positions)
             if name is None:
                 rest = part
             else:

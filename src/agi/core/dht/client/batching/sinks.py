@@ -1,4 +1,4 @@
-"""The objects that receive a batch's results, by the places of its keys, and pass them on to the callers."""
+"""The objects that receive a batch's results, by the positions of its keys, and pass them on to the callers."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ Ended: TypeAlias = Callable[[int, bool], float]
 
 
 class Sink(Protocol):
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
         """Receives the results of the keys at these indexes of the batch. None means all keys, in order."""
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None: ...
+    def fail(self, positions: Iterable[int], error: DHTError) -> None: ...
 
 
 class Callers(Sink, Protocol):
     """The last sink of a batch, which knows whether anything still waits for its results."""
 
     def given_up(self) -> Collection[int]:
-        """Returns the places whose calls were cancelled or interrupted."""
+        """Returns the positions whose calls were cancelled or interrupted."""
 
 
 class Futures:
@@ -52,9 +52,9 @@ class Futures:
         self._calls = calls
         self.futures: list[asyncio.Future[Any]] = []
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
         self._calls.ended(self._operation, self._ended(len(results), True) - self.made, len(results))
-        futures = self.futures if places is None else [self.futures[i] for i in places]
+        futures = self.futures if positions is None else [self.futures[i] for i in positions]
         for future, result in zip(futures, results, strict=True):
             if not future.done():
                 future.set_result(result)
@@ -64,14 +64,14 @@ class Futures:
     def given_up(self) -> Collection[int]:
         if not any(map(asyncio.Future.cancelled, self.futures)):
             return ()
-        return {place for place, future in enumerate(self.futures) if future.cancelled()}
+        return {position for position, future in enumerate(self.futures) if future.cancelled()}
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
         count = 0
-        for place in places:
+        for position in positions:
             count += 1
-            if not self.futures[place].done():
-                self.futures[place].set_exception(error)
+            if not self.futures[position].done():
+                self.futures[position].set_exception(error)
         now = self._ended(count, not is_transient(error))
         self._calls.ended(self._operation, now - self.made, count)
         self._calls.failed(self._operation, error, count)
@@ -86,20 +86,20 @@ class PlainResults:
         self._deletes = deletes
         self._unsure = unsure
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[OpResult]) -> None:
-        places = range(len(results)) if places is None else places
-        done = [(place, result) for place, result in zip(places, results, strict=True) if result.error is None]
+    def ok(self, positions: Sequence[int] | None, results: Sequence[OpResult]) -> None:
+        positions = range(len(results)) if positions is None else positions
+        done = [(position, result) for position, result in zip(positions, results, strict=True) if result.error is None]
         if done:
             answers = [bool(result.number) if self._deletes else result.version for _, result in done]
-            self._sink.ok([place for place, _ in done], answers)
-        for place, result in zip(places, results, strict=True):
+            self._sink.ok([position for position, _ in done], answers)
+        for position, result in zip(positions, results, strict=True):
             if result.error is not None:
-                self.fail([place], from_wire(*result.error))
+                self.fail([position], from_wire(*result.error))
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
         if self._unsure and error.retryable:
             error = converted(error, OutcomeUnknown)
-        self._sink.fail(places, error)
+        self._sink.fail(positions, error)
 
 
 class OwnWrites:
@@ -115,22 +115,22 @@ class OwnWrites:
         for cache in self._caches:
             cache.wrote(self._keys)
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
         self._invalidate()
-        self._sink.ok(places, results)
+        self._sink.ok(positions, results)
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
         self._invalidate()
-        self._sink.fail(places, error)
+        self._sink.fail(positions, error)
 
 
 class NullSink:
     """A sink that discards results, for background writes without a caller."""
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
         """Discards the results of a background write, because its callers have already received them."""
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
         """Ignores the failure of a background write, because anti-entropy repair will update the replicas
         eventually."""
 
@@ -149,9 +149,11 @@ class RetriedDeleteSink:
         self._sink = sink
         self._found = found
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
-        places = range(len(results)) if places is None else places
-        self._sink.ok(places, [result or place in self._found for place, result in zip(places, results, strict=True)])
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
+        positions = range(len(results)) if positions is None else positions
+        self._sink.ok(
+            positions, [result or position in self._found for position, result in zip(positions, results, strict=True)]
+        )
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
-        self._sink.fail(places, error)
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
+        self._sink.fail(positions, error)
