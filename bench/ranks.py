@@ -161,7 +161,9 @@ STORES = (
 """Each store's title, job and library, and whether it runs with TLS."""
 
 _TCP_STORE = """import socket, sys; from torch.distributed import TCPStore
-listener = socket.socket(); listener.bind(address := (sys.argv[1], int(sys.argv[2])))
+address = sys.argv[1], int(sys.argv[2])
+listener = socket.socket()
+listener.bind(address)
 store = TCPStore(*address, is_master=True, master_listen_fd=listener.fileno()); print(flush=True); sys.stdin.read()"""
 
 
@@ -204,8 +206,10 @@ def _servers(kind: type[Job], ports: list[int], *, tls: bool) -> Iterator[dict[s
         for command in _server_commands(kind, ports, tls=tls):
             server = stack.enter_context(subprocess.Popen(command, cwd=directory, text=True, **pipes))
             stack.callback(server.kill if kind is Etcd else server.terminate)
-        while kind is not Etcd and server.stdout and (line := server.stdout.readline().strip()):
-            name, _, variables[name] = line.partition("=")
+        if kind is not Etcd and server.stdout:
+            while line := server.stdout.readline().strip():
+                name, _, value = line.partition("=")
+                variables[name] = value
         threading.Event().wait(3)  # Their own start, such as an election, must not count.
         yield variables
 

@@ -191,7 +191,8 @@ def sites(scope: Scope, dimensions: Iterable[str]) -> list[Site]:
     found.append(Site("values", base.nodes, base.factor, sizes, cells_of_sizes))
     cells_of_callers = tuple(Cell("callers", callers, data, callers) for callers in scope.callers)
     found.append(Site("callers", base.nodes, base.factor, (data,), cells_of_callers))
-    return [chosen for site in found if (chosen := _only(site, wanted)).cells]
+    narrowed = [_only(site, wanted) for site in found]
+    return [site for site in narrowed if site.cells]
 
 
 def _site(name: str, nodes: int, factor: int, x: int, data: Data, callers: Mapping[str, int]) -> Site:

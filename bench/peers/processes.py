@@ -218,7 +218,8 @@ def cost(pids: tuple[int, ...]) -> Cost:
     children: dict[int, list[int]] = defaultdict(list)
     stats: dict[int, list[str]] = {}
     for entry in Path("/proc").iterdir():
-        if entry.name.isdigit() and (fields := _stat(entry)):
+        fields = _stat(entry) if entry.name.isdigit() else None
+        if fields:
             stats[int(entry.name)] = fields
             children[int(fields[1])].append(int(entry.name))
     cpu_s = 0.0

@@ -154,7 +154,7 @@ async def _measure(running: Running, plan: Plan, cell: Cell, seed: int) -> Sampl
 
 def _named(facts: Facts) -> Named:
     versions = [f"{name} {metadata.version(name)}" for name in facts.distributions]
-    versions += [found for package in facts.packages if (found := package_version(package))]
+    versions += filter(None, map(package_version, facts.packages))
     return Named(
         facts.title,
         facts.guarantee,

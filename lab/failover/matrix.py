@@ -88,7 +88,8 @@ class _Run:
                 else zlib.crc32(key) % 3 == 0
             )
 
-        return next(key for number in itertools.count() if is_victims((prefix + (key := f"{name}.{number}")).encode()))
+        keys = (f"{name}.{number}" for number in itertools.count())
+        return next(key for key in keys if is_victims((prefix + key).encode()))
 
     async def run(self, fault: str) -> Cell:
         start = partial(in_new_process, self._cluster)

@@ -294,7 +294,10 @@ class Model:
 
     def _deliveries(self, before: World) -> Iterator[World]:
         for sent, (index, host) in product(before.sent, enumerate(before.hosts)):
-            if sent.name not in host.accepted and (after := _accept(host, sent)) != host:
+            if sent.name in host.accepted:
+                continue
+            after = _accept(host, sent)
+            if after != host:
                 yield before._replace(hosts=(*before.hosts[:index], after, *before.hosts[index + 1 :]))
         for sent in before.sent:
             if _is_chosen(before.hosts, sent):

@@ -208,7 +208,8 @@ class ReferenceQueue:
         if all(rules.is_paused for rules in possible):
             raise Violation("paused", f"{name} started in a paused queue")
         running = [run.job.name for run in self.running if run.counts > now]
-        if len(running) >= (most := max(rules.running for rules in possible)):
+        most = max(rules.running for rules in possible)
+        if len(running) >= most:
             raise Violation("running", f"{name} started beside {running}, with running={most}")
         if now - self._last_start < self._interval_s - JITTER_S:
             raise Violation("rate", f"{name} started {now - self._last_start:.2f} s after another, under {possible}")
@@ -251,7 +252,8 @@ class ReferenceQueue:
         """Checks that a worker that asked for a job without waiting was right to get none."""
         is_alone = not any(self._has_room(each, now) for each in self.capacity)
         is_settled = self.changed_at < began - START_S and not self._is_recovering
-        if is_alone and is_settled and (job := self.next_job(began - SLACK_S)) is not None:
+        job = self.next_job(began - SLACK_S) if is_alone and is_settled else None
+        if job is not None:
             raise Violation("poll", f"{worker} got no job, although {job.name} could start")
 
     # --- what must happen
@@ -294,7 +296,8 @@ class ReferenceQueue:
         self._overdue_since = min(self._overdue_since, now)
         unresponsive = sum(until > now for until in self.unresponsive.values())
         is_slow = self._is_recovering or (unresponsive and job.is_timed)
-        if now - self._overdue_since > (bound_s := POLL_S if is_slow else START_S + UNRESPONSIVE_S * unresponsive):
+        bound_s = POLL_S if is_slow else START_S + UNRESPONSIVE_S * unresponsive
+        if now - self._overdue_since > bound_s:
             raise Violation("stalled", f"{job.name} could have started for {bound_s:g} s, under {self._rules[-1][0]}")
 
     def _has_room(self, worker: str, now: float) -> bool:

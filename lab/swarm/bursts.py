@@ -51,6 +51,7 @@ class ClientBurst:
         unknown = sum(isinstance(each, OutcomeUnknown) for each in outcomes)
         if len(set(counts)) < len(counts) or max(counts, default=0) > len(counts) + unknown:
             self._find("burst", f"increments returned {counts}, and {unknown} have an unknown outcome")
-        if strict and (errors := [each for each in outcomes if isinstance(each, DHTError)]):
+        errors = [each for each in outcomes if isinstance(each, DHTError)]
+        if strict and errors:
             self._find("burst", f"{len(errors)} new clients failed on a healthy cluster, such as with {errors[0]!r}")
         return True

@@ -220,7 +220,8 @@ class Incidents:
         """Checks that the scrub finds all damage, that it heals, and that the node then reports none."""
         damage = self.damage
         deadline = self.sim.now + HEAL_S
-        while self.plan.damage and (node := self.cluster.running.get(self.victim)) is not None:
+        while self.plan.damage and self.victim in self.cluster.running:
+            node = self.cluster.running[self.victim]
             if self.cluster.disks[self.victim] is not damage.disk:
                 return  # The node was replaced, and its damage went with its disk.
             # By H4, a record that is known to be newer than all other copies stays damaged.

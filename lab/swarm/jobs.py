@@ -101,5 +101,7 @@ async def hold_permit(caller: Caller) -> None:
                 world.find("model", f"{permit.name} was granted with the token {permit.token}")
             world.tokens[permit.name] = permit.token
             permit.check()
-        if caller.rng.random() < 0.2 and (permit := await semaphore.try_acquire()) is not None:
-            await permit.release()
+        if caller.rng.random() < 0.2:
+            another = await semaphore.try_acquire()
+            if another is not None:
+                await another.release()

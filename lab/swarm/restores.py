@@ -86,7 +86,8 @@ class Restores:
         for each in self.names:
             cluster.boot(each)
         await asyncio.sleep(MISTAKE_S)
-        if len(self.names) > 1 and (newest := cluster.newest()) is not None:
+        newest = cluster.newest() if len(self.names) > 1 else None
+        if newest is not None:
             self.find("restore", f"the restored {name} and empty nodes have formed a cluster of {[*newest.by_id]}")
         self.sim.hosts[name].kill(power_loss=False)
         cluster._configure(name, ())
@@ -136,7 +137,8 @@ class Restores:
         if stuck is not None:
             self.find(stuck.check, stuck.text)
             return
-        if interrupted and (unaware := [name for name, node in self.cluster.running.items() if not node.restoring]):
+        unaware = [name for name, node in self.cluster.running.items() if not node.restoring]
+        if interrupted and unaware:
             self.find("restore", f"{', '.join(unaware)} would serve half of a restore")
         self.operator.boot(restore)
         await self.operator.wait_end()

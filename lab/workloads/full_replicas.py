@@ -128,7 +128,8 @@ async def _repair_late(cluster: SimCluster, node: ClusterNode, rng: random.Rando
         await asyncio.sleep(0.02)
         key = rng.choice(keys)
         replicas = () if node.ring is None else node.ring.replicas(key)
-        if node.node_id in replicas and (record := cluster.disks[node.node_id].durable(key)):
+        record = cluster.disks[node.node_id].durable(key) if node.node_id in replicas else None
+        if record:
             message = ReplicaWrite(0, node.epoch, "late", REPAIR, [key], [record])
             for name in replicas:
                 if name != node.node_id:

@@ -229,13 +229,19 @@ class SubmittedJobsRun(QueueRun):
         started_at = self.sim.now
         while not self.starts[probe.id] and self.sim.now < started_at + STALL_S:
             await asyncio.sleep(0.1)
-            if starts != (starts := self.starts.total()) and self.sim.now < healed + 3 * STALL_S:
+            starts_before = starts
+            starts = self.starts.total()
+            if starts != starts_before and self.sim.now < healed + 3 * STALL_S:
                 started_at = self.sim.now
         if not self.starts[probe.id]:
             self._find("stalled", f"a job has not started in {self.sim.now - healed:.0f} s: {await queue.status()}")
-        while len(served := [name for name, at in self.last_turns.items() if at > healed]) < 6:
+
+        def served() -> list[str]:
+            return [name for name, at in self.last_turns.items() if at > healed]
+
+        while len(served()) < 6:
             if self.sim.now > max(started_at, healed) + STALL_S:
-                self._find("stalled", f"since the faults ended, only these had their turn: {served}")
+                self._find("stalled", f"since the faults ended, only these had their turn: {served()}")
                 break
             await asyncio.sleep(0.1)
         await client.close()

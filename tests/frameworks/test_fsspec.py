@@ -706,7 +706,8 @@ def test_a_move_loses_nothing(source, target, how, moved, fs, client, prefix):
             fs.mv(source, target, **{"recursive": True, **how})
     else:
         fs.mv(source, target, **{"recursive": True, **how})
-    after = {new: value for name, value in before.items() if (new := (moved or {}).get(name, name))}
+    new_names = {name: (moved or {}).get(name, name) for name in before}
+    after = {new: before[name] for name, new in new_names.items() if new}
     assert {entry.key.removeprefix(prefix): entry.value for entry in client.iterate_entries(prefix)} == after
 
 

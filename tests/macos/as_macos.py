@@ -135,7 +135,10 @@ class SeesDarwin:
 
     @staticmethod
     def find_spec(name, path, target=None):
-        if name != "agi.core.dht.system" or not (spec := importlib.machinery.PathFinder.find_spec(name, path)):
+        if name != "agi.core.dht.system":
+            return None
+        spec = importlib.machinery.PathFinder.find_spec(name, path)
+        if not spec:
             return None
         execute = spec.loader.exec_module
 

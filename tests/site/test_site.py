@@ -120,7 +120,8 @@ def test_every_link_stays_in_the_site_and_nothing_is_loaded_from_elsewhere() -> 
 
 @pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
 def test_diagrams_are_drawn_without_a_network(tmp_path: Path) -> None:
-    diagrams = {name: count for name, text in _pages().items() if (count := text.count('<pre class="mermaid">'))}
+    counts = {name: text.count('<pre class="mermaid">') for name, text in _pages().items()}
+    diagrams = {name: count for name, count in counts.items() if count}
     assert {"ring.html", "repository/ARCHITECTURE.html"} <= set(diagrams)
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []  # As root it does not start with its sandbox.
     for name, count in diagrams.items():

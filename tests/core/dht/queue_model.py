@@ -100,8 +100,10 @@ class PiecesAndHead:
             self.slots.append(command.slot)
             self.additions.append((self.now_ms, command))
         self.do(command)
-        if self.happens(0.1) and (recent := [each for ms, each in self.additions if self.now_ms - ms < 50_000]):
-            self._once(self.rng.choice(recent))
+        if self.happens(0.1):
+            recent = [each for ms, each in self.additions if self.now_ms - ms < 50_000]
+            if recent:
+                self._once(self.rng.choice(recent))
 
     def load(self) -> list[bytes]:
         """Loads the dump of another queue, which has a running job. Returns the dump's jobs."""

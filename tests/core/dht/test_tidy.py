@@ -78,7 +78,8 @@ def test_no_todo_comments() -> None:
 
 
 def test_every_lint_waiver_has_a_reason() -> None:
-    assert [place for place, line in _lines() if (found := WAIVER.search(line)) and not found[1]] == []
+    waivers = [(place, WAIVER.search(line)) for place, line in _lines()]
+    assert [place for place, waiver in waivers if waiver and not waiver[1]] == []
 
 
 def test_no_error_is_swallowed() -> None:

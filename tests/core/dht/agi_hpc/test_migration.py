@@ -219,7 +219,8 @@ class Application:
         self._version += 1
         self.last = b"%d" % self._version
         at = self._now()
-        if self._edits and (entry := await store.get("k")) is not None:
+        entry = await store.get("k") if self._edits else None
+        if entry is not None:
             entry.value = self.last  # The version and timestamps stay.
         else:
             entry = DHTEntry("k", self.last, self._version, 0, at, at)

@@ -309,7 +309,8 @@ def test_plots_have_every_metric_and_are_reproducible(tmp_path: Path) -> None:
 
 def _series(path: Path) -> set[str]:
     groups = ElementTree.parse(path).getroot().iter("{http://www.w3.org/2000/svg}g")
-    return {name for group in groups if (name := group.get("id", "")).startswith(f"{path.stem}-")}
+    names = {group.get("id", "") for group in groups}
+    return {name for name in names if name.startswith(f"{path.stem}-")}
 
 
 # --- a run

@@ -32,14 +32,14 @@ class Heard:
     """A sink that records its calls."""
 
     def __init__(self) -> None:
-        self.places: list[int] = []
+        self.positions: list[int] = []
         self.failed: list[int] = []
 
-    def ok(self, places: Sequence[int] | None, results: Sequence[Any]) -> None:
-        self.places += range(len(results)) if places is None else places
+    def ok(self, positions: Sequence[int] | None, results: Sequence[Any]) -> None:
+        self.positions += range(len(results)) if positions is None else positions
 
-    def fail(self, places: Iterable[int], error: DHTError) -> None:
-        self.failed += places
+    def fail(self, positions: Iterable[int], error: DHTError) -> None:
+        self.failed += positions
 
 
 def batch(keys: int, sink: Heard, deadline: float = 10.0) -> Batch:
@@ -87,7 +87,7 @@ def test_large_reads_go_in_parts_within_the_window() -> None:
             part.part([0]).ok([None])  # The answer comes in two parts.
             part.part(range(1, len(part.keys))).fail(Unavailable("late"))
         seen += 1
-    assert sorted(sink.places + sink.failed) == list(range(64))
+    assert sorted(sink.positions + sink.failed) == list(range(64))
     assert sink.failed
     assert pacing.in_flight == 0
     assert pacing.queue_if_large(batch(1, sink))
@@ -197,11 +197,11 @@ async def test_coordinator_returns_what_fits_and_marks_the_rest_truncated() -> N
         while left:
             reply = await wire.ask(Get(0, Consistency.ALL, 5000, [name.encode() for name in left]))
             assert reply.error is None
-            failed = {place for place, _ in reply.errors or ()}
+            failed = {position for position, _ in reply.errors or ()}
             assert 0 not in failed  # The first key always comes.
-            for place, name in enumerate(left):
-                assert place in failed or reply.records[place].endswith(LARGE[name])
-            left = [left[place] for place in sorted(failed)]
+            for position, name in enumerate(left):
+                assert position in failed or reply.records[position].endswith(LARGE[name])
+            left = [left[position] for position in sorted(failed)]
             rounds += 1
         assert 1 < rounds < len(LARGE)
         assert cluster.node(0).coordinator.pending == 0  # type: ignore[union-attr]

@@ -149,7 +149,8 @@ def test_large_read_needs_the_event_loop_only_if_the_full_record_is_stale(
     def flawed(timeout_ms: int) -> Any:
         heard = receive(timeout_ms)
         for _, message in heard:
-            if isinstance(message, ReplicaReadReply) and len(record := message.records[0] or b"") > HEADER:
+            record = message.records[0] if isinstance(message, ReplicaReadReply) else None
+            if record and len(record) > HEADER:
                 message.records[0] = wrong if flaw == "stale" else record[:HEADER] + old
                 replaced.append(message)
         return heard

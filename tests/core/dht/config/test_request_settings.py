@@ -236,8 +236,10 @@ async def test_shutdown_drains_in_flight_requests(tmp_path: Path) -> None:
     """SIGTERM drains the node: the slow put succeeds, later requests are refused, and the exit code is 0."""
     async with stopping_node(tmp_path, 60_000) as (stopping, frozen, asker):
         number = 3
-        while failure(reply := await asker.ask(put(number, "late", level=ONE))) is None:
-            number += 1  # The signal has not arrived yet.
+        reply = await asker.ask(put(number, "late", level=ONE))
+        while failure(reply) is None:  # The signal has not arrived yet.
+            number += 1
+            reply = await asker.ask(put(number, "late", level=ONE))
         assert isinstance(failure(reply), NotReady)
         assert "stopping" in str(failure(reply))
         assert not asker.replies(1)

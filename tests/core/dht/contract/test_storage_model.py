@@ -91,11 +91,9 @@ class Model(RuleBasedStateMachine):
 
     @rule(before=st.integers(0, 8), limit=st.integers(1, 9))
     def expired(self, before: int, limit: int) -> None:
-        due = sorted(
-            (expires, key)
-            for key, record in self.content.items()
-            if 0 < (expires := int.from_bytes(record[32:40], "big")) < before and not record[16] & SHRUNK
-        )
+        unshrunk = {key: record for key, record in self.content.items() if not record[16] & SHRUNK}
+        expiries = {key: int.from_bytes(record[32:40], "big") for key, record in unshrunk.items()}
+        due = sorted((expires, key) for key, expires in expiries.items() if 0 < expires < before)
         found = self.runner.run(self.store.expired(before, limit))
         assert found == [(key, self.content[key][:HEADER]) for _, key in due[:limit]]
 

@@ -29,7 +29,7 @@ def _peer(name: str) -> Peer:
 
 @pytest.mark.long
 async def test_benchmark_measures_our_cluster_and_an_installed_peer() -> None:
-    installed = [peer for name in BEST_FIRST if not missing((peer := _peer(name)).facts)]
+    installed = [peer for peer in map(_peer, BEST_FIRST) if not missing(peer.facts)]
     if not installed:
         pytest.skip(f"none of {', '.join(BEST_FIRST)} is installed: {missing(_peer(BEST_FIRST[0]).facts)}")
     peers = [_peer("ours-group"), installed[0]]

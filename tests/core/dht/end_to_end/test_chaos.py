@@ -63,7 +63,8 @@ def left(folder: Path) -> list[str]:
     found = [str(path) for path in folder.glob("dht-chaos-*")]
     for path in Path("/sys/block").glob("loop*/loop/backing_file"):
         with contextlib.suppress(OSError):  # The device is just being released.
-            if str(folder) in (image := path.read_text()):
+            image = path.read_text()
+            if str(folder) in image:
                 found.append(f"{path}: {image}")
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         try:
@@ -164,7 +165,9 @@ async def test_a_run_that_is_stopped_leaves_nothing(tmp_path: Path, form: list[s
     async with running(tmp_path, "--seconds", 60, "--nodes", 4, *form) as process:
         assert process.stdout is not None
         async with asyncio.timeout(RUN_TIMEOUT_S):
-            while b"writers begin" not in (line := await process.stdout.readline()):
+            line = b""
+            while b"writers begin" not in line:
+                line = await process.stdout.readline()
                 assert line, "it ended before"
             process.send_signal(how)
             await process.communicate()

@@ -341,7 +341,8 @@ async def test_finished_queues_do_not_hide_a_waiting_one(monkeypatch: pytest.Mon
         client = await cluster.client()
         for name in "abz":
             await client.queue(name).add(b"job")
-            if name != "z" and (job := await client.queue(name).take()):
+            job = await client.queue(name).take() if name != "z" else None
+            if job:
                 await job.done()
         await cluster.node(0).queue_stats.poll()
         assert [(queue.name, queue.waiting) for queue in cluster.node(0).queue_stats.found] == [("a", 0), ("z", 1)]

@@ -133,7 +133,8 @@ def test_a_transaction_counts_as_one_call(nodes: int) -> None:
             "dht_client_failures": {"update": 1},
         }.items():
             found = [metric(node, name) for node in cluster.living()]
-            assert {kind: total for kind in found[0] if (total := sum(each[kind] for each in found))} == expected
+            totals = {kind: sum(each[kind] for each in found) for kind in found[0]}
+            assert {kind: total for kind, total in totals.items() if total} == expected
 
     run(scenario, nodes)
 

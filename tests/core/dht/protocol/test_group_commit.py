@@ -129,7 +129,8 @@ class GroupCommitMachine(RuleBasedStateMachine):
         """Reads like a replica: the reply is parked for an unsynced record, and sent immediately otherwise."""
         unsynced = self.commit.overlay(key)
         if unsynced is None:
-            if not self.dead and (record := self.cache.get(key)) is not None:
+            record = None if self.dead else self.cache.get(key)
+            if record is not None:
                 assert self.disk.get(key) == record, "shown before it is durable"
             return
         self.commit.park(self.tell({key: unsynced}, False))

@@ -73,9 +73,8 @@ def typed_decodes() -> list[tuple[str, ast.expr, bool]]:
     """Returns each direct use of msgspec with a named type: the module, the type, and whether it runs on import."""
     found = []
     for path in PACKAGE.rglob("*.py"):
-        if path.name == "decoders.py" or not re.search(
-            r"Decoder\(|decode\([^=]*type=|msgspec\.convert", text := path.read_text("utf-8")
-        ):
+        text = path.read_text("utf-8")
+        if path.name == "decoders.py" or not re.search(r"Decoder\(|decode\([^=]*type=|msgspec\.convert", text):
             continue
         module = ".".join(("agi.core.dht", *path.relative_to(PACKAGE).with_suffix("").parts))
         for statement in ast.parse(text).body:

@@ -30,7 +30,8 @@ def read_while_values_expire(profile: Profile, seed: int) -> Counter[str]:
     answer = ReplicaRequests._answer_read
 
     def judge(self: Any, session: Any, link: Any, request: ReplicaRead, began: float, records: Any, error: Any) -> None:
-        if session.kind == "client" and error is None and (record := records[0]):
+        record = records[0] if session.kind == "client" and error is None else None
+        if record:
             plain = as_plain(request.keys[0], record) if is_register(record) else record
             verdicts.setdefault(request.id, []).append(is_live(plain, self._node.clock.wall_ms()))
         answer(self, session, link, request, began, records, error)

@@ -45,10 +45,11 @@ def test_every_cost_grows_as_declared() -> None:
 
 def test_every_public_method_has_a_row_or_a_reason() -> None:
     values = {"Arrays", "Codec", "DHTConfig", "DHTEntry", "Json", "MessagePack", "Schedule"}  # They have no client.
+    exported = {name: getattr(public, name) for name in {*public.__all__} - values}
     methods = {
         f"{name.removeprefix('Sync')}.{method}".removeprefix("DHTClient.")
-        for name in {*public.__all__} - values
-        if inspect.isclass(kind := getattr(public, name))
+        for name, kind in exported.items()
+        if inspect.isclass(kind)
         for method, function in inspect.getmembers(kind, callable)
         if not method.startswith("_") and (getattr(function, "__module__", None) or "").startswith("agi.")
     }

@@ -119,7 +119,8 @@ def test_filter_never_reports_a_stored_key_as_absent(
             case "stop" | "older version":
                 reached = count._reached
                 count.save(disk.engine)
-                if action == "older version" and (stored := disk.facts.get(b"count")) is not None:
+                stored = disk.facts.get(b"count")
+                if action == "older version" and stored is not None:
                     disk.delete(b"count")
                     disk.names |= keys
                     disk.put(b"count", (int.from_bytes(stored) + len(inserts)).to_bytes(8, "big"))

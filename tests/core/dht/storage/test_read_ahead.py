@@ -187,7 +187,8 @@ async def test_the_copy_of_an_encrypted_store_is_encrypted(tmp_path: Path) -> No
         contents: list[bytes] = []
 
         def look(keys: list[bytes]) -> None:
-            if keys[0] == b"02000" and (copy := scanned.store._ahead._copy) is not None:
+            copy = scanned.store._ahead._copy if keys[0] == b"02000" else None
+            if copy is not None:
                 copy._file.seek(0)
                 contents.append(copy._file.read())
 

@@ -28,7 +28,8 @@ async def test_a_commit_whose_reply_is_lost_is_not_repeated(setting: str) -> Non
         stop = asyncio.Event()
 
         def lose_replies(src: str, dst: str, message: Message) -> Sequence[float]:
-            if src == "c0" and not silent and (op := commit_in(message)) and op.tx and op.tx.keys:
+            op = commit_in(message) if src == "c0" and not silent else None
+            if op and op.tx and op.tx.keys:
                 silent.append(dst)
                 asyncio.get_running_loop().call_later(0.45, stop.set)
             return LOST if dst == "c0" and src in silent else (0.0005,)

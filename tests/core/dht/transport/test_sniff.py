@@ -52,9 +52,11 @@ def test_alpn_names_are_returned_once_the_client_hello_is_complete(names: tuple[
     for sent in (whole, in_records(whole, 100), in_records(whole, 50)):
         assert alpn_protocols(sent) == alpn_protocols(sent + b"more") == tuple(name.encode() for name in names)
         size = START_BYTES
-        while isinstance(wanted := alpn_protocols(sent[:size]), int):
+        wanted = alpn_protocols(sent[:size])
+        while isinstance(wanted, int):
             assert size < wanted <= len(sent)
             size = wanted
+            wanted = alpn_protocols(sent[:size])
         assert size == len(sent)
 
 
