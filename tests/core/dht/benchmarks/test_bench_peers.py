@@ -485,6 +485,7 @@ def test_every_benchmark_states_its_version_and_machine() -> None:
         "search_filters",
         "search_start",
         "slow_reads",
+        "transport",
     }
     programs = [path for path in (pages.ROOT / "bench").glob("*.py") if path.stem not in parts]
     programs += (pages.ROOT / "bench").glob("*/runner.py")
