@@ -344,4 +344,5 @@ class Handoff:
                 ReplicaWrite(id=0, epoch=self._epoch, trace=f"hints:{self._me}", mode=HINT, keys=keys, records=records),
             )
         else:
+            await self._node.store.prefetcher.fetch(keys)
             await self._node.replica.merge(HINT, keys, records)

@@ -223,5 +223,6 @@ class RelayedWatches:
             assert isinstance(reply, GetReply)
             asyncio.get_running_loop().call_soon(self.watch_manager.take_read, reply)
 
-        self._node.coordinator.get(request, answer, f"watch:{request.id}")
+        get = self._node.held.prefetching(self._node.coordinator.get)
+        get(request, answer, f"watch:{request.id}")
         return True
