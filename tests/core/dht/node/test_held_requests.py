@@ -16,8 +16,9 @@ from agi.core.dht import Consistency
 from agi.core.dht.errors import Overloaded, Unavailable
 from agi.core.dht.node import held_requests
 from agi.core.dht.node.grpc.gateway import Gateway, OperationState
+from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.protocol.access import BUSY, DISK_WAIT
-from agi.core.dht.protocol.formats.record import HEADER
+from agi.core.dht.protocol.formats.record import HEADER, hlc_of
 from agi.core.dht.protocol.registers.consensus import ADD, NAME_BYTES
 from agi.core.dht.protocol.wire.messages import Get, GetReply, Op, Put, PutReply, Query, Update
 from agi.core.dht.ring import token_bytes
@@ -227,6 +228,40 @@ async def test_a_full_hold_refuses_reads_but_gives_a_resend_its_first_answer(clu
     assert refused.error[0] == Overloaded.code
     assert (resent.error, resent.versions) == (None, first.versions)
     assert new.error is None
+
+
+async def test_a_resend_on_another_link_is_the_same_write_as_its_held_original(cluster):
+    first_link = await holding(cluster, put(1, b"cold"))
+    second_link = await cluster.wire(0)
+
+    [resent] = await replies(second_link, put(1, b"cold", retry=True))
+    await until(lambda: not cluster.node(0).held.count)
+
+    answers = [each for each in first_link.heard if isinstance(each, PutReply)]
+    assert resent.error is None
+    assert all(each.versions == resent.versions for each in answers)
+    assert hlc_of(cluster.held("cold")[0]) == resent.versions[0]
+
+
+async def test_the_oldest_write_goes_ahead_once_the_held_values_exceed_their_limit(cluster, monkeypatch):
+    monkeypatch.setattr(held_requests, "BYTES_MAX", 2500)
+    started = []
+    start = cluster.node(0).held.prefetching(lambda request: started.append(request.id))
+
+    for number in range(5):
+        start(Put(number, Consistency.ONE, 5000, [b"cold%d" % number], [bytes(1000)]))
+
+    assert started == [0, 1, 2]
+
+
+async def test_the_metrics_show_the_time_held(cluster):
+    await replies(await cluster.wire(0), get(1, b"cold"))
+
+    families = NodeSamples(cluster.node(0), None).collect()
+    samples = {sample.name: sample.value for family in families for sample in family.samples}
+
+    assert samples["dht_read_wait_seconds_count"] == 1
+    assert samples["dht_read_wait_seconds_sum"] == pytest.approx(SlowDisk.delay_s, abs=0.01)
 
 
 async def test_queries_bypass_the_hold_and_report_it(cluster):

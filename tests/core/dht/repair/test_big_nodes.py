@@ -13,6 +13,7 @@ from waiting import until
 
 from agi.core.dht.client.api import membership
 from agi.core.dht.errors import TimedOut
+from agi.core.dht.node import compaction
 from agi.core.dht.node.lifecycle import leave
 from agi.core.dht.observability.cluster_state import healing_positions
 from agi.core.dht.protocol.replication import merkle
@@ -104,6 +105,54 @@ async def test_a_wait_outlasts_a_rebuild_and_shows_it_while_peers_stay_quiet(mon
         assert operation == "wait_healthy" or not any(report["failed"] for report in result.values())
         assert len({text for text in shown if "n2 is rebuilding" in text or "'rebuilding': {'n2'" in text}) > 5
         assert len(set(cluster.held(KEYS[0]))) == 1
+
+
+async def test_compact_outlasts_a_rebuild(monkeypatch):
+    monkeypatch.setattr(compaction, "ROUND_ATTEMPTS_MIN", 1)
+    monkeypatch.setattr(compaction, "ROUND_STALL_S", 4)
+    monkeypatch.setattr(merkle_index, "BUILD_KEYS", 100)
+    async with Cluster(settings=SLOW_BUILDS) as cluster:
+        await loaded(cluster)
+        await cluster.down(2)
+
+        with cluster.busy():
+            restarted = await cluster.up(2)
+            began = asyncio.get_running_loop().time()
+            state = await cluster.node(0).compaction.order(b"round")
+            while state["running"]:
+                await asyncio.sleep(1)
+                state = await cluster.node(0).compaction.state()
+
+        assert state["error"] == ""
+        assert not restarted.antientropy.merkle.unknown
+        assert asyncio.get_running_loop().time() - began > 3 * compaction.ROUND_STALL_S
+
+
+async def test_a_rebuild_on_a_slow_disk_yields_by_time(monkeypatch):
+    """Its pages are so short that it would read dozens of them in one step if it only counted records."""
+    async with Cluster(1, factor=1) as cluster:
+        await loaded(cluster, KEYS[:300])
+        node = cluster.node(0)
+        read_tokens = node.store.read_tokens
+        now = node.clock.monotonic
+        reads = [0]
+
+        async def read_slowly(first, last, limit, *more, **options):
+            reads[-1] += 1
+            return await read_tokens(first, last, 1, *more, **options)
+
+        async def turn(share):
+            reads.append(0)
+
+        index = node.antientropy.merkle
+        monkeypatch.setattr(node.store, "read_tokens", read_slowly)
+        monkeypatch.setattr(index, "_clock", mock.Mock(monotonic=lambda: now() + sum(reads) * merkle_index.STEP_S / 2))
+        monkeypatch.setattr(index.pace, "turn", turn)
+        index.forget()
+        await until(lambda: not index.unknown)
+
+        assert sum(reads) >= 300
+        assert max(reads) <= 3
 
 
 @pytest.mark.parametrize("route", ["client", "signal"])

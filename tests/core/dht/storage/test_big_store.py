@@ -16,6 +16,8 @@ from waiting import until
 from agi.core.dht.errors import StorageCorrupt
 from agi.core.dht.protocol.formats.record import HEADER, REGISTER, TOMBSTONE, pack
 from agi.core.dht.storage.base import Count, RecordBatch, WalSync
+from agi.core.dht.storage.encryption import RecordCipher
+from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import compaction, key_cursor, reserve_keeper, scan, value_files, value_gc, wal_check
 from agi.core.dht.storage.rocksdb.key_cursor import KeyCursor
 from agi.core.dht.storage.rocksdb.store import RocksStore
@@ -25,8 +27,8 @@ LAST = (1 << 64) - 1
 
 
 @asynccontextmanager
-async def opened(path):
-    store = RocksStore(path, token_of, wal_sync=WalSync.NONE)
+async def opened(path, cipher=None):
+    store = RocksStore(path, token_of, wal_sync=WalSync.NONE, cipher=cipher)
     await store.open()
     try:
         yield store
@@ -124,11 +126,13 @@ async def test_the_estimate_during_a_recount_includes_the_tables(tmp_path):
         assert await store.count() == Count(5000, False)
 
 
-@pytest.mark.parametrize("kind", ["plain", "expiring", "register", "without start checksum"])
+@pytest.mark.parametrize("kind", ["plain", "expiring", "register", "encrypted", "without start checksum"])
 async def test_headers_need_only_the_start_of_a_plain_record_and_never_much_memory(tmp_path, kind):
     size = 100_000
     content = records(50, size, expires_ms=0 if kind == "plain" else 5, flags=REGISTER if kind == "register" else 0)
-    async with opened(tmp_path) as store:
+    write_keys(tmp_path / "key", [new_key()])
+    cipher = RecordCipher(tmp_path / "key") if kind == "encrypted" else None
+    async with opened(tmp_path / "store", cipher) as store:
         store.write(inserts(content))
         for key in content if kind == "without start checksum" else ():
             store._open_engine().keys.put(key, b"")

@@ -107,6 +107,7 @@ async def test_a_batch_that_finds_the_store_cold_reads_its_other_keys_in_paralle
         assert store.read(list(SMALL)) == list(SMALL.values())
 
     assert len(slow_reads) < 20
+    assert store.prefetcher.blocked_s > 0
     assert slow_reads == [token_of(key) + key for key in islice(SMALL, len(slow_reads))]
 
 
