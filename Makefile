@@ -252,7 +252,7 @@ test-bindings: $(STAMP)  ## the storage tests on Python 3.15 with RocksDB from c
 figures-setup: $(STAMP)  ## install the libraries and remaining servers that `make figures` compares with; needs micromamba
 	@scripts/figures_setup "$(VENV)" dist/peers dist/servers
 
-figures:  ## regenerate every measured figure in the documentation, on an idle machine: ONLY=peers,redis, SMOKE=1
+figures:  ## regenerate the documentation's figures, except keyword search and capacity, on an idle machine: ONLY=peers,redis, SMOKE=1
 	@[ -d dist/peers/node_modules ] || { echo "run make figures-setup first" >&2; exit 1; }
 	@NODE_PATH=$(abspath dist/peers/node_modules) env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath dist/bytecode) \
 	  dist/peers/bin/python -m bench.figures $(if $(ONLY),--only $(call list,$(ONLY))) $(if $(SMOKE),--smoke)

@@ -339,10 +339,11 @@ A full node without a reserve refuses even deletes, until there is room for its 
 
 ## Practical sizes
 
-The sizes and numbers of calls, jobs, items and watches above were run once at their limit and once at a tenth of it. Limits
-that only a failure can fill were not, and revoked users only up to 50,000. The nodes and clients shared two cores with
-other work, so faster machines reach more. Timeouts were the defaults, except that Redis transactions and scripts need a
-longer `socket_timeout` at these sizes. The table lists the capacities that did not hold at the limit.
+The sizes and numbers of calls, jobs, items and watches above were each tested once at the limit and once at a tenth of
+it. Limits that only a failure can reach are untested, and so are more than 50,000 revoked users. The nodes and clients
+shared two cores with other work, so faster machines reach more. Timeouts were the defaults, except that Redis
+transactions and scripts need a longer `socket_timeout` at these sizes. The table lists the capacities that did not hold
+at the limit.
 
 | resource | worked | at the limit | what helps |
 |---|---|---|---|
@@ -371,8 +372,8 @@ longer `socket_timeout` at these sizes. The table lists the capacities that did 
 | Data that a Lua script writes | 6 MiB | the script runs out of memory | several scripts |
 | Virtual nodes of each node | 6,500, with pauses of 2 s in a join | calls fail during a join | the default |
 
-That machine could not reach four limits. It ran 1,000 clients, 110 clients with 16 watches each, 2,900 gRPC connections,
-and 24 nodes that join together, during which one read timed out.
+The test machine could not reach four limits. It ran 1,000 clients, 110 clients with 16 watches each, 2,900 gRPC
+connections, and 24 nodes that join together, during which one read timed out.
 """
 
 if __name__ == "__main__":
