@@ -32,12 +32,12 @@ def fastest(results: Results, ours: str, cell: str) -> tuple[Named, float] | Non
     """Returns the replicated peer with the highest throughput among those that are compared with one of our variants,
     and our throughput divided by its own."""
     mine = values(results.peers[ours], cell, "ops_per_s")
-    found = [
-        (peer, value)
+    ratios = [
+        (peer, ratio(mine, values(peer, cell, "ops_per_s")))
         for name, peer in results.peers.items()
         if name != ours and peer.against == ours and peer.replicated
-        if (value := ratio(mine, values(peer, cell, "ops_per_s"))) is not None
     ]
+    found = [(peer, value) for peer, value in ratios if value is not None]
     return min(found, key=lambda each: each[1], default=None)
 
 

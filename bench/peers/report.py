@@ -127,11 +127,8 @@ def _median(peer: Named, cell: str, field: str) -> str:
 
 def _best(results: Results, cell: str) -> Named | None:
     """Returns the peer with the most operations per second."""
-    known = [
-        (found.median, peer)
-        for peer in results.peers.values()
-        if (found := spread(values(peer, cell, "ops_per_s"))) is not None
-    ]
+    spreads = [(spread(values(peer, cell, "ops_per_s")), peer) for peer in results.peers.values()]
+    known = [(found.median, peer) for found, peer in spreads if found is not None]
     return max(known, key=lambda each: each[0])[1] if known else None
 
 

@@ -230,10 +230,12 @@ class ReferenceQueue:
         run.counts = min(run.counts, now)
         run.may_count = now + may_count_s
         self.changed_at = now
+
         job = run.job
+        name = job.name.partition("@")[0]
         if retry_s is not None:
             self.waiting[job.name] = Waiting(job.name, job.lane, now, run.may_count + retry_s, is_timed=True)
-        elif (name := job.name.partition("@")[0]) in self.schedules and not self.schedules[name].overlap:
+        elif name in self.schedules and not self.schedules[name].overlap:
             self._expect_tick(name, self.schedules[name].certain_tick_after(run.may_count))
 
     def kill(self, worker: str, lease_s: float, now: float) -> None:

@@ -242,7 +242,9 @@ class Soak:
         for call in calls:
             if not call.done():
                 self.find("hang", f"a blocking call still runs {WATCHDOG_S:g} s after the last caller")
-            elif (error := call.exception()) and not isinstance(error, TRANSIENT):
+                continue
+            error = call.exception()
+            if error and not isinstance(error, TRANSIENT):
                 self.find("crash", f"a blocking call raised {error!r}")
 
 

@@ -123,9 +123,9 @@ def test_no_import_cycles() -> None:
     """The layers in pyproject.toml order the sub-packages, but not the modules inside them."""
     graph = grimp.build_graph("agi.core.dht", cache_dir=None)
     upstream = {module: graph.find_upstream_modules(module) for module in graph.modules}
-    cycles = {
-        frozenset(name.removeprefix("agi.core.dht.") for name in {module, *others})
-        for module, imported in upstream.items()
-        if (others := {other for other in imported if module in upstream[other]})
-    }
+    cycles = set()
+    for module, imported in upstream.items():
+        others = {other for other in imported if module in upstream[other]}
+        if others:
+            cycles.add(frozenset(name.removeprefix("agi.core.dht.") for name in {module, *others}))
     assert cycles == set()

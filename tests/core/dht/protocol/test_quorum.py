@@ -146,11 +146,8 @@ def _check_read(events: list[object], needed: int, replicas: int, repair_to: int
             assert outcome is None
             continue
         newest = [_newest([values[i] for values in answered.values()]) for i in range(keys)]
-        stale = {
-            name: behind
-            for name, values in answered.items()
-            if (behind := [i for i in range(keys) if values[i] != newest[i]])
-        }
+        behind = {name: [i for i in range(keys) if values[i] != newest[i]] for name, values in answered.items()}
+        stale = {name: positions for name, positions in behind.items() if positions}
         if not stale or not repair_to:
             assert outcome == Agreed(newest)
             return

@@ -39,14 +39,14 @@ ACTIONS = st.lists(
 class Disk:
     """A fake of what RecordCount uses: the metadata family, the key index and the sequence number."""
 
-    def __init__(self, *, is_short: bool = False) -> None:
+    def __init__(self, *, lacks_space: bool = False) -> None:
         self.names: set[bytes] = set()
         self.facts: dict[bytes, bytes] = {}
         self.writes = 0
         self.engine: Any = SimpleNamespace(
             db=SimpleNamespace(latest_sequence_number=lambda: self.writes),
             meta=SimpleNamespace(get=self.facts.get, put=self.put, delete=self.delete),
-            is_short=is_short,
+            lacks_space=lacks_space,
         )
 
     def put(self, name: bytes, value: bytes) -> None:
@@ -90,11 +90,11 @@ def new(count: RecordCount, keys: Iterable[bytes]) -> set[bytes]:
     return found
 
 
-@given(actions=ACTIONS, is_short=st.booleans())
+@given(actions=ACTIONS, lacks_space=st.booleans())
 def test_filter_never_reports_a_stored_key_as_absent(
-    tmp_path_factory: pytest.TempPathFactory, actions: list[tuple[str, set[bytes]]], is_short: bool
+    tmp_path_factory: pytest.TempPathFactory, actions: list[tuple[str, set[bytes]]], lacks_space: bool
 ) -> None:
-    disk = Disk(is_short=is_short)
+    disk = Disk(lacks_space=lacks_space)
     folder = tmp_path_factory.mktemp("store")
     count = start(disk, folder)
     for action, keys in actions:

@@ -170,7 +170,7 @@ async def test_a_scan_survives_the_loss_of_its_copy(tmp_path: Path, fault: str) 
             assert copy is not None
             assert copy.ready
             if fault == "disk full":
-                scanned.store._ahead._short = lambda: True
+                scanned.store._ahead._lacks_space = lambda: True
                 return
             copy._file.seek(0)
             content = copy._file.read().replace(b"secret", b"SECRET") if fault == "garbled" else b""

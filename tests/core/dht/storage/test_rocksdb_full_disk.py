@@ -428,7 +428,7 @@ async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: P
             await synced()
 
         store._collector._synced = measured
-        store._collector._short = lambda: True
+        store._collector._lacks_space = lambda: True
         assert await store._collector.collect(1, len(before))
         assert (tmp_path / "snapshot").read_bytes() == before if shared else max(sizes) < 1.1 * len(before)
         assert files.size == len(before) * 3 // 4

@@ -74,18 +74,18 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
         reply = await gateway.read(message, call)
         batch.failed(reply.errors)
         records = reply.records
-    found = dict(zip(batch.places, records, strict=True))
+    found = dict(zip(batch.positions, records, strict=True))
 
     results = []
     size = 0
     cut = False
     read = parts_reader(gateway.node, call)
-    for place in range(batch.size):
-        detail = batch.details.get(place)
-        record = found.get(place)
+    for position in range(batch.size):
+        detail = batch.details.get(position)
+        record = found.get(position)
         if record is not None and not cut and record.startswith(MANIFESTS, HEADER):
             try:
-                record = await reassemble_record(read, call.request.keys[place], record, limited=True)
+                record = await reassemble_record(read, call.request.keys[position], record, limited=True)
             except DHTError as error:
                 detail = batch.detail(error.to_wire())
 
@@ -140,8 +140,8 @@ async def _write_batch(
     if batch.keys:
         results, errors = await gateway.write(message, call)
         batch.failed(errors)
-        done = dict(zip(batch.places, results, strict=True))
-    return [(done.get(place, 0), batch.details.get(place)) for place in range(batch.size)]
+        done = dict(zip(batch.positions, results, strict=True))
+    return [(done.get(position, 0), batch.details.get(position)) for position in range(batch.size)]
 
 
 async def scan(gateway: Gateway, message: messages.Scan, call: ServiceCall) -> pb.ScanResponse:

@@ -94,34 +94,34 @@ class CheckedKeys:
         self.size = len(keys)
         self.keys: list[bytes] = []
         self.values: list[bytes] = []
-        self.places: list[int] = []
+        self.positions: list[int] = []
         self.details: dict[int, pb.ErrorDetail] = {}
         self.repeatable = False
         """Whether the batch has an idempotency key, so that an unknown outcome is retryable."""
         self._known: dict[WireError, pb.ErrorDetail] = {}
 
-        for place, key in enumerate(keys):
+        for position, key in enumerate(keys):
             try:
                 raw = encode_key(key)
                 if values is not None:
-                    self.values.append(check_value(values[place]))
+                    self.values.append(check_value(values[position]))
             except InvalidRequest as error:
-                self.details[place] = self.detail(error.to_wire())
+                self.details[position] = self.detail(error.to_wire())
             else:
                 self.keys.append(raw)
-                self.places.append(place)
+                self.positions.append(position)
 
     def failed(self, errors: list[KeyError_] | None) -> None:
         """Records the errors of keys that failed during execution. Each comes with its key's index among the valid
         keys."""
         for index, wire in errors or ():
-            self.details[self.places[index]] = self.detail(wire)
+            self.details[self.positions[index]] = self.detail(wire)
 
     def refuse(self, indexes: Sequence[int], wire: WireError) -> None:
         """Fails the keys at these indexes with an error, and removes them from the batch. Modifies `keys` and `values`
         in place, because the native message shares these lists."""
         self.failed([(index, wire) for index in indexes])
-        for column in (self.keys, self.values, self.places):
+        for column in (self.keys, self.values, self.positions):
             for index in sorted(indexes, reverse=True):
                 del column[index : index + 1]
 

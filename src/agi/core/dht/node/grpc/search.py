@@ -131,7 +131,7 @@ async def put_items(gateway: Gateway, message: Put, call: ServiceCall) -> pb.Bat
         return pack_item(fields, vectors, definition.dims, check_value(item.value), terms)
 
     packed = await encode_texts((item.text for item in request.items), lambda: [*map(pack, request.items)])
-    message.values = [check_value(packed[place]) for place in call.batch.places]
+    message.values = [check_value(packed[position]) for position in call.batch.positions]
     return await batch_put(gateway, message, call)
 
 

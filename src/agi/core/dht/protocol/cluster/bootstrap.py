@@ -239,6 +239,7 @@ class Bootstrap:
             )
         if self._restored is None:
             return members
+
         # Restored data is placed by the backup's racks and zones, wherever the nodes run now.
         placed = []
         for member in members:

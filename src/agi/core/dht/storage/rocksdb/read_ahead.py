@@ -234,7 +234,7 @@ class ReadAhead:
     Args:
         engine: returns the open database if it is writable. Raises StorageError.
         cipher: decrypts encrypted records, which stay encrypted in the copy.
-        short: returns whether the store is rejecting values for lack of space.
+        lacks_space: returns whether the store is rejecting values for lack of space.
         is_cold: returns whether reads wait for the disk. Copying then pauses, because it reads on the event loop.
     """
 
@@ -243,13 +243,13 @@ class ReadAhead:
         directory: Path,
         engine: Callable[[], Engine],
         cipher: RecordCipher | None,
-        short: Callable[[], bool],
+        lacks_space: Callable[[], bool],
         is_cold: Callable[[], bool],
     ) -> None:
         self._directory = directory
         self._engine = engine
         self._cipher = cipher
-        self._short = short
+        self._lacks_space = lacks_space
         self._is_cold = is_cold
         self._verify = verify if cipher is None else cipher.verify
         self._scans: list[_Scan] = []
@@ -368,4 +368,4 @@ class ReadAhead:
             self._progress.set()  # Another scan may be waiting for its turn.
 
     def _has_room(self, size: int) -> bool:
-        return not self._short() and shutil.disk_usage(self._directory).free >= FREE_BYTES + 2 * size
+        return not self._lacks_space() and shutil.disk_usage(self._directory).free >= FREE_BYTES + 2 * size

@@ -44,8 +44,8 @@ LOOKUP_ITEMS = 64
 COPY_BYTES = 256 * 1024
 """The collector yields to the event loop after this many lookups, or bytes copied."""
 IDLE_SHARE = 5
-SHORT_SHARE = 8
-"""An idle store collects a file if that frees its size divided by IDLE_SHARE, and a full store by SHORT_SHARE."""
+FULL_SHARE = 8
+"""An idle store collects a file if that frees its size divided by IDLE_SHARE, and a full store by FULL_SHARE."""
 CUT_SHARE = 32
 """A full store shortens a file each time it has copied the target file size divided by this, or COPY_BYTES."""
 
@@ -60,7 +60,7 @@ class ValueFileCollector:
         synced: syncs all earlier writes to disk.
         held: a lock that keeps the store from being closed or checkpointed.
         cipher: encrypts the store's records.
-        short: returns whether the store is rejecting values for lack of space.
+        lacks_space: returns whether the store is rejecting values for lack of space.
     """
 
     def __init__(
@@ -72,7 +72,7 @@ class ValueFileCollector:
         synced: Callable[[], Awaitable[None]],
         held: asyncio.Lock,
         cipher: RecordCipher | None,
-        short: Callable[[], bool],
+        lacks_space: Callable[[], bool],
     ) -> None:
         self.large = large
         self._files = large.files
@@ -82,7 +82,7 @@ class ValueFileCollector:
         self._synced = synced
         self._held = held
         self._cipher = cipher
-        self._short = short
+        self._lacks_space = lacks_space
         self._collecting = asyncio.Lock()
         self._owed = asyncio.Semaphore(0)
         self._idle = False
@@ -118,7 +118,7 @@ class ValueFileCollector:
                 self.has_run = True
             try:
                 await self._run_round(sys.maxsize if self._idle else FREED_MAX)
-                if self._idle or self._short():
+                if self._idle or self._lacks_space():
                     await self._collect_active_file()
             except (StorageError, OSError) as error:
                 _log.debug("cannot_collect", error=str(error))
@@ -173,8 +173,8 @@ class ValueFileCollector:
         size = self._files.written
         state = self._state(number)
         least = self._files.file_bytes // 2
-        if self._short():  # Even a little garbage may occupy all the room that the reserve has for moving data.
-            least = max(size // SHORT_SHARE, self._cut_bytes)
+        if self._lacks_space():  # Even a little garbage may occupy all the room that the reserve has for moving data.
+            least = max(size // FULL_SHARE, self._cut_bytes)
         if share:
             least = max(1, size // share)
         if size < least or number not in self._files.live:
@@ -189,7 +189,7 @@ class ValueFileCollector:
 
     def _state(self, number: int) -> tuple[int, ...]:
         """Everything that decides whether a file is worth collecting, with the database's sequence number first."""
-        return self._readable().db.latest_sequence_number(), self._short(), self._used_max(number)
+        return self._readable().db.latest_sequence_number(), self._lacks_space(), self._used_max(number)
 
     @property
     def _cut_bytes(self) -> int:
@@ -200,14 +200,14 @@ class ValueFileCollector:
         is full. Copying from a file that a snapshot shares frees nothing."""
         size = self._files.size_of(number)
         half = self._files.file_bytes // 2
-        if self._short():
-            return 0 if self._files.is_shared(number) else size - size // SHORT_SHARE
+        if self._lacks_space():
+            return 0 if self._files.is_shared(number) else size - size // FULL_SHARE
         if self._idle and not self._files.is_shared(number):
             return max(half, size - size // IDLE_SHARE)
         return half
 
     def _is_full(self) -> bool:
-        if self._short():
+        if self._lacks_space():
             return True
         try:
             self._writable()
@@ -282,7 +282,7 @@ class ValueFileCollector:
 
         has_copies = bool(used)
         while used:
-            await self._copy(used, self._cut_bytes if self._short() else sys.maxsize)
+            await self._copy(used, self._cut_bytes if self._lacks_space() else sys.maxsize)
             if used:
                 await self._synced()
                 async with self._held:
