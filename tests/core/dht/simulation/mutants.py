@@ -64,7 +64,7 @@ class Mutant:
 
 
 MUTANTS = (
-    Mutant("w-is-one", "a write is acknowledged by W replicas", bugs.w_is_one, Profile.NETWORK, seed=482),
+    Mutant("w-is-one", "a write is acknowledged by W replicas", bugs.w_is_one, Profile.NETWORK, seed=490),
     Mutant("ack-before-persist", "D1: persist before send", bugs.acknowledge_before_persist, Profile.POWER, seed=385),
     Mutant("read-before-sync", "D2: a read of an unsynced record waits", bugs.read_before_sync, Profile.POWER, seed=3),
     Mutant(
@@ -72,9 +72,9 @@ MUTANTS = (
         "read repair completes before the read returns",
         bugs.no_read_repair,
         Profile.CHAOS,
-        seed=97,
+        seed=137,
     ),
-    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=31),
+    Mutant("headers-unread", "a quorum agrees on a large value", bugs.headers_unread, Profile.NETWORK, seed=94),
     Mutant(
         "superseded-counts",
         "V2: superseded is not an acknowledgement",
@@ -104,7 +104,7 @@ MUTANTS = (
         Profile.CHAOS,
         seed=483,
     ),
-    Mutant("vote-before-persist", "D1: a vote is durable before it is sent", bugs.vote_before_persist, None, seed=10),
+    Mutant("vote-before-persist", "D1: a vote is durable before it is sent", bugs.vote_before_persist, None, seed=15),
     Mutant(
         "epoch-by-one-voter",
         "T1: a majority of voters decides an epoch",
@@ -127,7 +127,7 @@ MUTANTS = (
         "an accepted value is proposed again",
         bugs.found_value_ignored,
         Profile.CHAOS,
-        seed=385,
+        seed=386,
         check="one epoch",
     ),
     Mutant(
@@ -135,7 +135,7 @@ MUTANTS = (
         "an old claim does not revive the dead",
         bugs.dead_incarnation_revived,
         Profile.NETWORK,
-        seed=15,
+        seed=19,
     ),
     Mutant("never-refuted", "an accused node refutes", bugs.suspicion_never_refuted, Profile.NETWORK, seed=5),
     Mutant(
@@ -143,13 +143,13 @@ MUTANTS = (
         "a hint never replaces a newer record",
         bugs.hint_overwrites_newer_record,
         Profile.NETWORK,
-        seed=59,
+        seed=73,
     ),
     Mutant(
-        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=8
+        "hint-of-failure", "D3: a failed write leaves no hint", bugs.hint_of_a_failed_write, Profile.NETWORK, seed=19
     ),
     Mutant(
-        "ttl-dropped", "a record is repaired whole, with its TTL", bugs.ttl_dropped_in_repair, Profile.CHAOS, seed=3
+        "ttl-dropped", "a record is repaired whole, with its TTL", bugs.ttl_dropped_in_repair, Profile.CHAOS, seed=6
     ),
     Mutant("own-clock-counts", "one wrong clock expires no value", bugs.own_clock_counts, Profile.EXPIRY, seed=113),
     Mutant(
@@ -181,7 +181,7 @@ MUTANTS = (
         bugs.one_write_quorum,
         Profile.CHURN,
         Turn.MOVE,
-        seed=563,
+        seed=567,
     ),
     Mutant(
         "reads-of-old-set",
@@ -189,7 +189,7 @@ MUTANTS = (
         bugs.reads_of_the_old_set_only,
         Profile.CHURN,
         Turn.LAG,
-        seed=8,
+        seed=19,
     ),
     Mutant(
         "copied-from-one",
@@ -223,7 +223,7 @@ MUTANTS = (
         Turn.MOVE,
         seed=1,
     ),
-    Mutant("sums-unfolded", "T7: a hash includes every write", bugs.sums_unfolded, Profile.CHURN, Turn.MOVE, seed=2),
+    Mutant("sums-unfolded", "T7: a hash includes every write", bugs.sums_unfolded, Profile.CHURN, Turn.MOVE, seed=23),
     Mutant("sums-unbuilt", "T7: only built trees give hashes", bugs.sums_of_unbuilt_trees, Profile.CHURN, Turn.MOVE),
     Mutant("cleanup-unnoted", "G4: every tombstone is found", bugs.cleanup_unnoted, Profile.CALM, check="reclaimed"),
     Mutant(
@@ -272,7 +272,7 @@ MUTANTS = (
         bugs.differences_unseen,
         Profile.CHURN,
         Turn.MOVE,
-        seed=104,
+        seed=106,
     ),
     Mutant(
         "given-up-kept",
