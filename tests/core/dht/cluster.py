@@ -43,7 +43,7 @@ from agi.core.dht.ring import token_bytes
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.security.identity import Identity
-from agi.core.dht.storage.base import RecordBatch, RecordStore
+from agi.core.dht.storage.base import RecordBatch, RecordStore, SyncDone
 from agi.core.dht.storage.memory import MemoryStore
 from agi.core.dht.transport.base import Link, Listener, Transport
 from agi.core.dht.transport.handshake import greet
@@ -94,6 +94,16 @@ class KeptStore(MemoryStore):
 
     async def close(self) -> None:
         """Does nothing. The next start and the test itself still use the store."""
+
+
+class SyncingStore(KeptStore):
+    """A store whose syncs take `sync_s`."""
+
+    group_sync = True
+    sync_s = 0.0
+
+    def sync(self, done: SyncDone) -> None:
+        asyncio.get_running_loop().call_later(self.sync_s, done, None)
 
 
 class Wire:

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 import pytest
-from cluster import LOST, Cluster, KeptStore
+from cluster import LOST, Cluster, SyncingStore
 from prometheus_client import generate_latest
 from structlog.testing import capture_logs
 from waiting import until
@@ -20,17 +20,7 @@ from agi.core.dht.observability.cluster_state import ClusterState
 from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.protocol.wire.node_messages import TopologyUpdate
 from agi.core.dht.ring import token_bytes
-from agi.core.dht.storage.base import RecordBatch, SyncDone
-
-
-class SyncingStore(KeptStore):
-    """A store whose syncs take `sync_s`."""
-
-    group_sync = True
-    sync_s = 0.0
-
-    def sync(self, done: SyncDone) -> None:
-        asyncio.get_running_loop().call_later(self.sync_s, done, None)
+from agi.core.dht.storage.base import RecordBatch
 
 
 @pytest.fixture

@@ -41,6 +41,7 @@ class Mutant:
         seed: the first seed that the quick test tries. It catches the bug unless the schedule has since changed.
         check: the check that must find it. Set when another check finds a side effect.
         watched: whether the bug is in watches, and so needs watching clients.
+        node_versions: whether the bug affects only writes whose versions a coordinator assigns.
     """
 
     name: str
@@ -51,6 +52,7 @@ class Mutant:
     seed: int = 1
     check: str = ""
     watched: bool = False
+    node_versions: bool = False
 
     def run(self, seed: int, *, aimed: bool) -> Report:
         """Runs a seed of the kind that targets this bug. With `aimed`, the seed uses the bug's profile.
@@ -60,7 +62,8 @@ class Mutant:
         if self.profile is None:
             return run_formation(seed)
         aimed = aimed or self.watched or self.turn is not None or self.profile in RARE_PROFILES
-        return run_seed(seed, profile=self.profile if aimed else None, turn=self.turn, watched=self.watched)
+        profile = self.profile if aimed else None
+        return run_seed(seed, profile=profile, turn=self.turn, watched=self.watched, node_versions=self.node_versions)
 
 
 MUTANTS = (
@@ -89,13 +92,21 @@ MUTANTS = (
         Profile.NETWORK,
         seed=2,
     ),
-    Mutant("version-reused", "V1: the boot counter is part of a version", bugs.version_reused, Profile.CLOCKS, seed=52),
+    Mutant(
+        "version-reused",
+        "V1: the boot counter is part of a version",
+        bugs.version_reused,
+        Profile.CLOCKS,
+        seed=4,
+        node_versions=True,
+    ),
     Mutant(
         "no-deduplication",
         "a write that arrives twice takes effect once",
         bugs.no_deduplication,
         Profile.NETWORK,
-        seed=222,
+        seed=3,
+        node_versions=True,
     ),
     Mutant(
         "unknown-as-failed",
@@ -205,7 +216,7 @@ MUTANTS = (
         bugs.only_newcomers_are_filled,
         Profile.CHURN,
         Turn.SHRINK,
-        seed=149,
+        seed=35,
     ),
     Mutant(
         "primary-ranges-only",
@@ -406,7 +417,14 @@ MUTANTS = (
     *(
         Mutant(name, rule, plant, profile, seed=seed, check=check, watched=True)
         for name, rule, plant, profile, seed, check in (
-            ("repairs-unheard", "W1: every merge is reported", watches.repairs_unheard, Profile.NETWORK, 36, "watch"),
+            (
+                "repairs-unheard",
+                "W1: every merge is reported",
+                watches.repairs_unheard,
+                Profile.WATCHES,
+                20,
+                "watch missed",
+            ),
             (
                 "one-replica-heard",
                 "W2: a watch subscribes to N - W + 1 replicas",
@@ -444,8 +462,8 @@ MUTANTS = (
                 "W6: a change is durable before it is reported",
                 watches.told_before_sync,
                 Profile.POWER,
-                80,
-                "watch",
+                16,
+                "order",
             ),
             (
                 "full-set-dropped",

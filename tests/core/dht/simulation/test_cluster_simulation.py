@@ -47,7 +47,7 @@ from agi.core.dht.transport.base import Link
 from agi.core.dht.types import PROTOCOL_VERSION
 from lab import run as command
 from lab.report import MUST_HAPPEN, RARE
-from lab.seed import run_seed
+from lab.seed import has_node_versions, run_seed
 from lab.workloads.formation import run_formation
 
 SEEDS = (28, 43, 46, 53, 60, 69, 70, 71, 84, 90, 94, 107, 127, 129, 131)
@@ -103,6 +103,15 @@ def test_no_seed_violates_a_guarantee() -> None:
 
 
 @pytest.mark.heavy
+def test_some_seeds_leave_all_versions_to_coordinators() -> None:
+    seed = next(filter(has_node_versions, SEEDS))
+    report = run_seed(seed)
+    assert report.counts["acknowledged"]
+    assert not report.counts["direct puts"]
+    assert run_seed(seed, profile=Profile.CALM).counts["direct puts"]
+
+
+@pytest.mark.heavy
 @pytest.mark.long
 @pytest.mark.parametrize("seed", [1, 2, 4])
 def test_membership_changes_work_on_shared_hosts(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -141,7 +150,8 @@ def test_a_mutant_is_caught(mutant: Mutant) -> None:
     seeds = FORMATION_SEEDS_MAX if mutant.profile is None else AIMED_SEEDS_MAX
     report = hunt(mutant, range(mutant.seed, mutant.seed + seeds), aimed=True)
     assert report is not None, f"{mutant.rule}: its violation went unnoticed in {seeds} seeds"
-    assert _sound(mutant.profile, mutant.turn, report.seed, mutant.watched), "the seed also fails without the mutant"
+    is_sound = _sound(mutant.profile, mutant.turn, report.seed, mutant.watched, mutant.node_versions)
+    assert is_sound, "the seed also fails without the mutant"
 
 
 @pytest.mark.long
@@ -154,10 +164,11 @@ def test_sweeps_release_no_held_lock_even_if_all_look_abandoned(seed: int) -> No
 
 
 @cache
-def _sound(profile: Profile | None, turn: Turn | None, seed: int, watched: bool) -> bool:
+def _sound(profile: Profile | None, turn: Turn | None, seed: int, watched: bool, node_versions: bool) -> bool:
     """Whether a seed without a mutant has no findings. The result is kept, since several bugs share a cluster."""
-    report = run_formation(seed) if profile is None else run_seed(seed, profile=profile, turn=turn, watched=watched)
-    return not report.findings
+    if profile is None:
+        return not run_formation(seed).findings
+    return not run_seed(seed, profile=profile, turn=turn, watched=watched, node_versions=node_versions).findings
 
 
 # --- replay
