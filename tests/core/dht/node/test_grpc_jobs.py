@@ -81,6 +81,7 @@ async def test_a_large_result_is_returned_whole_or_its_key_is_named(monkeypatch:
         assert (await stub.GetJob(request, timeout=60)).state == "done"
 
 
+@large_grpc_messages
 async def test_an_invalid_request_is_refused_and_submits_nothing() -> None:
     refused: list[tuple[Any, str]] = [
         (pb.SubmitJobRequest(queue="q", priority="urgent"), "priority must be"),

@@ -10,6 +10,7 @@ import pytest
 from cluster import WAIT_S, Cluster
 from served import failure, serving
 from waiting import HANG_S, NEVER_S, until
+from wine import large_grpc_messages
 
 from agi.core.dht.errors import InvalidRequest, Unavailable
 from agi.core.dht.node.grpc.queues import POLL_INTERVAL_S
@@ -157,6 +158,7 @@ async def test_an_interrupted_wait_does_not_hold_up_the_queue(ends: str) -> None
 
 
 @pytest.mark.real_time
+@large_grpc_messages
 async def test_a_job_above_the_receive_limit_is_dead_lettered() -> None:
     async with (
         Cluster(1) as cluster,
