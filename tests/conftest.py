@@ -116,9 +116,10 @@ def pytest_collection_finish() -> None:
 def _no_violations(request):
     """Fails a test in which an invariant is violated, even if the code under test catches the exception."""
     found = []
-    with observe_violations(found.append):
+    # Only the text is kept. A traceback would keep a simulation's unclosed clients alive, to warn in a later test.
+    with observe_violations(lambda violation: found.append(str(violation))):
         yield
-    assert not found or any(map(request.node.get_closest_marker, ("violates", "mutation"))), str(found[0])
+    assert not found or any(map(request.node.get_closest_marker, ("violates", "mutation"))), found[0]
 
 
 @pytest.fixture(autouse=True, scope="session")
