@@ -57,7 +57,7 @@ class Mutant:
     def run(self, seed: int, *, aimed: bool) -> Report:
         """Runs a seed of the kind that targets this bug. With `aimed`, the seed uses the bug's profile.
 
-        Churn variants and the consensus, expiry and caches profiles are always forced, because few seeds use them.
+        Churn variants, watchers, `node_versions` and the RARE_PROFILES are always forced, because few seeds use them.
         """
         if self.profile is None:
             return run_formation(seed)
@@ -97,7 +97,7 @@ MUTANTS = (
         "V1: the boot counter is part of a version",
         bugs.version_reused,
         Profile.CLOCKS,
-        seed=4,
+        seed=6,
         node_versions=True,
     ),
     Mutant(
@@ -311,7 +311,7 @@ MUTANTS = (
     ),
     Mutant("promise-lost", "D1: a promise is durable first", bugs.promises_not_persisted, Profile.CONSENSUS, seed=190),
     Mutant(
-        "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=103
+        "ballot-reused", "R3: the boot counter is part of a ballot", bugs.ballots_reused, Profile.CONSENSUS, seed=104
     ),
     Mutant(
         "ballot-shared",
@@ -340,7 +340,7 @@ MUTANTS = (
         bugs.registers_left_behind,
         Profile.CHURN,
         Turn.SHRINK,
-        seed=1,
+        seed=18,
     ),
     Mutant(
         "register-by-version", "R2: registers compare by ballot", bugs.registers_by_version, Profile.CONSENSUS, seed=1
@@ -401,7 +401,7 @@ MUTANTS = (
         "L6: a node counts the lease of a lock that looks abandoned",
         bugs.abandoned_by_the_wall_clock,
         Profile.CONSENSUS,
-        seed=5,
+        seed=6,
         check="exclusion",
     ),
     Mutant(
@@ -454,7 +454,7 @@ MUTANTS = (
                 "W4: a read does not resolve a later report",
                 watches.later_reports_lost,
                 Profile.WATCHES,
-                33,
+                35,
                 "watch missed",
             ),
             (
@@ -463,7 +463,7 @@ MUTANTS = (
                 watches.told_before_sync,
                 Profile.POWER,
                 16,
-                "order",
+                "order",  # An event counts as a read, which a later read must not contradict.
             ),
             (
                 "full-set-dropped",
@@ -478,7 +478,7 @@ MUTANTS = (
                 "W8: a key missing from a listing is read",
                 watches.reclaimed_unnoticed,
                 Profile.WATCHES,
-                24,
+                33,
                 "watch",
             ),
             (
@@ -486,7 +486,7 @@ MUTANTS = (
                 "W9: a node that lost a watch lists its keys again",
                 watches.gap_ignored,
                 Profile.WATCHES,
-                14,
+                15,
                 "",
             ),
             (
@@ -530,7 +530,7 @@ MUTANTS = (
         "C3: a value is cached only if nothing newer was reported",
         watches.fill_races,
         Profile.CACHES,
-        seed=22,
+        seed=37,
     ),
     Mutant("rests-on-forgetful", "C5: witnesses know the client", watches.rests_on_forgetful, Profile.CACHES, seed=16),
     Mutant("rests-on-old-epoch", "C5: witnesses are at one epoch", watches.rests_on_old_epoch, Profile.CACHES, seed=21),
