@@ -16,6 +16,7 @@ when their stdin closes, so they never outlive this process.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import os
 import threading
@@ -181,10 +182,12 @@ class LocalCluster:
         return len(self.nodes) - 1
 
     async def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Waits until every running node is ready and connected to all others. Raises NotReady with the reasons."""
+        """Waits until every running node is ready and connected to all others, and then until their Redis ports answer.
+        Each of the two waits may take `timeout_s`. Raises NotReady with the reasons."""
         running = [i for i, node in enumerate(self.nodes) if node is not None and node.alive]
         names = [f"n{i}" for i in running]
         await wait_ready([self.addresses[i] for i in running], names, timeout_s, self.identity)
+        await all_of(_wait_for_redis_port(node, timeout_s) for node in self.nodes if node is not None and node.alive)
 
     async def kill(self, i: int) -> None:
         """Kills a node with SIGKILL."""
@@ -279,7 +282,8 @@ class ClusterOfThreads:
         self._cluster.resume(i)
 
     def wait_ready(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Waits until every running node is ready and connected to all others. Raises NotReady."""
+        """Waits until every running node is ready and connected to all others, and then until their Redis ports answer.
+        Each of the two waits may take `timeout_s`. Raises NotReady."""
         self._wait(self._cluster.wait_ready(timeout_s))
 
     def stop(self) -> None:
@@ -318,6 +322,24 @@ async def wait_ready(
                 if now() > deadline:
                     raise NotReady(f"not all nodes became ready: {waiting}")
                 await asyncio.sleep(0.02)
+
+
+async def _wait_for_redis_port(node: NodeProcess, timeout_s: float) -> None:
+    """Waits until a node's Redis port answers, if it has one. Connections queue up while its sidecar starts, which on a
+    busy machine takes longer than Redis clients wait for a reply. Raises NotReady."""
+    port = node.announced.get("redis_port")
+    if port is None:
+        return
+    try:
+        async with asyncio.timeout(timeout_s):
+            with contextlib.suppress(ConnectionError):  # A port that the node has closed keeps no client waiting.
+                reader, writer = await asyncio.open_connection("127.0.0.1", port)
+                with contextlib.closing(writer):
+                    writer.write(b"PING\r\n")
+                    await reader.readline()  # An error will do, such as that of a port that requires TLS.
+    except TimeoutError:
+        name = node.announced["node_id"]
+        raise NotReady(f"the Redis port of {name} did not answer within {timeout_s:g} s") from None
 
 
 def _missing(status: dict[str, NodeStatus], running: list[str]) -> dict[str, str]:

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import redis
@@ -20,6 +21,7 @@ from redis.backoff import ConstantBackoff, NoBackoff
 from redis.retry import Retry
 from waiting import HANG_S, blocking_until
 
+from agi.core.dht.errors import NotReady
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.redis.resp.parser import HTTP_ANSWER, TLS_ANSWER
@@ -60,6 +62,21 @@ def test_non_redis_clients_get_a_helpful_error(cluster: ClusterOfThreads) -> Non
     assert said(port, b"\x16\x03\x01\x02\x00\x01") == TLS_ANSWER
     assert said(port, b"PING\r\n*1\r\n$x\r\nPING\r\n") == b"+PONG\r\n-ERR Protocol error: invalid bulk length\r\n"
     assert redis.Redis(port=port, retry=PATIENT).exists("k") == 0
+
+
+def test_a_local_cluster_is_ready_only_once_its_redis_ports_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    with LocalCluster(2, storage="memory", per_node={1: {"redis.port": "0"}}) as cluster:
+        with redis.Redis(port=port_of(cluster, 1), socket_timeout=WAIT_S) as client:
+            sidecar = int(client.info("server")["process_id"])
+        # The nodes are ready, but a busy machine may not say so within the short timeout.
+        monkeypatch.setattr("agi.core.dht.local.wait_ready", mock.AsyncMock())
+        os.kill(sidecar, signal.SIGSTOP)  # Connections queue up, as they do while it starts.
+        try:
+            with pytest.raises(NotReady, match=r"the Redis port of n1 did not answer within 0\.5 s"):
+                cluster.wait_ready(0.5)
+        finally:
+            os.kill(sidecar, signal.SIGCONT)
+        cluster.wait_ready(WAIT_S)
 
 
 def test_without_certificates_only_local_clients_are_admitted() -> None:
@@ -176,7 +193,6 @@ def test_certificates_and_passwords_grant_users_their_permissions(tmp_path: Path
 
         def client(**who: str) -> redis.Redis:
             tls = {"ssl": True, "ssl_ca_certs": str(certs / "ca.crt"), "ssl_check_hostname": False}
-            # The sidecar is still starting.
             return clients.enter_context(redis.Redis(port=port, retry=ONCE, socket_timeout=WAIT_S, **tls, **who))
 
         anns = client(ssl_certfile=str(ann), ssl_keyfile=str(ann))
