@@ -462,8 +462,8 @@ MUTANTS = (
                 "W6: a change is durable before it is reported",
                 watches.told_before_sync,
                 Profile.POWER,
-                16,
-                "order",  # An event counts as a read, which a later read must not contradict.
+                17,
+                "watch",
             ),
             (
                 "full-set-dropped",
