@@ -222,8 +222,7 @@ class Bootstrapper:
                 in_a_pod = effect.incomplete and "KUBERNETES_SERVICE_HOST" in os.environ
                 early = not effect.refused and self._loop.time() - self._began < STARTUP_GRACE_S
                 advice = POD_ADVICE * in_a_pod
-                # Peers that are still starting refuse connections, which is no fault yet.
-                absent = sum(type(answer) is ConnectFailed for answer in answers)
+                absent = sum(self._may_be_starting(answer) for answer in answers)
                 are_starting = absent > 0 and absent == len(self.missing)
                 summary = f"waiting for {', '.join(self.missing)} to start{advice}" if are_starting else ""
                 self._say(effect.reason + advice, planned=early, refused=effect.refused, summary=summary)
@@ -233,6 +232,13 @@ class Bootstrapper:
         except ClusterError as error:
             self._say(named(error))
         return None
+
+    def _may_be_starting(self, answer: Hello | DHTError) -> bool:
+        """Whether a peer failed as a starting node does: it refuses connections, then closes them until it has loaded
+        its state."""
+        if type(answer) is LinkClosed:
+            return self._transport.identity is None  # A close after a TLS handshake may be a refusal of this identity.
+        return type(answer) is ConnectFailed
 
     async def _look_up(self, entry: str) -> None:
         try:
