@@ -67,7 +67,7 @@ async def first_reason_to_wait(cluster):
 
 
 async def close_connections(cluster, number, address):
-    """Makes a node that is down close its connections, as a node does while it opens its store."""
+    """Makes a node that is down close its connections, as a node does while it loads its state."""
     transport = cluster._transport(cluster.names[number])
     cluster._seeds[number] = await transport.listen(address, cluster._doors[number])
     cluster.addresses[number] = cluster._seeds[number].address

@@ -234,8 +234,8 @@ class Bootstrapper:
         return None
 
     def _may_be_starting(self, answer: Hello | DHTError) -> bool:
-        """Whether a peer failed as a starting node does: it refuses connections, then closes them until it has loaded
-        its state."""
+        """Whether a peer failed as a starting node does: it first refuses connections, and then accepts and closes
+        them until it has loaded its state."""
         if type(answer) is LinkClosed:
             return self._transport.identity is None  # A close after a TLS handshake may be a refusal of this identity.
         return type(answer) is ConnectFailed
