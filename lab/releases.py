@@ -16,6 +16,7 @@ RELEASES = {
     "0.12.1": "1d7f4a53",
     "0.13.0": "858482a4",
     "0.14.0": "38db81e7",
+    "0.15.0": "83c7038f",
 }
 """The commit of each release, oldest first."""
 ROOT = Path(__file__).parents[1]

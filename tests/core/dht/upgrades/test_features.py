@@ -38,7 +38,7 @@ with LocalCluster(1, pathlib.Path(sys.argv[1])) as cluster:
 """
 
 
-@pytest.fixture(scope="module", params=["0.7.1", "0.12.1", "0.13.0", "0.14.0"])
+@pytest.fixture(scope="module", params=["0.7.1", "0.12.1", "0.13.0", "0.14.0", "0.15.0"])
 def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return features(request.param, tmp_path_factory.mktemp("features"))
 

@@ -13,9 +13,9 @@ from pathlib import Path
 HERE = Path(__file__).parent
 VERSIONS = ("0.1.0", "0.4.0", "0.6.1", "0.7.1")
 """Applications and data from these versions must keep working. The versions in between were never deployed."""
-ROLLING = ("0.7.1", "0.8.0", "0.9.1", "0.12.1", "0.13.0", "0.14.0")
+ROLLING = ("0.7.1", "0.8.0", "0.9.1", "0.12.1", "0.13.0", "0.14.0", "0.15.0")
 """Nodes of these versions can serve in one cluster with current ones."""
-IN_GIT = ("0.9.1", "0.12.1", "0.13.0", "0.14.0")
+IN_GIT = ("0.9.1", "0.12.1", "0.13.0", "0.14.0", "0.15.0")
 """The sources of these versions come from git."""
 
 
