@@ -13,6 +13,8 @@ and every command imports it, so it loads asyncio and other slow modules only on
 
 from __future__ import annotations
 
+import contextlib
+import importlib.util
 import os
 import sys
 from pathlib import Path
@@ -32,6 +34,16 @@ def require(feature: str) -> None:
     """Raises ConfigError if a command or setting does not work on this system."""
     if feature in UNSUPPORTED:
         raise ConfigError(f"{feature} needs {UNSUPPORTED[feature]}; this is {NAME}")
+
+
+def load_rocksdb_early() -> None:
+    """Loads an installed RocksDB, and with it its own C++ runtime, if rocksdict is missing. A process gets only one
+    runtime, and importing gRPC or structlog may load the system's, which may be too old."""
+    if importlib.util.find_spec("rocksdict") is None:
+        from agi.core.dht.system import rocksdb_library
+
+        with contextlib.suppress(ImportError):  # Opening a store reports it.
+            rocksdb_library.load()
 
 
 def sync_path(path: Path) -> None:

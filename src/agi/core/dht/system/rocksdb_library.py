@@ -20,11 +20,14 @@ VARIABLE = "AGI_DHT_ROCKSDB_LIBRARY"
 OLDEST = (9, 10)
 NEWEST = (11, 8)
 """The versions that `make test-bindings` covers. The store parses RocksDB's files itself, so others may break it."""
+FIRST_SAFE_PATCH = {(11, 1): 2, (11, 2): 4, (11, 3): 2, (11, 4): 3, (11, 5): 1}
+"""In earlier patch releases, closing a read-only database deletes live tables (facebook/rocksdb#14881)."""
 USER_PREFIX = "~/.local/share/agi-dht/rocksdb"
 INSTALL_COMMAND = f"conda create -p {USER_PREFIX} -c conda-forge 'rocksdb=9.10=*_default'"
-"""This is the oldest version, because a newer one does not load beside the C++ runtime of many systems."""
+"""This is the oldest version, because it loads beside the C++ runtimes of the most systems."""
 
-_VERSIONED_NAME = re.compile(r"librocksdb(?:\.so)?\.((\d+)\.(\d+)(?:\.\d+)?)(?:\.dylib)?")
+_VERSIONED_NAME = re.compile(r"librocksdb(?:\.so)?\.((\d+)\.(\d+)(?:\.(\d+))?)(?:\.dylib)?")
+_MISSING_RUNTIME_VERSION = re.compile(r"version .(?:GLIBCXX|CXXABI)_[\d.]+' not found")
 
 
 class Library(NamedTuple):
@@ -32,12 +35,18 @@ class Library(NamedTuple):
     version: str
 
 
+class RuntimeTooOld(ImportError):
+    """The process has loaded the system's C++ runtime, and the library needs the newer one at `path`."""
+
+
 def has_rocksdict_build() -> bool:
     """Whether rocksdict can be installed here. This mirrors its marker in pyproject.toml."""
     return sys.version_info < (3, 15) and platform.machine() in ("x86_64", "aarch64", "arm64", "AMD64")
 
 
-def advice() -> str:
+def advice(error: ImportError) -> str:
+    if isinstance(error, RuntimeTooOld):
+        return f"This process has loaded an older C++ runtime, so start it with LD_PRELOAD={error.path}"
     if has_rocksdict_build():
         return "Run `pip install rocksdict`"
     if os.name == "nt":
@@ -48,12 +57,20 @@ def advice() -> str:
 def load() -> Library:
     """Loads the first suitable library. Raises ImportError, with the reason why each was refused."""
     refusals = []
+    newer_runtime = None
     for path in dict.fromkeys(each.resolve() for each in _candidates()):
         try:
             return _load_file(path)
         except (OSError, ValueError) as error:
             refusals.append(f"{path}: {error}")
-    raise ImportError("; ".join(refusals) or "no RocksDB library is installed")
+            runtime = path.with_name("libstdc++.so.6")
+            if _MISSING_RUNTIME_VERSION.search(str(error)) and runtime.exists():
+                newer_runtime = runtime
+
+    reasons = "; ".join(refusals) or "no RocksDB library is installed"
+    if newer_runtime is not None:
+        raise RuntimeTooOld(reasons, path=str(newer_runtime))
+    raise ImportError(reasons)
 
 
 def _candidates() -> Iterator[Path]:
@@ -77,8 +94,7 @@ def _load_file(path: Path) -> Library:
         name = _VERSIONED_NAME.fullmatch(path.name)
         if name is None:
             raise ValueError("the name must show the version, as in librocksdb.so.9.10.0")
-        if not OLDEST <= (int(name[2]), int(name[3])) <= NEWEST:
-            raise ValueError(f"the version must be {OLDEST[0]}.{OLDEST[1]} to {NEWEST[0]}.{NEWEST[1]}; got {name[1]}")
+        _check_version(int(name[2]), int(name[3]), int(name[4] or 0), name[1])
         with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
             if content.find(b"libjemalloc.") >= 0:
                 raise ValueError("it needs jemalloc, which can crash a process that already has an allocator")
@@ -87,8 +103,19 @@ def _load_file(path: Path) -> Library:
     return Library(path, name[1])
 
 
+def _check_version(major: int, minor: int, patch: int, version: str) -> None:
+    if not OLDEST <= (major, minor) <= NEWEST:
+        raise ValueError(f"the version must be {OLDEST[0]}.{OLDEST[1]} to {NEWEST[0]}.{NEWEST[1]}; got {version}")
+    safe_patch = FIRST_SAFE_PATCH.get((major, minor), 0)
+    if patch < safe_patch:
+        raise ValueError(
+            f"RocksDB {major}.{minor} must be at least {major}.{minor}.{safe_patch}, because earlier releases delete "
+            f"a store's files; got {version}"
+        )
+
+
 if __name__ == "__main__" and not has_rocksdict_build():
     try:
         load()
     except ImportError as missing:
-        sys.exit(f"This Python has no rocksdict, and needs a RocksDB library: {missing}.\n{advice()}.")
+        sys.exit(f"This Python has no rocksdict, and needs a RocksDB library: {missing}.\n{advice(missing)}.")

@@ -27,6 +27,8 @@ _NO_LOCKS = (os.strerror(errno.ENOSYS), os.strerror(errno.ENOLCK), os.strerror(e
 _LOCKED = ("lock hold", "While lock file", "Failed to create lock file")
 _LOCKED_HERE = "lock hold by current process"  # RocksDB also reports ENOLCK in this case.
 _MISSING = ("No such file", "cannot find the file", "does not match")
+_NO_COMPRESSION = ("is not linked with the binary", "compression method for this build", "LZ4 not supported in this")
+"""The errors of a library without LZ4, when it opens a store for writing or reads a block."""
 _UNUSABLE = ("Permission denied", "Read-only file system", "Not a directory", "Access is denied")
 
 
@@ -41,6 +43,8 @@ def as_storage_error(error: BaseException, doing: str, *, opening: bool = False)
         return StorageClosed(message)
     if _contains_any(text, _FULL):
         return StorageFull(message)
+    if _contains_any(text, _NO_COMPRESSION):  # The data is intact, so nothing may try to repair it.
+        return StorageError(f"{doing}: the RocksDB library must be built with LZ4; see docs/installing.md ({text})")
     if text.startswith("Corruption") or "orruption:" in text:
         return StorageCorrupt(message)
     if not opening:

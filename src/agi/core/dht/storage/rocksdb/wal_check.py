@@ -25,7 +25,8 @@ from agi.core.dht.storage.rocksdb.crc32c import holds_for_a_prefix
 BLOCK_BYTES = 32 * 1024
 RECORD_HEADER = struct.Struct("<IHB")
 _LAST_PLAIN_TYPE = 4
-_RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11))
+_RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11, 131))
+"""Those of all accepted RocksDB versions. `make test-bindings` tries every type."""
 
 
 def wal_files(directory: Path) -> list[Path]:
