@@ -80,3 +80,24 @@ def test_a_reset_ends_the_write_without_a_warning_for_each_slice(tmp_path, run, 
 
     run(main())
     assert caplog.messages == []
+
+
+@BOTH_LOOPS
+def test_a_closing_peer_ends_the_write_without_a_warning_for_each_slice(tmp_path, run, caplog):
+    async def main():
+        async with connected(tmp_path) as (link, peer):
+            send(link)
+            peer.setblocking(False)
+            with contextlib.suppress(OSError):  # It sends its close_notify, and does not wait for the reply.
+                peer.unwrap()
+            peer.setblocking(True)
+            await asyncio.to_thread(drain, peer)
+            await until(lambda: link.closed)
+
+    def drain(peer):
+        with contextlib.suppress(OSError):
+            while os.read(peer.fileno(), 1 << 20):
+                pass
+
+    run(main())
+    assert caplog.messages == []
