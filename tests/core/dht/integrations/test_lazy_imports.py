@@ -53,3 +53,11 @@ def test_an_edit_to_the_helper_changes_the_fingerprint(tmp_path, statement, firs
 
     assert len(fingerprints[0]) == 2
     assert set(fingerprints[0]).isdisjoint(fingerprints[1])
+
+
+def test_the_agent_services_work_with_global_lazy_imports():
+    program = "from agi.core.dht.cognitive import Turn; print(Turn(text='hello').text)"
+
+    done = subprocess.run([sys.executable, "-X", "lazy_imports=all", "-c", program], capture_output=True, text=True)
+
+    assert done.stdout == "hello\n", done.stderr
