@@ -39,7 +39,7 @@ COLUMNS = (
     "gets per second",
     f"`get_many` of {BATCH_GETS:,}",
     f"`put_many` of {BATCH_PUTS:,}",
-    f"scan of {SCANNED:,}",
+    f"`iterate` over {SCANNED:,}",
     "increments per second",
     "longest read of a cached key",
     "failed calls",
@@ -72,7 +72,7 @@ class Workload:
             gets = await self._rate(client.get, self._sample(GETS))
             get_many_s = await self._time(client.get_many(self._sample(BATCH_GETS)))
             put_many_s = await self._time(client.put_many(items))
-            scan_s = await self._time(client.scan("key:", limit=int(self._scale * SCANNED)))
+            scan_s = await self._time(self._iterate(int(self._scale * SCANNED)))
             increments = await self._rate(client.incr, self._counters)
         finally:
             await cancel_all([watching])
@@ -83,6 +83,11 @@ class Workload:
             f"{max(waits_s):.2f} s",
             f"{self.failed - failed_before:,}",
         ]
+
+    async def _iterate(self, count: int) -> None:
+        end = sorted(self._keys)[count]
+        found = [key async for key, _ in self._client.iterate("key:", end=end)]
+        assert len(found) == count, f"the scan must return {count} keys; got {len(found)}"
 
     def _sample(self, count: int) -> list[str]:
         return self._rng.sample(self._keys, int(self._scale * count))

@@ -12,10 +12,12 @@ import pytest
 from contract.storage_harness import inserts, rec, token_of
 from waiting import HANG_S, until
 
+from agi.core.dht import system
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.storage.base import RecordBatch
 from agi.core.dht.storage.rocksdb import cold_reads
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.value_files import WARM_BYTES
 
 pytestmark = pytest.mark.real_time
 SMALL = {b"%03d" % number: rec(b"%03d" % number, bytes(3000)) for number in range(200)}
@@ -142,3 +144,35 @@ async def test_closing_waits_for_the_reads_in_flight(store, monkeypatch):
     await closing
 
     assert found == [SMALL[b"000"]]
+
+
+async def test_a_prefetch_never_holds_a_whole_large_value(store):
+    record = rec(b"huge", bytes(8 * WARM_BYTES))
+    store.write(inserts({b"huge": record}))
+    store._cache.clear()
+
+    with mock.patch.object(system, "read_at", wraps=system.read_at) as read_at:
+        await store.prefetcher.start([b"huge"], values=True)
+
+    sizes = [call.args[1] for call in read_at.call_args_list]
+    assert sum(sizes) == len(record)
+    assert max(sizes) == WARM_BYTES
+
+
+@pytest.mark.parametrize("threads", [0, 1])
+async def test_a_process_at_its_limit_of_threads_reads_and_closes(store, monkeypatch, threads):
+    start = threading.Thread.start
+    allowed = [None] * threads
+
+    def start_if_allowed(thread):
+        if not allowed:
+            raise RuntimeError("can't start new thread")
+        allowed.pop()
+        start(thread)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", start_if_allowed)
+        for key, record in SMALL.items():
+            if fetching := store.prefetcher.start([key], values=True):
+                await asyncio.wait_for(fetching, HANG_S)
+            assert store.read([key]) == [record]

@@ -116,6 +116,13 @@ async def test_a_long_scan_needs_few_lookups_and_sees_every_write(
         await until(lambda: scanned.store._ahead._copy is None, "the copy is deleted")
 
 
+async def test_a_cold_store_reads_ahead_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(cold_reads.ColdReads, "is_cold", True)
+    async with filled(tmp_path) as scanned:
+        await scanned.scan()
+        assert scanned.lookups < KEYS / 4
+
+
 async def test_overwriting_the_scanned_keys_needs_few_lookups(tmp_path: Path) -> None:
     """`delete_prefix` does that, with tombstones."""
     async with filled(tmp_path) as scanned:

@@ -24,6 +24,12 @@ def sleep_forever() -> None:
     lock.acquire()
 
 
+def are_threads_greenlets() -> bool:
+    """Whether gevent has made `threading` start greenlets."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
 def _unpatched(name: str) -> Any:
     monkey = sys.modules.get("gevent.monkey")
     return getattr(_thread, name) if monkey is None else monkey.get_original("_thread", name)

@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.runtime.native_threads import are_threads_greenlets
 from agi.core.dht.runtime.signal_handlers import WAKE_S
 
 LOCK_POLL_S = 0.005
@@ -24,8 +25,7 @@ def are_threads() -> bool:
     patcher = sys.modules.get("eventlet.patcher")
     if patcher is not None and patcher.is_monkey_patched("thread"):
         raise InvalidRequest("eventlet has replaced threads, which the client needs: patch with thread=False")
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey is not None and bool(monkey.is_module_patched("threading"))
+    return are_threads_greenlets()
 
 
 def spawner() -> Callable[..., object]:

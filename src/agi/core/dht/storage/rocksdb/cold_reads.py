@@ -3,12 +3,16 @@
 A thread costs more than a read from the page cache, so the store counts as cold only while its reads wait longer than
 that on average. A thread cannot tell waiting for the disk from waiting for the GIL, so a cold store still makes a few
 reads per second on the event loop, to notice when it is warm again.
+
+Where no thread can run, as under gevent or after the main thread has returned, nothing is prefetched, and callers read
+for themselves.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,6 +24,7 @@ from typing import TypeVar
 
 from agi.core.dht.errors import StorageError
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, REGISTER
+from agi.core.dht.runtime.native_threads import are_threads_greenlets
 from agi.core.dht.storage.prefetch import WINDOW_MIN, Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles, length_of
@@ -49,15 +54,81 @@ _T = TypeVar("_T")
 
 
 class _Batch:
-    """The keys of one prefetch, which several threads take from."""
+    """The keys of one prefetch, which several threads take from.
+
+    Attributes:
+        readers: the threads that are working on it. One that has yet to start does not count, because it may never.
+    """
 
     def __init__(self, places: list[bytes], *, values: bool) -> None:
         size = min(STEP_KEYS, len(places) // THREADS + 1)
         self.steps = deque(places[first : first + size] for first in range(0, len(places), size))
-        self.threads = min(THREADS, len(self.steps))
+        self.readers = 0
         self.values = values
         self.value_bytes = 0
         self.done: Future[None] = Future()
+        self.done.set_running_or_notify_cancel()  # Only its readers may end it, because `stop` waits for them.
+
+
+class _Threads:
+    """The threads that prefetch for one store in one process, and their batches."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self._pools: dict[str, ThreadPoolExecutor] = {}
+        self._in_flight: set[_Batch] = set()
+        self._lock = threading.Lock()
+
+    def start(self, pool: str, batch: _Batch, read: Callable[[list[bytes]], None]) -> bool:
+        """Has a pool's threads call `read` for each step of a batch. Returns False if the pool accepts no work."""
+        self._in_flight.add(batch)
+        accepted = 0
+        with contextlib.suppress(RuntimeError):  # The main thread has returned, or the process has too many threads.
+            executor = self._executor(pool)
+            for _ in range(min(THREADS, len(batch.steps))):
+                executor.submit(self._work, batch, read)
+                accepted += 1
+        if not accepted:
+            self._cancel(batch)
+        return accepted > 0
+
+    def _executor(self, pool: str) -> ThreadPoolExecutor:
+        if pool not in self._pools:
+            executor = ThreadPoolExecutor(THREADS, pool)
+            executor.submit(int)  # Without a first thread, the work that it refuses would stay in its queue.
+            self._pools[pool] = executor
+        return self._pools[pool]
+
+    def _work(self, batch: _Batch, read: Callable[[list[bytes]], None]) -> None:
+        with self._lock:
+            batch.readers += 1
+        while batch.steps:
+            with contextlib.suppress(Exception):  # The read itself reports any error.
+                read(batch.steps.popleft())
+        with self._lock:
+            batch.readers -= 1
+            self._end_if_unread(batch)
+
+    def _cancel(self, batch: _Batch) -> None:
+        batch.steps.clear()
+        with self._lock:
+            self._end_if_unread(batch)
+
+    def _end_if_unread(self, batch: _Batch) -> None:
+        if not batch.readers and batch in self._in_flight:
+            self._in_flight.remove(batch)
+            batch.done.set_result(None)
+
+    def stop(self) -> None:
+        """Raises StorageError if a read hangs."""
+        batches = list(self._in_flight)
+        for batch in batches:
+            self._cancel(batch)
+        if wait([batch.done for batch in batches], JOIN_TIMEOUT_S).not_done:
+            raise StorageError(f"a read from the disk is still running after {JOIN_TIMEOUT_S:g} s")
+        while self._pools:
+            _, pool = self._pools.popitem()
+            pool.shutdown()
 
 
 class ColdReads(Prefetcher):
@@ -91,9 +162,7 @@ class ColdReads(Prefetcher):
         """By how much recent waits have exceeded the cost of threads."""
         self._cold_until = -inf
         self._sample_at = -inf
-        self._pools: dict[str, ThreadPoolExecutor] = {}
-        self._in_flight: set[_Batch] = set()
-        self._lock = threading.Lock()
+        self._threads = _Threads()
 
     # --- noticing
 
@@ -178,43 +247,25 @@ class ColdReads(Prefetcher):
             return None
         self._sample(engine, files, places)
 
-        if pool not in self._pools:
-            executor = ThreadPoolExecutor(THREADS, pool)
-            try:
-                executor.submit(int)
-            except RuntimeError:  # Without a first thread, no batch would ever end.
-                return None
-            self._pools[pool] = executor
+        if are_threads_greenlets():  # The event loop would never switch to them.
+            return None
         batch = _Batch(places, values=values or self._is_encrypted)
-        batch.done.set_running_or_notify_cancel()  # Only its threads may end it, because `stop` waits for them.
-        self._in_flight.add(batch)
-        for _ in range(batch.threads):
-            with contextlib.suppress(RuntimeError):  # At the process's limit of threads, the existing ones do the work.
-                self._pools[pool].submit(self._work, batch, engine, files)
-        return batch
+        has_started = self._own_threads().start(pool, batch, partial(self._read_step, batch, engine, files))
+        return batch if has_started else None
 
-    def _work(self, batch: _Batch, engine: Engine, files: ValueFiles) -> None:
-        while batch.steps:
-            with contextlib.suppress(Exception):  # The read itself reports any error.
-                _read(batch, batch.steps.popleft(), engine, files)
-                self.completed += 1
-        with self._lock:
-            batch.threads -= 1
-            if not batch.threads:
-                self._in_flight.discard(batch)
-                batch.done.set_result(None)
+    def _read_step(self, batch: _Batch, engine: Engine, files: ValueFiles, places: list[bytes]) -> None:
+        _read(batch, places, engine, files)
+        self.completed += 1
+
+    def _own_threads(self) -> _Threads:
+        if self._threads.pid != os.getpid():  # A forked child inherits the pools, but not their threads.
+            self._threads = _Threads()
+        return self._threads
 
     def stop(self) -> None:
         """Ends all prefetches, so that the database can close. Any thread may call this, once no further prefetch can
         start. Raises StorageError if a read hangs."""
-        batches = list(self._in_flight)
-        for batch in batches:
-            batch.steps.clear()
-        if wait([batch.done for batch in batches], JOIN_TIMEOUT_S).not_done:
-            raise StorageError(f"a read from the disk is still running after {JOIN_TIMEOUT_S:g} s")
-        while self._pools:
-            _, pool = self._pools.popitem()
-            pool.shutdown()
+        self._own_threads().stop()
 
 
 def _read(batch: _Batch, places: list[bytes], engine: Engine, files: ValueFiles) -> None:

@@ -235,7 +235,6 @@ class ReadAhead:
         engine: returns the open database if it is writable. Raises StorageError.
         cipher: decrypts encrypted records, which stay encrypted in the copy.
         lacks_space: returns whether the store is rejecting values for lack of space.
-        is_cold: returns whether reads wait for the disk. Copying then pauses, because it reads on the event loop.
     """
 
     def __init__(
@@ -244,13 +243,11 @@ class ReadAhead:
         engine: Callable[[], Engine],
         cipher: RecordCipher | None,
         lacks_space: Callable[[], bool],
-        is_cold: Callable[[], bool],
     ) -> None:
         self._directory = directory
         self._engine = engine
         self._cipher = cipher
         self._lacks_space = lacks_space
-        self._is_cold = is_cold
         self._verify = verify if cipher is None else cipher.verify
         self._scans: list[_Scan] = []
         self._copy: _SortedCopy | None = None
@@ -350,7 +347,7 @@ class ReadAhead:
             work = 0
             while scan.active and not copy.closed and self._has_room(size):
                 self._progress.clear()
-                if copy.ready or work > PACE * scan.records or self._is_cold():
+                if copy.ready or work > PACE * scan.records:
                     with contextlib.suppress(TimeoutError):
                         async with asyncio.timeout(CHECK_S):
                             await self._progress.wait()

@@ -21,6 +21,8 @@ from agi.core.dht.errors import StorageCorrupt
 
 FILE_BYTES = 64 * 1024 * 1024
 """The target size of a value file. Smaller files free their space sooner, but there are more of them."""
+WARM_BYTES = 128 * 1024
+"""A prefetch reads this much at a time, because dozens of threads may each hold such a buffer."""
 READERS_MAX = 64
 """The maximum number of files kept open for reading."""
 
@@ -182,11 +184,15 @@ class ValueFiles:
         return found
 
     def warm(self, reference: bytes, length: int) -> bytes:
-        """Like `beginning`, to bring a record into the page cache. May run in any thread. Raises OSError."""
+        """Brings a record's first bytes into the page cache, and returns up to WARM_BYTES of them. May run in any
+        thread. Raises OSError."""
         _, number, offset, _, _ = _REFERENCE.unpack_from(reference)
         handle = system.open_file(self.path(number), os.O_RDONLY)  # The event loop may close its own at any time.
         try:
-            return system.read_at(handle, length, offset)
+            first = system.read_at(handle, min(length, WARM_BYTES), offset)
+            for at in range(WARM_BYTES, length, WARM_BYTES):
+                system.read_at(handle, min(length - at, WARM_BYTES), offset + at)
+            return first
         finally:
             os.close(handle)
 
