@@ -15,6 +15,7 @@ from agi.core.dht.errors import AccessDenied
 from agi.core.dht.redis.commands import scripting
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.engine import atomic, executor
+from agi.core.dht.redis.engine.listings import Listing
 from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.lua.worker import KeyCopy, ScriptRequest
 from agi.core.dht.redis.lua.worker import run as run_here
@@ -153,6 +154,65 @@ async def test_script_discovers_its_keys_in_one_trial_run_and_remembers_them(mon
             counts.append(len(runs))
         assert counts == [2, 2, 2, 1, 1]
         assert await ask("MGET k1 k20") == [b"5", b"5"]
+        await ask.session.port.scripts.close()
+
+
+RECOVER = """
+for _, worker in ipairs(redis.call('smembers', KEYS[1])) do
+  redis.call('del', 'acks:' .. worker .. ':a')
+  if #redis.call('keys', 'acks:' .. worker .. ':*') == 0 then redis.call('srem', KEYS[1], worker) end
+end
+return redis.call('scard', KEYS[1])
+"""
+"""Like Dramatiq's recovery of the messages of dead workers."""
+
+
+@pytest.mark.parametrize("workers", [1, 10, 300])
+async def test_the_runs_of_a_script_do_not_grow_with_its_patterns(monkeypatch, workers):
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        for worker in range(workers):
+            await ask(f"SADD dead {worker}")
+            await ask(f"SET acks:{worker}:a 1")
+        await ask("SET acks:0:b 1")
+        runs = count_runs(monkeypatch, ask)
+
+        assert await scripted(ask, "EVAL", RECOVER, "1", "dead") == b":1\r\n"
+
+        assert len(runs) <= 16
+        assert await ask("KEYS acks:*") == [b"acks:0:b"]
+        await ask.session.port.scripts.close()
+
+
+@pytest.mark.parametrize("may_list_all", [True, False])
+async def test_a_pattern_that_only_a_trial_run_lists_has_no_effect(monkeypatch, may_list_all):
+    script = """
+    for _, name in ipairs({'a', 'b', 'c'}) do
+      if #redis.call('keys', name .. '*') == 0 then return redis.call('keys', '*') end
+    end
+    return redis.call('set', 'new', 1)
+    """
+    read = Listing.read
+    is_current = Listing.is_current
+    listed = []
+    validated = []
+
+    async def read_if_permitted(listing):
+        listed.append(listing._pattern)
+        if listing._pattern == b"*" and not may_list_all:
+            raise AccessDenied("not this")
+        return await read(listing)
+
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("MSET a 1 b 1 c 1")
+        monkeypatch.setattr(Listing, "read", read_if_permitted)
+        monkeypatch.setattr(Listing, "is_current", lambda it, *more: validated.append(it) or is_current(it, *more))
+
+        assert await scripted(ask, "EVAL", script, "0") == b"+OK\r\n"
+
+        assert b"*" in listed
+        assert {each._pattern for each in validated} == {b"a*", b"b*", b"c*"}
         await ask.session.port.scripts.close()
 
 

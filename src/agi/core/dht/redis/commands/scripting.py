@@ -11,7 +11,7 @@ from agi.core.dht.protocol.access import ENDS_CHANNEL, USER
 from agi.core.dht.protocol.roles import permissions_of
 from agi.core.dht.redis.engine.atomic import Run, names_in, run_atomically
 from agi.core.dht.redis.engine.command_table import call
-from agi.core.dht.redis.engine.listings import Listing
+from agi.core.dht.redis.engine.listings import Listing, forget_listings, read_listings
 from agi.core.dht.redis.engine.pubsub import packed
 from agi.core.dht.redis.engine.session import Session, need
 from agi.core.dht.redis.lua.runner import SCRIPT_S, has_lua
@@ -125,6 +125,7 @@ class _ScriptCall:
         session = self._session
         # Reruns use the same time and seed, because key names may depend on them.
         time_us = (await session.store()).now_us()
+        listings: dict[bytes, Listing] = {}
         lists: dict[bytes, list[bytes]] = {}
         key_waits = 0
 
@@ -152,10 +153,14 @@ class _ScriptCall:
             )
             result = await session.port.scripts.run(work, loaded.need_chunks, load_keys)
             if not (result.missing or result.missing_lists):
+                forget_listings(
+                    loaded, {each for pattern, each in listings.items() if pattern not in result.used_lists}
+                )
                 return result
-            for pattern in result.missing_lists:
-                found = await Listing(session, pattern).read_in_transaction(loaded)
-                lists[pattern] = [key_of(name, session.prefix) for name in found]
+            if result.missing_lists:
+                for pattern, listing in (await read_listings(session, loaded, result.missing_lists)).items():
+                    listings[pattern] = listing
+                    lists[pattern] = [key_of(name, session.prefix) for name in listing.names]
                 names.update(loaded.changed)  # The store lacks the earlier writes of this transaction.
             names.update(result.missing)
             self._discovered.update(result.missing)

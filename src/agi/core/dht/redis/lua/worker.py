@@ -2,8 +2,9 @@
 
 A script works on copies of its keys, which the port writes back only if the keys have not changed meanwhile. If the
 script accesses a further key, it continues as if that key were absent, only to find out which others it needs. It is
-then re-run with all of them. Chunks and tree nodes are immutable, so it simply waits while the port loads those. If
-trial runs make little progress, the port lets it wait for keys too.
+then re-run with all of them. The same goes for the patterns of a script that lists many. Chunks and tree nodes are
+immutable, so it simply waits while the port loads those. If trial runs make little progress, the port lets it wait for
+keys too.
 
 Each run gets a new interpreter, so scripts cannot affect each other. The process cannot open files or sockets, and the
 port kills it when a script times out.
@@ -27,11 +28,11 @@ from agi.core.dht.redis.datatypes.multi_key_table import MULTI_KEY
 from agi.core.dht.redis.datatypes.single_key_table import ONE_KEY
 from agi.core.dht.redis.lua.cjson_cmsgpack import NULL, Cjson, Unpacker, is_table, pack
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, ChunksMissing, PinnedChunks
-from agi.core.dht.redis.model.glob import glob
+from agi.core.dht.redis.model.glob import glob, literal
 from agi.core.dht.redis.model.item import Item, Until, options
 from agi.core.dht.redis.model.keyset import KeysMissing, LoadedKeys, perform
 from agi.core.dht.redis.model.large_collections import SAMPLING_RNG
-from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load
+from agi.core.dht.redis.model.values import dump, is_in_database, key_of, load, store_prefix_for
 from agi.core.dht.redis.resp.replies import (
     NO_LIST,
     PONG,
@@ -58,6 +59,9 @@ ALARM_S = 10
 """SIGALRM ends the process when a script runs this long, in case the port has died and cannot kill it."""
 TRIAL_CALLS = 20_000
 """How many more commands a script may call after it has accessed a key that is not loaded."""
+FEW_PATTERNS = 2
+"""A run ends at an unlisted pattern until this many have been listed. Only then does it go on as a trial, because a
+pattern that it lists on a wrong guess may cover the whole database."""
 COMPILED_SCRIPTS = 128
 COMPILED_BYTES_MAX = 128 * 1024
 """How many scripts stay compiled, and the size of the largest."""
@@ -234,7 +238,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
         certain: how many leading keys of `missing` the script certainly needs. The rest are guesses.
         missing_chunks: if set, the script is only paused. It waits for these chunks, encoded as a map by id.
         awaited_keys: if set, the script is only paused. It waits for copies of these keys, as a map by name.
-        used: the keys that it accessed.
+        used, used_lists: the keys that it accessed, and the patterns that it listed.
         changed: the modified keys.
         publishes: the PUBLISH commands to run after the commit.
         spent: whether the process must be replaced. Lua is unreliable after it runs out of memory.
@@ -250,6 +254,7 @@ class ScriptResult(msgspec.Struct, array_like=True):
     certain: int = 0
     used: set[str] = set()
     awaited_keys: list[str] = []
+    used_lists: set[bytes] = set()
 
 
 FetchChunks: TypeAlias = Callable[[list[bytes]], dict[bytes, bytes]]
@@ -288,7 +293,8 @@ class _Script:
         self.work = work
         self.held = LoadedKeys(work.now, work.prefix, {name: copy.item() for name, copy in work.copies.items()})
         self.missing: list[str] = []
-        self.missing_lists: list[bytes] = []
+        self.missing_lists: dict[bytes, None] = {}
+        self.used_lists: set[bytes] = set()
         self.certain = self._trial_calls = 0
         self._fetch = fetch
         self._fetch_keys = fetch_keys
@@ -302,6 +308,11 @@ class _Script:
             attribute_filter=_refuse, max_memory=LUA_BYTES_MAX,
         )  # fmt: skip
 
+    @property
+    def is_trial(self) -> bool:
+        """Whether the script has lacked some data, so that this run only finds out what else it needs."""
+        return bool(self.missing or self.missing_lists)
+
     def run(self) -> Any:
         """Runs the script and returns its reply. Raises RedisError."""
         work = self.work
@@ -311,7 +322,7 @@ class _Script:
         try:
             ok, reply = prepare(
                 _bytecode(_PREPARE, b"=redis"), self._call, self._call_many, _MANY, _sha1, self._json(), NULL, _packed,
-                self._unpacked, _bits, lambda: bool(self.missing), TRIAL_RUN_INSTRUCTIONS_MAX, VERSION.encode(),
+                self._unpacked, _bits, lambda: self.is_trial, TRIAL_RUN_INSTRUCTIONS_MAX, VERSION.encode(),
                 work.text, code, table(work.keys), table(work.argv), SAMPLING_RNG.getrandbits(31),
             )  # fmt: skip
         except MemoryError:
@@ -370,7 +381,7 @@ class _Script:
         return self._perform(title, [name, *args])
 
     def _perform(self, title: str, request: list[bytes]) -> Any:
-        self._trial_calls += bool(self.missing)
+        self._trial_calls += self.is_trial
         with PinnedChunks() as pinned:
             while self._trial_calls <= TRIAL_CALLS:
                 try:
@@ -389,25 +400,32 @@ class _Script:
 
     def _copies_of(self, names: list[str]) -> dict[str, KeyCopy]:
         """Waits for these keys if it may. Otherwise takes them for absent, which makes this a trial run."""
-        if self._key_waits:
+        if self._key_waits and not self.is_trial:
             self._key_waits -= 1
             return self._fetch_keys(names)
+        if not self.is_trial:
+            self.certain = len(names)
         self.missing += names
-        self.certain = self.certain or len(self.missing)
         return dict.fromkeys(names, KeyCopy())
 
     def listed(self, pattern: bytes) -> list[bytes]:
         """Returns the keys that match a pattern, taking the script's own writes into account."""
+        self._trial_calls += self.is_trial
         if pattern not in self.work.listed:
-            self.missing_lists = [pattern]
-            self.wrong = RedisError(_RERUN)
-            raise self.wrong
+            self.missing_lists[pattern] = None
+            if len(self.work.listed) < FEW_PATTERNS or self._trial_calls > TRIAL_CALLS:
+                self.wrong = RedisError(_RERUN)
+                raise self.wrong
+        self.used_lists.add(pattern)
+
         test = glob(pattern)
         prefix = self.work.prefix
-        keys = {name: key_of(name, prefix) for name in self.held.items if is_in_database(name, prefix)}
+        start = store_prefix_for(literal(pattern), prefix)
+        candidates = [name for name in self.held.items if name.startswith(start)]
+        keys = {name: key_of(name, prefix) for name in candidates if is_in_database(name, prefix)}
         names = {key: name for name, key in keys.items() if test.match(key)}
         self.held.used.update(names.values())
-        found = [key for key in self.work.listed[pattern] if key not in names]
+        found = [key for key in self.work.listed.get(pattern, ()) if key not in names]
         return found + [key for key, name in names.items() if self.held.items[name].value is not None]
 
     def scan(self, words: Sequence[bytes]) -> list[Any]:
@@ -579,7 +597,7 @@ def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: Fetc
     result = ScriptResult(b"")
     try:
         reply = script.run()
-        if not script.missing:
+        if not script.is_trial:
             result.changed = {name: KeyCopy.of(item) for name, item in script.held.changed.items()}
             result.publishes = script.held.publishes
     except RedisError as error:
@@ -592,7 +610,8 @@ def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: Fetc
     result.used = script.held.used
     result.missing = script.missing
     result.certain = script.certain
-    result.missing_lists = script.missing_lists
+    result.missing_lists = list(script.missing_lists)
+    result.used_lists = script.used_lists
     return result
 
 
