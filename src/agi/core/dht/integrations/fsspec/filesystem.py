@@ -21,6 +21,7 @@ from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_argum
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.downloads import Download
 from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
+from agi.core.dht.integrations.fsspec.serialized import SerializedText
 from agi.core.dht.integrations.fsspec.store import (
     Expiry,
     FileStore,
@@ -602,12 +603,15 @@ class DHTFileSystem(AsyncFileSystem):
         if its workbook has been saved.
         """
         # The inherited method would never commit a compressed file, or an "r+b" one in a transaction.
-        if mode in ("r", "rt", "tr", "rb"):
+        if mode == "rb":
             return super().open(path, mode, block_size, cache_options, compression, **options)
         if "b" not in mode:
             text = {name: options.pop(name) for name in ("encoding", "errors", "newline") if name in options}
             binary = mode.replace("t", "") + "b"
-            return TextFile(self.open(path, binary, block_size, cache_options, compression, **options), **text)
+            file = self.open(path, binary, block_size, cache_options, compression, **options)
+            return (
+                SerializedText(file, self._store.is_client_thread, **text) if binary == "rb" else TextFile(file, **text)
+            )
         if compression := get_compression(self._strip_protocol(path), compression):
             if "r" in mode:
                 raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
