@@ -36,6 +36,8 @@ COMMAND_LINES = Path("tests/core/dht/cli/test_documented_command_lines.py")
 """Today's test of the commands in the documentation, which the releases lack."""
 
 SUITES_AT_ONCE = 2
+NEWER_WARNINGS = ["a reader's read("]
+"""How the warnings begin that a release's programs now get. Its tests would take them for errors."""
 
 DOCUMENTED = "test_documented_blocks.py"
 """This runs the release's documentation, so it runs even if its own code is unchanged."""
@@ -182,7 +184,8 @@ def prepare_releases(parent: Path) -> Iterator[Checkout]:
 
 def run_pytest(python: str, checkout: Checkout, arguments: list[object]) -> subprocess.CompletedProcess[str]:
     plugins = ["-p", "corrected", "-p", "racy", "-p", "repeated", "-p", "unmarked"]
-    command = [Path(python).absolute(), "-m", "pytest", *plugins, "--timeout", "600", *arguments]
+    warnings = [f"-Wignore:{start}" for start in NEWER_WARNINGS]
+    command = [Path(python).absolute(), "-m", "pytest", *plugins, *warnings, "--timeout", "600", *arguments]
     environment = {
         **os.environ,
         "PYTHONPATH": str(HERE),

@@ -78,7 +78,7 @@ def _reads(client: SyncDHTClient) -> None:
     assert same(client.get_entries([KEY]), {KEY: entry})
     assert reader
     assert reader.version == entry.version
-    assert reader.read(len(OLD) - 9) == OLD[-9:]
+    assert reader.read(offset=len(OLD) - 9) == OLD[-9:]
     with client.lock("l") as lock:
         assert same(client.get(KEY, fence=lock), OLD)
 

@@ -175,7 +175,7 @@ async def test_a_reader_never_mixes_versions() -> None:
             assert await reader.read(0, 10) == some(900)[:10]
             await change()
             with pytest.raises(VersionConflict, match=what):
-                await reader.read(10)
+                await reader.read(offset=10)
         await client.put_large("k", some(900))
         await client.put((await keys(client))[-1], b"short")
         reader = await client.open_reader("k")
@@ -234,7 +234,7 @@ async def test_bad_arguments_are_refused() -> None:
         await client.put("k", b"value")
         reader = await client.open_reader("k")
         assert reader is not None
-        for call in (reader.read(-1), reader.read(0, -1), reader.read(0.5), reader.read_into(b"12")):  # type: ignore[arg-type]
+        for call in (reader.read(offset=-1), reader.read(0, -1), reader.read(offset=0.5), reader.read_into(b"12")):  # type: ignore[arg-type]
             with pytest.raises(InvalidRequest):
                 await call
 
@@ -265,7 +265,7 @@ def test_the_blocking_client_streams_files(nodes: ThreadedCluster, tmp_path: Pat
         assert writer.closed
         with Slow(tmp_path / "out", "w") as out:
             assert reader.write_to(out, 10) == 1224
-        assert (tmp_path / "out").read_bytes() == reader.read(10) == some(1234)[10:]
+        assert (tmp_path / "out").read_bytes() == reader.read(offset=10) == some(1234)[10:]
         assert reader.read_into(buffer, 50) == 200
         assert buffer.tobytes() == some(1234)[50:250]
         assert len(list(client.iterate_keys())) == 14

@@ -6,7 +6,17 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Self
 
-from agi.core.dht.client.api.large_values import STEP_BYTES, ValueReader, ValueWriter, fail, split_at_chunks, write_all
+from agi.core.dht.client.api.large_values import (
+    Copy,
+    RangeReader,
+    ValueReader,
+    ValueWriter,
+    block_reader,
+    fail,
+    split_at_chunks,
+    write_all,
+)
+from agi.core.dht.client.api.lone_offset import warns_of_lone_offset
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper
 from agi.core.dht.client.sync.forwarders import ValueReaderForwarders
 from agi.core.dht.errors import ClientClosed, DHTError
@@ -16,7 +26,7 @@ if TYPE_CHECKING:
     from typing_extensions import Buffer
 
 
-class SyncValueReader(ReopenedAfterFork[ValueReader], ValueReaderForwarders):
+class SyncValueReader(RangeReader, ReopenedAfterFork[ValueReader], ValueReaderForwarders):
     """One version of a key's value, returned by `client.open_reader`. It has no position and needs no closing, and
     several threads may use it at once.
 
@@ -36,8 +46,20 @@ class SyncValueReader(ReopenedAfterFork[ValueReader], ValueReaderForwarders):
         self.created_at = inner.created_at
         self.updated_at = inner.updated_at
 
+    @warns_of_lone_offset
+    def read(self, offset: int = 0, size: int | None = None) -> bytes:
+        """Returns `size` bytes from `offset` on, or fewer if the value ends first. None reads to the end.
+
+        A file's `read(n)` takes a size, so that form gives a RuntimeWarning here. Write `read(offset=n)`.
+
+        Raises InvalidRequest, VersionConflict, Unavailable, and StorageCorrupt if chunks are missing although the value
+        was not replaced.
+        """
+        return self._call(self._inner.read(offset, size))
+
     def write_to(self, file: SupportsWrite[bytes], offset: int = 0, size: int | None = None) -> int:
-        """Copies the value, or a range of it, to a binary file object in bounded memory. Returns the number of bytes.
+        """Copies the value, or a range of it, to a binary file object or a writer in bounded memory. Returns the number
+        of bytes.
 
         Raises the errors of `read` and of the file, which may then be partly written.
         """
@@ -90,19 +112,21 @@ class SyncValueWriter(SyncWrapper[ValueWriter]):
             self._fail()
             raise
 
-    def write_from(self, file: SupportsRead[bytes]) -> int:
-        """Appends the rest of a binary file object, in bounded memory, and returns the number of bytes.
+    def write_from(self, file: SupportsRead[bytes] | SyncValueReader) -> int:
+        """Appends the rest of a binary file object, or a reader's whole value, in bounded memory. Returns the number of
+        bytes.
 
-        Raises the errors of `write` and of the file.
+        Raises the errors of `write` and of the file, and InvalidRequest if another call writes in between.
         """
-        before = self.size
         try:
-            while self.write(file.read(STEP_BYTES)):
-                pass
+            with Copy(self._inner) as copy:
+                read_block = block_reader(file)
+                while self._call(copy.append(read_block())):
+                    pass
         except BaseException:
             self._fail()
             raise
-        return self.size - before
+        return copy.size
 
     def commit(self) -> int:
         """Replaces the key's value with what was written, closes the writer, and returns the new version.

@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+import os
+import threading
 from datetime import timedelta
 from typing import Any
 
-from agi.core.dht.client.sync.bridge import unwrap
+from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.sync.bridge import HELD_BY_PARENT, CoroutineRunner, unwrap
 from agi.core.dht.client.sync.forwarders import TransactionForwarders
+from agi.core.dht.errors import ClientClosed
 
 
 class SyncTransaction(TransactionForwarders):
     """The handle through which a `SyncDHTClient.transact` function reads and writes. Valid only inside that
-    function."""
+    function, where any number of threads may use it."""
+
+    def __init__(self, inner: Transaction, call: CoroutineRunner) -> None:
+        super().__init__(inner, call)
+        self._pid = os.getpid()
+        self._writing = threading.RLock()  # A signal handler may write too.
+
+    def _write_lock(self) -> threading.RLock:
+        if os.getpid() != self._pid:
+            raise ClientClosed(HELD_BY_PARENT)
+        return self._writing
 
     def put(
         self, key: str, value: bytes, ttl_seconds: float | timedelta | None = None, *, keep_ttl: bool = False
@@ -21,11 +35,19 @@ class SyncTransaction(TransactionForwarders):
 
         Otherwise `ttl_seconds` counts from the commit, and a put without it removes the expiry.
         """
-        self._inner.put(key, value, ttl_seconds, keep_ttl=keep_ttl)
+        with self._write_lock():
+            self._inner.put(key, value, ttl_seconds, keep_ttl=keep_ttl)
 
     def delete(self, key: str) -> None:
         """Buffers a delete, which is applied atomically with the other writes when the transaction commits."""
-        self._inner.delete(key)
+        with self._write_lock():
+            self._inner.delete(key)
+
+
+def wait_for_writes(tx: SyncTransaction) -> None:
+    """Waits for a write that another thread began before the function ended, so that the commit includes it."""
+    with tx._write_lock():
+        pass
 
 
 def transaction_of(tx: Any) -> Any:
