@@ -158,7 +158,7 @@ class EncryptionPass:
     async def _compact(self) -> None:
         """Removes the old versions from RocksDB's WAL and tables."""
         await self._hold(Engine.flush)
-        for first, last in parts_of(self._engine().numbers()["live_bytes"]):
+        for first, last in parts_of(self._engine().live_bytes()):
             await self._hold(partial(_compact, first=first, last=last))
         await self._hold(lambda engine: engine.hints.compact_range(None, None, REWRITE_OPTIONS))
         if self._engine().values is not None:

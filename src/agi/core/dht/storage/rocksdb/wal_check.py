@@ -15,6 +15,7 @@ length. The walk takes about 0.3 us per record, because it leaves checksum verif
 from __future__ import annotations
 
 import contextlib
+import os
 import struct
 from pathlib import Path
 
@@ -31,7 +32,12 @@ _RECYCLED_TYPES = frozenset((5, 6, 7, 8, 11, 131))
 
 def wal_files(directory: Path) -> list[Path]:
     """The write-ahead logs of a store, oldest first."""
-    return sorted((path for path in directory.glob("*.log") if path.stem.isdecimal()), key=lambda path: int(path.stem))
+    try:
+        names = os.listdir(directory)  # noqa: PTH208  # Among thousands of tables, `glob` takes four times as long.
+    except (FileNotFoundError, NotADirectoryError, PermissionError):
+        return []
+    logs = [directory / name for name in names if name.endswith(".log")]
+    return sorted((path for path in logs if path.stem.isdecimal()), key=lambda path: int(path.stem))
 
 
 def wal_bytes(directory: Path) -> int:
