@@ -130,7 +130,10 @@ def test_a_close_stores_exactly_the_writes_that_have_succeeded(fs, pool):
 def test_a_forked_child_reads_a_file_that_another_thread_was_reading(busy_file):
     if not (child := os.fork()):
         signal.alarm(int(HANG_S))
-        os._exit(busy_file.read() != b"content")
+        try:
+            os._exit(busy_file.read() != b"content")
+        finally:
+            os._exit(2)
 
     assert os.waitpid(child, 0)[1] == 0
 
@@ -191,3 +194,30 @@ def test_the_process_exits_while_a_daemon_thread_is_in_a_call(fs, nodes, prefix)
     assert "dht://busy is unchanged, because a daemon thread" in done.stderr
     assert fs.ls("", detail=False) == ["idle"]
     assert fs.cat("idle") == b"kept"
+
+
+DAEMONS_THAT_PRINT = """
+import sys, threading, time, fsspec
+file = fsspec.filesystem("dht", connect=sys.argv[1], prefix=sys.argv[2]).open("log", "w")
+file.write("result\\n")
+
+def print_until_closed():
+    try:
+        while True:
+            print("beat", file=file, flush=True)
+            time.sleep(0.001)
+    except ValueError:
+        pass
+
+for _ in range(4):
+    threading.Thread(target=print_until_closed, daemon=True).start()
+"""
+
+
+def test_an_unclosed_text_file_is_stored_at_exit_while_daemon_threads_print_to_it(fs, nodes, prefix):
+    command = [sys.executable, "-c", DAEMONS_THAT_PRINT, nodes, prefix]
+
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=True)
+
+    assert done.stderr == ""
+    assert fs.cat("log").startswith(b"result\n")

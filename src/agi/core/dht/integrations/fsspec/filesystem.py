@@ -21,7 +21,7 @@ from agi.core.dht.integrations.base import SharedClient, in_thread, refuse_argum
 from agi.core.dht.integrations.frameworks import needs
 from agi.core.dht.integrations.fsspec.downloads import Download
 from agi.core.dht.integrations.fsspec.files import DeferredFile, ReadingFile, TextFile, WritingFile
-from agi.core.dht.integrations.fsspec.serialized import SerializedText
+from agi.core.dht.integrations.fsspec.serialized import FileLock, SerializedText
 from agi.core.dht.integrations.fsspec.store import (
     Expiry,
     FileStore,
@@ -609,9 +609,9 @@ class DHTFileSystem(AsyncFileSystem):
             text = {name: options.pop(name) for name in ("encoding", "errors", "newline") if name in options}
             binary = mode.replace("t", "") + "b"
             file = self.open(path, binary, block_size, cache_options, compression, **options)
-            return (
-                SerializedText(file, self._store.is_client_thread, **text) if binary == "rb" else TextFile(file, **text)
-            )
+            if binary == "rb":
+                return SerializedText(file, FileLock(self._store.is_client_thread), **text)
+            return TextFile(file, **text)
         if compression := get_compression(self._strip_protocol(path), compression):
             if "r" in mode:
                 raise ValueError(f"a compressed file cannot be updated in place; got mode {mode!r}")
