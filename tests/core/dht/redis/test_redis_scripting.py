@@ -184,6 +184,26 @@ async def test_the_runs_of_a_script_do_not_grow_with_its_patterns(monkeypatch, w
         await ask.session.port.scripts.close()
 
 
+async def test_a_search_that_stops_early_lists_few_further_patterns(monkeypatch):
+    script = "for i = 1, 5000 do local keys = redis.call('keys', i .. ':*'); if #keys > 0 then return keys[1] end end"
+    read = Listing.read
+    listed = []
+
+    async def counted(listing):
+        listed.append(listing)
+        return await read(listing)
+
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        await ask("SET 4:x 1")
+        monkeypatch.setattr(Listing, "read", counted)
+
+        assert await scripted(ask, "EVAL", script, "0") == b"$3\r\n4:x\r\n"
+
+        assert len(listed) <= 40
+        await ask.session.port.scripts.close()
+
+
 @pytest.mark.parametrize("may_list_all", [True, False])
 async def test_a_pattern_that_only_a_trial_run_lists_has_no_effect(monkeypatch, may_list_all):
     script = """

@@ -62,6 +62,8 @@ TRIAL_CALLS = 20_000
 FEW_PATTERNS = 2
 """A run ends at an unlisted pattern until this many have been listed. Only then does it go on as a trial, because a
 pattern that it lists on a wrong guess may cover the whole database."""
+GUESSES_PER_PATTERN = 16
+"""A trial run ends at this many unlisted patterns for each listed one, because the real run may stop long before."""
 COMPILED_SCRIPTS = 128
 COMPILED_BYTES_MAX = 128 * 1024
 """How many scripts stay compiled, and the size of the largest."""
@@ -413,7 +415,9 @@ class _Script:
         self._trial_calls += self.is_trial
         if pattern not in self.work.listed:
             self.missing_lists[pattern] = None
-            if len(self.work.listed) < FEW_PATTERNS or self._trial_calls > TRIAL_CALLS:
+            known = len(self.work.listed)
+            may_guess = known >= FEW_PATTERNS and len(self.missing_lists) < GUESSES_PER_PATTERN * known
+            if not may_guess or self._trial_calls > TRIAL_CALLS:
                 self.wrong = RedisError(_RERUN)
                 raise self.wrong
         self.used_lists.add(pattern)
