@@ -98,7 +98,8 @@ def directory(tmp_path_factory):
 @pytest.mark.parametrize("forced", ["cold", "cold,asyncio"])
 @pytest.mark.parametrize(("kind", "when"), CASES)
 def test_a_cold_store_reads_and_closes(directory, kind, when, forced):
-    environment = {**os.environ, "PYTHONPATH": str(FORCED), "TEST_FORCE": forced}
+    path = os.pathsep.join(filter(None, [str(FORCED), os.environ.get("PYTHONPATH")]))
+    environment = {**os.environ, "PYTHONPATH": path, "TEST_FORCE": forced}
     command = [sys.executable, "-c", PROGRAM, kind, when, directory]
 
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S)

@@ -51,6 +51,8 @@ def advice(error: ImportError) -> str:
         return "Run `pip install rocksdict`"
     if os.name == "nt":
         return "Use Python 3.14 for x86-64"
+    if os.environ.get(VARIABLE):
+        return f"Set {VARIABLE} to another library, or unset it and run `{INSTALL_COMMAND}`"
     return f"Run `{INSTALL_COMMAND}`, or use Python 3.14 on x86-64 or Arm64"
 
 
