@@ -90,7 +90,14 @@ async def test_update_waits_for_its_write_if_its_deadline_passed_during_a_stall(
         return OpResult(version=1)
 
     updates = Updates(
-        b"k", RecentValues(), read, lambda *given: (None, write(*given)), SystemClock(), random.Random(1), lambda: None
+        b"k",
+        RecentValues(),
+        read,
+        lambda *given: (None, write(*given)),
+        SystemClock(),
+        random.Random(1),
+        lambda: None,
+        lambda: None,
     )
     assert await updates.run(lambda value: b"1", None, 2.0) == b"1"
 
