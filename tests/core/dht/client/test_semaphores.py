@@ -11,6 +11,7 @@ from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import FenceRejected, InvalidRequest, LockHeld, LockLost
 from agi.core.dht.client.api import semaphore_slots
+from agi.core.dht.client.api.semaphore_holders import Survey
 from agi.core.dht.client.api.semaphores import Semaphore
 
 
@@ -142,7 +143,7 @@ async def test_a_holder_beyond_unused_slots_is_found_for_as_long_as_it_holds(clu
     client = await cluster.client()
     with mock.patch.multiple(semaphore_slots, REACH_TTL_S=4, REACH_RENEWAL_S=1):
         await (await client.semaphore("s", 2).acquire()).release()
-        with mock.patch.object(Semaphore, "_candidates", return_value=[40]):
+        with mock.patch.object(Survey, "candidates", return_value=[40]):
             permit = await client.semaphore("s", 64).acquire()
         for n in (2, 1000):
             with pytest.raises(InvalidRequest, match="held with n=64"):
@@ -170,7 +171,7 @@ async def test_unused_slots_are_not_read(cluster: Cluster) -> None:
     client = await cluster.client()
     with mock.patch.object(client, "get_entries", wraps=client.get_entries) as read:
         await client.semaphore("s", 1000).acquire()
-    assert [len(call.args[0]) for call in read.call_args_list] == [9, 9]
+    assert [len(call.args[0]) for call in read.call_args_list] == [3, 9, 9]  # The first has the waiter lock.
 
 
 @in_virtual_time()
@@ -217,8 +218,8 @@ async def test_bad_arguments_are_refused(cluster: Cluster) -> None:
 
 def test_a_mutant_with_a_slot_too_many_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """L7: a semaphore has one lock per permit."""
-    candidates = Semaphore._candidates
-    monkeypatch.setattr(Semaphore, "_candidates", lambda self, holders: [*candidates(self, holders), self.n])
+    candidates = Survey.candidates
+    monkeypatch.setattr(Survey, "candidates", lambda self: [*candidates(self), self.n])
     with pytest.raises(AssertionError):
         test_callers_without_time_get_exactly_the_free_permits()
 

@@ -26,6 +26,9 @@ MARGIN = 1 / 8
 RENEW_AFTER = 1 / 3
 """The fraction of the lease after which it is renewed, which leaves time for two failed renewals."""
 HOLDER_BYTES_MAX = 256
+CALLERS_MAX = 1024
+"""A wait queue counts at most this many callers before a waiter, because no semaphore has more permits."""
+_CALLERS_SEPARATOR = ":callers="
 LEAVE_QUEUE = -1
 """The `timeout_ms` of a LockWait with which a waiter leaves the queue. An older node only reports the lock's age."""
 
@@ -136,3 +139,14 @@ def holder_s(lease_ms: int) -> float:
     """Returns for how many seconds a lock's holder may rely on its lease, counted from when it sent the renewal. That
     is the lease minus a margin for clock drift."""
     return lease_ms / 1000 * (1 - MARGIN)
+
+
+def group_name(waiter: str, callers: int) -> str:
+    """Returns the name of a waiter that stands for several callers of a semaphore."""
+    return f"{waiter}{_CALLERS_SEPARATOR}{callers}"
+
+
+def callers_of(waiter: str) -> int:
+    """Returns how many callers a waiter stands for."""
+    callers = waiter.rpartition(_CALLERS_SEPARATOR)[2]
+    return int(callers) if _CALLERS_SEPARATOR in waiter and callers.isdecimal() else 1
