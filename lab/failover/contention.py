@@ -17,10 +17,11 @@ EPISODES = 4
 EPISODE_S = 3.0
 
 
-async def _under_faults(
-    cluster: SimCluster, calls: Sequence[Callable[[DHTClient], Awaitable[None]]], at_once: int
+async def under_faults(
+    cluster: SimCluster, calls: Sequence[Callable[[DHTClient], Awaitable[None]]], at_once: int, clients: int = 0
 ) -> None:
-    """Repeats each call in a process of its own, most often around the faults, of which `at_once` overlap."""
+    """Repeats each call in a process of its own, most often around the faults, of which `at_once` overlap. They
+    may cut off every other one of these processes, or of the first `clients` hosts whose names they share."""
     sim = cluster.sim
     rng = cluster.sim.stream("faults")
     nodes = cluster.scenario.nodes
@@ -41,7 +42,7 @@ async def _under_faults(
         host = sim.hosts[name]
         fault = rng.randrange(4)
         lasts_s = rng.uniform(0.5, 1.9)
-        others = nodes if fault == 2 else [f"c{number}" for number in range(0, len(calls), 2)]
+        others = nodes if fault == 2 else [f"c{number}" for number in range(0, clients or len(calls), 2)]
         pairs = [(name, other) for other in others if other != name]
         (host.pause if fault == 0 else host.kill if fault == 1 else lambda: cluster.network.block(pairs))()
         await asyncio.sleep(lasts_s)
@@ -68,7 +69,7 @@ async def count_exactly_once(cluster: SimCluster, at_once: int) -> Counter[str]:
         except (Unavailable, VersionConflict):
             seen["refused"] += 1
 
-    await _under_faults(cluster, [increment] * 24, at_once)
+    await under_faults(cluster, [increment] * 24, at_once)
     await asyncio.sleep(10)
     total = await in_new_process(cluster, "total", lambda client: client.incr("hot", 0))
     lost = len(numbers) - len({number for number in numbers if number <= total})
@@ -97,5 +98,5 @@ async def count_comebacks(cluster: SimCluster, at_once: int) -> Counter[str]:
                 back.update({value}.intersection(history))
                 history.append(value)
 
-    await _under_faults(cluster, [put] * 6 + [read] * 6, at_once)
+    await under_faults(cluster, [put] * 6 + [read] * 6, at_once)
     return seen + Counter(comebacks=len(back))

@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 
 from agi.core.dht.client import DHTClient
+from agi.core.dht.client.timing import READ_LATE_MAX_S
 from agi.core.dht.errors import BatchError, DHTError
 from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import Simulation
@@ -27,6 +28,9 @@ GIVE_UP_S = 40.0
 FAULTS = ("killed", "hung", "vanished", "restarted", "client-cut", "peer-cut")
 PAUSE_S = 1.3
 CONTENDED_PAUSE_S = 3.0
+SILENT_FAULTS = ("hung", "vanished")
+SEMAPHORE_WAITERS = 18
+"""The old clients, and the new ones that start around the failure."""
 SLOW_SYNC_S = 0.35
 SLOW_SYNCS = 8
 """An update reads and writes in two phases each, and a phase may wait for the sync in progress before its own."""
@@ -36,16 +40,26 @@ _CLIENTS = {"incr-hot": 32, "update-hot": 32, "chunked": 2}
 @dataclass
 class Cell:
     row: str
+    fault: str
+    nodes: int
     calls: int = 0
     pause_s: float = 0.0
     errors: Counter[str] = field(default_factory=Counter)
 
     @property
-    def meets_goal(self) -> bool:
+    def allowed_s(self) -> float:
+        """The longest pause. docs/consistency.md derives those that exceed one failover."""
+        has_separate_replicas = self.nodes > 3
+        if self.row == "transaction-shared" and has_separate_replicas:
+            return 2 * PAUSE_S
+        if self.row == "semaphore" and has_separate_replicas and self.fault in SILENT_FAULTS:
+            return PAUSE_S + SEMAPHORE_WAITERS * 2 * READ_LATE_MAX_S
         allowed_s = CONTENDED_PAUSE_S if self.row in CONTENDED else PAUSE_S
-        if self.row.endswith("slow"):
-            allowed_s += SLOW_SYNCS * SLOW_SYNC_S
-        return not self.errors and self.pause_s <= allowed_s
+        return allowed_s + SLOW_SYNCS * SLOW_SYNC_S * self.row.endswith("slow")
+
+    @property
+    def meets_goal(self) -> bool:
+        return not self.errors and self.pause_s <= self.allowed_s
 
 
 async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
@@ -69,14 +83,14 @@ async def fail(cluster: SimCluster, fault: str, victim: str = VICTIM) -> None:
 
 
 class _Run:
-    def __init__(self, cluster: SimCluster, row: str) -> None:
+    def __init__(self, cluster: SimCluster, row: str, fault: str) -> None:
         self._cluster = cluster
         self._sim = cluster.sim
         self._row = row
         self._rng = cluster.sim.stream("load")
         self._ring = cluster.running[VICTIM].ring
         self._key_of = cache(self._find_key)
-        self._cell = Cell(row)
+        self._cell = Cell(row, fault, len(cluster.scenario.nodes))
         self._at = 0.0
 
     def _find_key(self, name: str, prefix: str) -> str:
@@ -91,7 +105,7 @@ class _Run:
         keys = (f"{name}.{number}" for number in itertools.count())
         return next(key for key in keys if is_victims((prefix + key).encode()))
 
-    async def run(self, fault: str) -> Cell:
+    async def run(self) -> Cell:
         start = partial(in_new_process, self._cluster)
         sim = self._sim
         cell = self._cell
@@ -111,7 +125,7 @@ class _Run:
         await asyncio.sleep(self._at - sim.now)
         if self._row.endswith("slow"):
             self._cluster.disks["n2"].faults.sync_s = (SLOW_SYNC_S, SLOW_SYNC_S)
-        await fail(self._cluster, fault)
+        await fail(self._cluster, cell.fault)
         await asyncio.gather(*tasks)
         background.cancel()
         if self._row in COUNTERS and not cell.errors:
@@ -168,7 +182,7 @@ class _Run:
 
 def measure(row: str, fault: str, nodes: int, seed: int) -> Cell:
     async def main(sim: Simulation) -> Cell:
-        return await _Run(await healthy_cluster(sim, nodes, {"ring.virtual_nodes": 8}), row).run(fault)
+        return await _Run(await healthy_cluster(sim, nodes, {"ring.virtual_nodes": 8}), row, fault).run()
 
     with quiet_logs():
         return run_simulation(main, seed=seed).value
