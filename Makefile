@@ -39,7 +39,7 @@ STORAGE ?= memory,rocksdb
 , := ,
 list = $(subst $() ,$(,),$(strip $(subst $(,), ,$1)))
 
-.PHONY: figures figures-setup bench-backup bench-cold bench-farm bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-links bench-tls bench-growth bench-load \
+.PHONY: figures figures-setup bench-backup bench-cold bench-farm bench-regressions bench-variations run clean docs generate screenshot test-docs test test-quick test-flaky test-oldest test-pythons test-macos test-frameworks test-releases test-nodejs test-redis test-redis-backlog bench-redis test-containers test-deployments test-rdma test-wheels test-windows check format sim sim-failover sim-links sim-coverage sim-mutants sim-scale soak aging chaos fuzz bench bench-consensus bench-locks bench-links bench-tls bench-growth bench-load \
   bench-jobs bench-large bench-local bench-overload bench-peers bench-search bench-services bench-size bench-watch profile proto lock missing-packages system-packages help
 
 define HELP
@@ -275,6 +275,10 @@ bench-links: $(STAMP)  ## real nodes beside etcd on links of 100 Mbit/s and 1 Gb
 
 bench-consensus: $(STAMP) missing-packages  ## compare-and-set, counters, locks and transactions against puts; a partitioned node: ROUNDS, SECONDS, JSON
 	@$(BIN)/python -m bench.consensus --rounds $(or $(ROUNDS),5) --seconds $(or $(SECONDS),2) $(if $(JSON),--json $(JSON))
+
+bench-locks: $(STAMP)  ## handovers of one contended lock, beside etcd's lock service: ROUNDS, SECONDS
+	@scripts/bench_peers "$(VENV)" dist/peers
+	@dist/peers/bin/python -m bench.locks --rounds $(or $(ROUNDS),3) --seconds $(or $(SECONDS),3)
 
 bench-variations: $(STAMP)  ## CPU time of gets and puts with a TTL, TLS, a node down and other variations: ROUNDS
 	@$(BIN)/python -m bench.variations $(if $(ROUNDS),--rounds $(ROUNDS))
