@@ -2,13 +2,14 @@
 
 import asyncio
 from collections import Counter
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
-from agi.core.dht import InvalidRequest, LockHeld
+from agi.core.dht import InvalidRequest, LockHeld, OutcomeUnknown
 from agi.core.dht.client.api.semaphore_holders import Survey, Surveyor
-from agi.core.dht.queues.tickets import Tickets
+from agi.core.dht.queues.tickets import Tickets, tickets_of
 from agi.core.dht.testing import quiet_logs, run_simulation
 from lab.failover import crowds
 from lab.healthy import healthy_cluster, in_new_process
@@ -68,6 +69,56 @@ def test_a_locks_waiters_are_served_in_order_and_do_not_spin():
     assert order[:300] == list(range(300))
     assert sorted(order[300:]) == list(range(300))
     assert counts["LockWait"] < 6 * len(order)
+
+
+def waiters_at(node):
+    return node.ready_coordinator().proposer.lock_queues.places
+
+
+def order_of_service(waiters, enter, hold_s, disturb):
+    """Returns the order in which waiters get in. They arrive one after the other, while the first holders stay."""
+
+    async def main(cluster):
+        order = []
+
+        async def take(number, client):
+            async with enter(client):
+                order.append(number)
+                await asyncio.sleep(hold_s(number))
+
+        calls = [in_new_process(cluster, f"c{n}", partial(take, n), delay_s=n / 5) for n in range(waiters)]
+        await asyncio.sleep(waiters / 5 + 0.5)
+        await disturb(cluster)
+        await asyncio.gather(*calls)
+        return order
+
+    return simulate(main)
+
+
+def test_a_waiter_keeps_its_place_while_its_coordinator_is_silent_for_a_moment():
+    async def delay_replies(cluster):
+        coordinator = next(name for name, node in cluster.running.items() if waiters_at(node))
+        policy = cluster.network.policy
+        until = cluster.sim.now + 1
+
+        def delayed(source, target, message):
+            extra_s = max(0, until - cluster.sim.now) if {source, target} == {coordinator, "c1"} else 0
+            return [each + extra_s for each in policy(source, target, message)]
+
+        cluster.network.policy = delayed
+
+    order = order_of_service(6, lambda client: client.lock("l"), lambda number: 0.1 if number else 6, delay_replies)
+
+    assert order == list(range(6))
+
+
+def test_a_distant_waiter_keeps_its_turn_at_a_full_semaphore():
+    async def move_away(cluster):
+        slow_down(cluster, {"c33"}, 0.125)
+
+    order = order_of_service(40, lambda client: client.semaphore("s", 32), lambda number: 10 + number, move_away)
+
+    assert order == list(range(40))
 
 
 @pytest.mark.parametrize("nodes", [3, 5])
@@ -235,6 +286,46 @@ def test_workers_queue_for_tickets_and_start_nothing_after_a_pause(pauses_after)
     assert late_s < 0.05
     assert started == 64
     assert writes < 12 * 64
+
+
+def test_a_ticket_that_was_given_back_unnoticed_is_not_used_again():
+    """The worker loses the race for the tickets, and then the reply to its update."""
+
+    async def main(cluster):
+        is_released = asyncio.Event()
+        is_taken = asyncio.Event()
+
+        async def unlucky(client):
+            queue = client.queue("q")
+            await queue.set_limits(running=1)
+            await queue.add_many([b"x"] * 3)
+            job = await queue.take()
+            update = client.update
+
+            async def update_without_reply(*args, **options):
+                await update(*args, **options)
+                is_released.set()
+                await is_taken.wait()
+                await asyncio.sleep(1)
+                raise OutcomeUnknown("no answer")
+
+            key = queue._keys.tickets
+            await client.update(key, lambda value: tickets_of(value).encode("other", 0))
+            with patch.object(client, "update", update_without_reply):
+                await job.done()
+                return await queue.take(timeout=5)
+
+        async def other(client):
+            await is_released.wait()
+            assert await client.queue("q").take(timeout=1) is not None
+            is_taken.set()
+            await asyncio.sleep(10)
+
+        return await asyncio.gather(in_new_process(cluster, "a", unlucky), in_new_process(cluster, "b", other))
+
+    second_job, _ = simulate(main)
+
+    assert second_job is None
 
 
 @pytest.mark.parametrize("victim", ["n1", "n2", "n3"])

@@ -1,7 +1,7 @@
 """Sends a client's requests to the wait queues of locks, and ends those that wait at the wrong coordinator.
 
 That is a coordinator that has stopped responding, or a substitute for one that is back. One task checks for all the
-requests at a node, so a waiter costs nothing while it waits.
+requests at a node, so a waiter needs no timer of its own for that.
 """
 
 from __future__ import annotations
@@ -113,11 +113,12 @@ class LockWaits:
             del self._open[node]
 
     def _end_misplaced(self, session: ClientSession, node: Remote) -> None:
-        """Ends the waits for locks that another node now coordinates, because only that one sees their releases."""
+        """Ends the waits at a substitute whose coordinator is back, because only that one sees the releases."""
         keys = list(self._open[node])
-        if not keys or not session.cluster.up:
+        coordinators = session.cluster.coordinators()
+        if not keys or node not in coordinators:  # At a node that is silent for a moment, waiters keep their places.
             return
-        for decider, indexes in session.cluster.shares(keys, session.cluster.coordinators(), decided=True).items():
+        for decider, indexes in session.cluster.shares(keys, coordinators, decided=True).items():
             if decider is node:
                 continue
             for index in indexes:

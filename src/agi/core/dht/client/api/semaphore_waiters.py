@@ -26,6 +26,8 @@ LEASE_MS = 5000
 waiter lock that has been free for this long to have no waiters."""
 SPARE_SLOTS = 8
 """A waiter passes its turn on if this many more slots are free than it needs, because others are about to take some."""
+SAMPLE_S = 0.15
+"""How long it may look for those slots. The coordinator admits the next waiter too after half a second."""
 GRACE_S = 0.1
 GRACE_S_MAX = 1.0
 """After its timeout, a caller checks whether a slot is left for it, at intervals that grow from GRACE_S to this."""
@@ -127,7 +129,10 @@ class WaiterLock(Lock):
     async def _passes(self, version: int) -> bool:
         age_ms = self._core.time.version_ms() - physical_ms(version)
         if self._may_pass and age_ms < LEASE_MS / 2:  # Otherwise a write must show newcomers that there are waiters.
-            self.passed = await self._surveyor.sample(len(self._callers) + SPARE_SLOTS)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(SAMPLE_S):
+                    self.passed = await self._surveyor.sample(len(self._callers) + SPARE_SLOTS)
+        self._may_pass = False
         return self.passed is not None
 
     async def _callers_ahead(self) -> int:
