@@ -237,7 +237,7 @@ backoff until their deadline.
 | Membership changes | one at a time | `ChangeRefused` |
 | Streaming rate during rebalancing | `migration.bytes_per_s` while clients are served | throttling |
 | Concurrent key listings for nodes that are receiving data | {migration.LISTS_MAX} | `Overloaded`; the other node asks again, or asks another one |
-| Requests that wait for a cold disk | {held_requests.KEYS_MAX:,} keys, or {held_requests.HELD_S_MAX:g} s | reads get `Overloaded`, and the node handles the oldest requests at once |
+| Requests that wait for a cold disk | {held_requests.KEYS_MAX:,} keys, or {held_requests.HELD_S_MAX:g} s | reads get `Overloaded`, and the node handles the oldest requests at once. Once gets time out there, it also refuses those that would wait for a quarter of their timeout. |
 | Wait for a membership change, without a timeout | {membership_calls.CHANGE_STALL_S:g} s without progress | `TimedOut`; the change continues |
 | `wait-healthy`, without a timeout | {membership_calls.HEALING_STALL_S:g} s without progress | `TimedOut` |
 | Duration of `serve --leave` | `--leave-timeout`, or else {leave.STALL_S:g} s without progress | the node stops without leaving |
@@ -350,9 +350,7 @@ at the limit.
 | Concurrent updates of one key by one client | 6,500 | they time out | combine them |
 | Conditional operations that wait for one key | 1,600 | most are refused or time out | spread them over keys |
 | Concurrent transactions of one client | 400 | of 4,096, most time out | fewer callers |
-| Waiters for one lock | 1,600, at 16 handovers a second; 4,096 through gRPC | each rereads the lock every 5 s, which saturates the client | a [job queue](queue.md) |
-| Permits of a semaphore, for callers that arrive over time | 100 | each acquisition reads all permits, so it was not full after 38 s | several semaphores |
-| `running` limit of a queue | 400 | starting that many jobs takes over 40 s | limit each worker's `concurrency` |
+| Waiters for one lock | 4,096, at 150 handovers a second | each rereads the lock every 5 s, and 16,000 saturate one process | a [job queue](queue.md) |
 | Rate limit of a queue | 500 to 900 starts a second, under limits of 1,000 and 10,000 | the queue is slower than its limit | several queues |
 | Schedules with jobs of 1 MiB that are due together | 3 | 30 of them take 25 s | put a key in the job instead |
 | Chunked values of one `scan` | 100 MiB | it times out | `iterate` |

@@ -213,6 +213,25 @@ async def test_the_time_held_counts_towards_the_timeout(cluster):
     assert cluster.held("cold") == [None] * 3
 
 
+@pytest.mark.parametrize(("timeout_ms", "is_overload"), [(1000, True), (20_000, False)])
+async def test_a_backlog_refuses_reads_only_once_they_time_out(cluster, timeout_ms, is_overload):
+    """The disk does ten reads a second, and gets twice as many."""
+    disk = cluster.node(0).store.prefetcher
+    disk.window = 1
+    disk.delay_s = 0.1
+    wire = await cluster.wire(0)
+
+    for number in range(1, 91):
+        wire.link.send(Get(number, Consistency.ONE, timeout_ms, [b"cold%d" % number]))
+        await asyncio.sleep(0.05)
+    await until(lambda: sum(isinstance(each, GetReply) for each in wire.heard) == 90)
+
+    last = [each for each in wire.heard if isinstance(each, GetReply) and each.id > 70]
+    errors = [each.error[0] for each in last if each.error]
+    assert set(errors) == ({Overloaded.code} if is_overload else set())
+    assert len(errors) < len(last)
+
+
 async def test_a_full_hold_refuses_reads_but_gives_a_resend_its_first_answer(cluster, monkeypatch):
     monkeypatch.setattr(held_requests, "KEYS_MAX", 2)
     wire = await cluster.wire(0)
