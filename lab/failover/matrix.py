@@ -15,8 +15,9 @@ from dataclasses import dataclass, field
 from functools import cache, partial
 
 from agi.core.dht.client import DHTClient
-from agi.core.dht.client.timing import READ_LATE_MAX_S
+from agi.core.dht.client.timing import READ_LATE_MAX_S, SILENT_S
 from agi.core.dht.errors import BatchError, DHTError
+from agi.core.dht.protocol.timers import TICK_S
 from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
 from agi.core.dht.testing.simulation import Simulation
 from lab.failover.calls import CONTENDED, COUNTERS, ITEMS, QUEUES, Caller, padded
@@ -49,11 +50,10 @@ class Cell:
     @property
     def allowed_s(self) -> float:
         """The longest pause. docs/consistency.md derives those that exceed one failover."""
-        has_separate_replicas = self.nodes > 3
-        if self.row == "transaction-shared" and has_separate_replicas:
+        if self.row == "transaction-shared" and self.nodes > 3:
             return 2 * PAUSE_S
-        if self.row == "semaphore" and has_separate_replicas and self.fault in SILENT_FAULTS:
-            return PAUSE_S + SEMAPHORE_WAITERS * 2 * READ_LATE_MAX_S
+        if self.row == "semaphore" and self.fault in SILENT_FAULTS:
+            return PAUSE_S + SEMAPHORE_WAITERS * (READ_LATE_MAX_S + SILENT_S + TICK_S)
         allowed_s = CONTENDED_PAUSE_S if self.row in CONTENDED else PAUSE_S
         return allowed_s + SLOW_SYNCS * SLOW_SYNC_S * self.row.endswith("slow")
 
