@@ -481,7 +481,7 @@ async def test_the_timeout_applies_to_every_request(monkeypatch: pytest.MonkeyPa
         timeouts = set[float | None]()
         admit = core.admit
         page = scan.scan_page
-        monkeypatch.setattr(core, "admit", lambda *given: timeouts.add(given[1]) or admit(*given))
+        monkeypatch.setattr(core, "admit", lambda *given, **named: timeouts.add(given[1]) or admit(*given, **named))
         monkeypatch.setattr(scan, "scan_page", lambda *given: timeouts.add(given[2]) or page(*given))
         for value in (some(3000), some(3000), b"small"):
             await client.put_large("k", value, timeout=77)
