@@ -34,7 +34,7 @@ STATED = {
     "cli.commands.launch:TASK_TIMEOUT_S": "`launch` raises the default timeout to {s} s",
     "client.api.collection_lease:LEASE_S": "a definition for a lease of {s} s",
     "client.api.semaphores:TOGETHER_S": "that arrive within {ms} ms",
-    "client.api.semaphore_waiters:LEASE_MS": "semaphore's wait queue by up to {s} s",
+    "client.api.semaphores:WAITER_LOCK_LEASE_MS": "semaphore's wait queue by up to {s} s",
     "client.cluster.liveness:SILENT_S": "on a version, fails over after {s} s",
     "client.core.base:HOLD_S": "writes waits up to {ms} ms",
     "client.core.topology:REFRESH_S": "Clients report their calls every {s} s",

@@ -21,7 +21,7 @@ from agi.core.dht.protocol.wire.messages import LockWait
 from agi.core.dht.runtime.backoff import Backoff
 from agi.core.dht.types import Entry
 
-LEASE_MS = 5000
+WAITER_LOCK_LEASE_MS = 5000
 """The longest that a waiter which has crashed at the front of the queue holds up the others. Newcomers also take a
 waiter lock that has been free for this long to have no waiters."""
 SPARE_SLOTS = 8
@@ -52,7 +52,7 @@ async def has_waiters(manager: LockManager, entry: Entry | None) -> bool:
         return False
     if holder_of(entry.value):
         return True
-    if manager.core.time.version_ms() - entry.updated_at > LEASE_MS:
+    if manager.core.time.version_ms() - entry.updated_at > WAITER_LOCK_LEASE_MS:
         return False
     with contextlib.suppress(DHTError):  # The lock is also free while it passes from one waiter to the next.
         return (await manager.ask(LockWait(0, 0, entry.key.encode(), 0, "newcomer"), ASK_S)).is_wanted
@@ -72,7 +72,7 @@ class WaiterLock(Lock):
     def __init__(
         self, manager: LockManager, name: str, lease_ms: int, slow_s: float, surveyor: Surveyor, callers: Callers
     ) -> None:
-        super().__init__(manager, name, min(lease_ms, max(LEASE_MS, int(1000 * slow_s))), None)
+        super().__init__(manager, name, lease_ms, None)
         self.passed: Survey | None = None
         self._ask_s = max(ASK_S, slow_s)
         self._surveyor = surveyor
@@ -128,7 +128,8 @@ class WaiterLock(Lock):
 
     async def _passes(self, version: int) -> bool:
         age_ms = self._core.time.version_ms() - physical_ms(version)
-        if self._may_pass and age_ms < LEASE_MS / 2:  # Otherwise a write must show newcomers that there are waiters.
+        is_fresh = age_ms < WAITER_LOCK_LEASE_MS / 2  # Otherwise a write must show newcomers that there are waiters.
+        if self._may_pass and is_fresh:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(SAMPLE_S):
                     self.passed = await self._surveyor.sample(len(self._callers) + SPARE_SLOTS)
