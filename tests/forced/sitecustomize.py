@@ -4,6 +4,7 @@ With this directory on PYTHONPATH, TEST_FORCE lists any of these, separated by c
 
     cold      every RocksDB read is prefetched, and a prefetch that never ends hangs instead of timing out
     asyncio   nodes and blocking clients use asyncio's own event loop instead of uvloop
+    windows   each window of a client starts with one place, so that concurrent calls wait for their turn
 
 Each module is changed when the program imports it, so that gevent's patches and the order of imports stay as they are.
 """
@@ -48,6 +49,14 @@ def use_asyncio(module):
     module.run = lambda work: importlib.import_module("asyncio").run(work)
 
 
+def shrink_windows(module):
+    module.WINDOWS = dict.fromkeys(module.WINDOWS, 1)
+
+
+def never_bypass_windows(module):
+    module.QUIET_CALLS = 0
+
+
 CHANGES = {
     "cold": {
         "agi.core.dht.storage.rocksdb.cold_reads": stay_cold,
@@ -56,6 +65,10 @@ CHANGES = {
         "agi.core.dht.node.held_requests": hold_until_prefetched,
     },
     "asyncio": {"agi.core.dht.system.posix": use_asyncio},
+    "windows": {
+        "agi.core.dht.client.core.turns": shrink_windows,
+        "agi.core.dht.client.core.base": never_bypass_windows,
+    },
 }
 
 

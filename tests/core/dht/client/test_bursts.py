@@ -1,0 +1,199 @@
+"""Bursts of each kind of call that has a window, with windows of two places."""
+
+import asyncio
+import itertools
+
+import pytest
+from cluster import LOST, Cluster
+
+from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, TimedOut
+from agi.core.dht.client.core import base, turns, window
+from agi.core.dht.client.core.turns import Kind
+
+CALLS = 40
+
+
+def now():
+    return asyncio.get_running_loop().time()
+
+
+@pytest.fixture(autouse=True)
+def small_windows(monkeypatch):
+    monkeypatch.setattr(turns, "WINDOWS", dict.fromkeys(Kind, 2))
+    monkeypatch.setattr(base, "QUIET_CALLS", 0)
+    monkeypatch.setattr(base, "BATCH_KEYS_MAX", 1)
+
+
+@pytest.fixture
+async def cluster():
+    async with Cluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def client(cluster):
+    client = await cluster.client()
+    cluster.rule(lambda source, *_: (0.01,) if source == "client" else None)
+    return client
+
+
+@pytest.fixture(params=Kind, ids=lambda kind: kind.name.lower())
+def kind(request):
+    return request.param
+
+
+@pytest.fixture
+async def call(client, kind):
+    """Makes one call of the kind, with these options."""
+    keys = (f"key{number}" for number in itertools.count())
+    items = await client.collection("item:", dims=2)
+    await items.put_many({"a": NewItem([1, 0])})
+    await items.search([1, 0])
+
+    async def write(tx):
+        key = next(keys)
+        tx.put(key, await tx.get(key) or b"1")
+
+    return {
+        Kind.TRANSACTION: lambda **options: client.transact(write, **options),
+        Kind.UPDATE: lambda **options: client.update(next(keys), lambda _: b"1", **options),
+        Kind.SCAN: lambda **options: client.scan("item:", **options),
+        Kind.SEARCH: lambda **options: items.search([1, 0], **options),
+        Kind.OPERATION: lambda **options: client.incr(next(keys), **options),
+    }[kind]
+
+
+def load_of(client, kind):
+    found = client._core.turns._windows[kind]
+    return found.running, found.waiting
+
+
+async def start_burst(call, **options):
+    tasks = [asyncio.ensure_future(call(**options)) for _ in range(CALLS)]
+    await asyncio.sleep(0.001)
+    return tasks
+
+
+def assert_nothing_is_left(client, kind):
+    assert load_of(client, kind) == (0, 0)
+    assert not client._core.turns._waiters
+
+
+@pytest.mark.parametrize("timeout", [None, 60])
+async def test_a_burst_waits_and_succeeds(client, kind, call, timeout):
+    tasks = await start_burst(call, timeout=timeout)
+
+    assert load_of(client, kind) == (2, CALLS - 2)
+    await asyncio.gather(*tasks)
+    assert_nothing_is_left(client, kind)
+
+
+async def test_the_default_timeout_starts_with_the_turn(cluster, call, monkeypatch):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    cluster.rule(lambda source, *_: (0.15,) if source == "client" else None)
+    began = now()
+
+    await asyncio.gather(*await start_burst(call))
+
+    assert now() - began > 2.5
+
+
+async def test_a_call_with_a_short_timeout_does_not_wait(client, kind, call):
+    tasks = await start_burst(call)
+
+    await call(timeout=1)
+
+    assert load_of(client, kind)[1] > 0
+    await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize(("timeout", "within_s"), [(None, 2.3), (0.5, 0.7), (5, 5.2)])
+async def test_a_burst_fails_in_time_when_the_cluster_is_down(cluster, client, kind, call, timeout, within_s):
+    cluster.rule(lambda source, *_: LOST if source == "client" else None)
+    began = now()
+
+    errors = await asyncio.gather(*await start_burst(call, timeout=timeout), return_exceptions=True)
+
+    assert now() - began < within_s
+    assert all(isinstance(error, DHTError) for error in errors)
+    if timeout is None:
+        assert isinstance(errors[-1], TimedOut)
+        assert "nothing was sent" in str(errors[-1])
+    assert_nothing_is_left(client, kind)
+
+
+async def test_cancelled_waiters_write_nothing_and_leave_nothing(client, kind, call):
+    tasks = await start_burst(call)
+
+    for task in tasks:
+        task.cancel()
+    await asyncio.sleep(1)
+
+    assert len(await client.scan("key")) <= 2
+    assert_nothing_is_left(client, kind)
+
+
+async def test_closing_ends_all_waits(client, call):
+    tasks = await start_burst(call)
+
+    await client.close()
+
+    errors = await asyncio.gather(*tasks, return_exceptions=True)
+    assert isinstance(errors[-1], ClientClosed)
+    assert not client._core.turns._waiters
+
+
+async def test_a_lasting_overload_is_refused_and_its_end_noticed(cluster, client, kind, call, monkeypatch):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    monkeypatch.setattr(window, "CALLERS", 0)
+    cluster.rule(lambda source, *_: (0.15,) if source == "client" else None)
+    tasks = []
+    backlogs = []
+    for _ in range(12):
+        for _ in range(20):
+            tasks.append(asyncio.ensure_future(call()))
+            await asyncio.sleep(0.025)
+        backlogs.append(load_of(client, kind)[1])
+
+    results = await asyncio.gather(*tasks, return_exceptions=True)
+
+    assert {type(each) for each in results if isinstance(each, Exception)} == {Overloaded}
+    assert backlogs[-1] <= backlogs[-3] + 2
+    await call()
+
+
+async def test_tasks_that_make_several_kinds_of_call_are_never_refused(cluster, client, monkeypatch):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    monkeypatch.setattr(window, "CALLERS", 0)
+
+    async def job(key):
+        await client.incr(key)
+        await client.update(key, lambda value: value + b"0")
+        await client.transact(lambda tx: tx.get(key))
+        return await client.scan(key, 1)
+
+    began = now()
+    found = await asyncio.gather(*(job(f"{number:03}") for number in range(400)))
+
+    assert now() - began > 4
+    assert [value for ((_, value),) in found] == [b"10"] * 400
+
+
+async def test_functions_that_wait_for_each_other_or_make_calls_do_not_deadlock(client):
+    barrier = asyncio.Barrier(CALLS)
+
+    async def change(tx):
+        await barrier.wait()
+        await client.scan("item:")
+        await client.update("count", lambda value: (value or b"") + b".")
+
+    await asyncio.gather(*(client.transact(change) for _ in range(CALLS)))
+
+    assert len(await client.get("count")) == CALLS
+
+
+async def test_a_call_whose_own_timeout_runs_short_starts_out_of_turn(cluster, client, monkeypatch):
+    monkeypatch.setattr(window, "GAIN_MAX", 0)
+    cluster.rule(lambda source, *_: (0.15,) if source == "client" else None)
+
+    await asyncio.gather(*(client.update(f"key{number}", lambda _: b"1", timeout=3) for number in range(CALLS)))
