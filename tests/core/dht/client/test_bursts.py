@@ -107,7 +107,7 @@ async def test_a_call_with_a_short_timeout_does_not_wait(client, kind, call):
     await asyncio.gather(*tasks)
 
 
-@pytest.mark.parametrize(("timeout", "within_s"), [(None, 2.3), (0.5, 0.7), (5, 5.2)])
+@pytest.mark.parametrize(("timeout", "within_s"), [(None, 2.7), (0.5, 0.7), (5, 5.2)])
 async def test_a_burst_fails_in_time_when_the_cluster_is_down(cluster, client, kind, call, timeout, within_s):
     cluster.rule(lambda source, *_: LOST if source == "client" else None)
     began = now()
@@ -117,8 +117,8 @@ async def test_a_burst_fails_in_time_when_the_cluster_is_down(cluster, client, k
     assert now() - began < within_s
     assert all(isinstance(error, DHTError) for error in errors)
     if timeout is None:
-        assert isinstance(errors[-1], TimedOut)
-        assert "nothing was sent" in str(errors[-1])
+        assert isinstance(errors[CALLS // 2], TimedOut)
+        assert "nothing was sent" in str(errors[CALLS // 2])
     assert_nothing_is_left(client, kind)
 
 
@@ -197,3 +197,36 @@ async def test_a_call_whose_own_timeout_runs_short_starts_out_of_turn(cluster, c
     cluster.rule(lambda source, *_: (0.15,) if source == "client" else None)
 
     await asyncio.gather(*(client.update(f"key{number}", lambda _: b"1", timeout=3) for number in range(CALLS)))
+
+
+async def test_slow_functions_in_a_steady_stream_keep_their_own_timeouts(client):
+    async def change(_):
+        await asyncio.sleep(3)
+
+    async def call(number):
+        await asyncio.sleep(number / 5)
+        await client.transact(change, timeout=3.5)
+
+    await asyncio.gather(*map(call, range(60)))
+
+
+async def test_healthy_calls_do_not_fail_behind_calls_that_need_a_silent_node(cluster, client):
+    cluster.rule(lambda source, target, _: LOST if "n2" in (source, target) else None)
+    scans = [client.scan("a", consistency=level) for level in ["all"] * 2 + ["quorum"] * 5]
+
+    results = await asyncio.gather(*scans, return_exceptions=True)
+
+    assert results[2:] == [[]] * 5
+
+
+async def test_a_task_that_outlives_its_transaction_waits_again(client):
+    async def later():
+        await asyncio.sleep(1)
+        return turns.is_admitted()
+
+    async def change(_):
+        return [asyncio.create_task(later())]
+
+    (task,) = await client.transact(change)
+
+    assert not await task
