@@ -349,7 +349,6 @@ at the limit.
 |---|---|---|---|
 | Concurrent updates of one key by one client | 6,500 | they time out | combine them |
 | Conditional operations that wait for one key | 1,600 | most are refused or time out | spread them over keys |
-| Concurrent transactions of one client | 400 | of 4,096, most time out | fewer callers |
 | Waiters for one lock | 4,096, at 150 handovers a second | each rereads the lock every 5 s, and 16,000 saturate one process | a [job queue](queue.md) |
 | Rate limit of a queue | 500 to 900 starts a second, under limits of 1,000 and 10,000 | the queue is slower than its limit | several queues |
 | Schedules with jobs of 1 MiB that are due together | 3 | 30 of them take 25 s | put a key in the job instead |

@@ -50,11 +50,7 @@ class Model:
         self.now += after_s
         for call in [call for call in self.waiting if call.until <= self.now]:  # As the driver's timers do.
             self._apply(self.window.expire(call))
-        last = self.waiting[-1:]
-        changed = self.window.check(self.now)
-        if changed[:1] == last:  # A probe.
-            self.waiting = last + self.waiting[:-1]
-        self._apply(changed)
+        self._apply(self.window.check(self.now))
 
     def hurry(self, call):
         self._apply(self.window.hurry(call, self.now), is_in_order=False)
