@@ -2,11 +2,13 @@
 
 import asyncio
 import itertools
+from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, TimedOut
+from agi.core.dht.client.batching.sinks import OnEnd
 from agi.core.dht.client.core import base, turns, window
 from agi.core.dht.client.core.turns import Kind
 
@@ -192,7 +194,7 @@ async def test_functions_that_wait_for_each_other_or_make_calls_do_not_deadlock(
     assert len(await client.get("count")) == CALLS
 
 
-async def test_a_call_whose_own_timeout_runs_short_starts_out_of_turn(cluster, client, monkeypatch):
+async def test_a_call_whose_own_timeout_runs_short_starts_without_a_place(cluster, client, monkeypatch):
     monkeypatch.setattr(window, "GAIN_MAX", 0)
     cluster.rule(lambda source, *_: (0.15,) if source == "client" else None)
 
@@ -230,3 +232,33 @@ async def test_a_task_that_outlives_its_transaction_waits_again(client):
     (task,) = await client.transact(change)
 
     assert not await task
+
+
+async def test_a_lock_is_acquired_beside_a_burst(client, kind, call):
+    tasks = await start_burst(call)
+
+    async with client.lock("l"):
+        assert load_of(client, kind)[1] > 0
+    await asyncio.gather(*tasks)
+
+
+@pytest.mark.parametrize("timeout", [None, 3])
+async def test_the_updates_of_a_key_keep_their_order(cluster, client, timeout):
+    cluster.rule(lambda source, *_: (0.3,) if source == "client" else None)
+
+    def append(number):
+        return client.update("log", lambda value: (value or b"") + bytes([number]), timeout=timeout)
+
+    await asyncio.gather(*map(append, range(CALLS)))
+
+    assert await client.get("log") == bytes(range(CALLS))
+
+
+def test_a_batch_with_one_result_does_not_count_as_failed():
+    errors = []
+    sink = OnEnd(mock.Mock(), 2, errors.append)
+
+    sink.ok([0], [1])
+    sink.fail([1], TimedOut("late"))
+
+    assert errors == [None]

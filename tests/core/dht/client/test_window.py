@@ -52,16 +52,16 @@ class Model:
             self._apply(self.window.expire(call))
         self._apply(self.window.check(self.now))
 
-    def hurry(self, call):
-        self._apply(self.window.hurry(call, self.now), is_in_order=False)
+    def hurry(self):
+        self._apply(self.window.hurry(self.now + TIMEOUT_S, self.now))
 
-    def _apply(self, changed, is_in_order=True):
+    def _apply(self, changed):
         for call in changed:
             if call.state is State.EXPIRED:
                 self.expired.append(call)
             else:
-                assert call is self.waiting[0] or not is_in_order
-                assert call.until > self.now or not is_in_order
+                assert call is self.waiting[0]
+                assert call.until > self.now
                 self.running.append(call)
             self.waiting.remove(call)
         window = self.window
@@ -89,7 +89,7 @@ def test_any_sequence_of_events_keeps_the_order_and_the_counts(seed):
         elif event == "cancel" and model.waiting:
             model.leave(rng.choice(model.waiting), Outcome.CANCELLED)
         elif event == "hurry" and model.waiting:
-            model.hurry(rng.choice(model.waiting))
+            model.hurry()
         elif event in ("check", "lag"):
             model.check(CHECK_S if event == "check" else 1.0)
 
