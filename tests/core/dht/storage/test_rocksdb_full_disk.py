@@ -655,6 +655,32 @@ async def test_finished_rounds_leave_no_tables_on_a_full_disk(tmp_path: Path, mo
         assert (await store.load_promises(b"", 10)).items == [(keys[0], promise(1))]
 
 
+@pytest.mark.usefixtures("hurried")
+@pytest.mark.parametrize("index", ["keys", "promises"])
+async def test_a_full_store_frees_its_indexes_although_its_records_are_compacted(index: str, tmp_path: Path) -> None:
+    keys = [random.Random(number).randbytes(900) for number in range(1500)]
+    async with opened(tmp_path) as store:
+        engine = store._engine
+        count = mock.Mock(return_value=Count(1, exact=True))
+        compactor = compaction.Compactor(lambda: engine, count, asyncio.Lock(), lambda: True, None, lambda: 1 << 20)
+        store.write(inserts({b"live": rec(b"live")}))
+        if index == "keys":
+            filling, emptying = inserts({key: rec(key) for key in keys}), RecordBatch(purges=keys)
+        else:
+            filling = RecordBatch(promises=dict.fromkeys(keys, promise(1)))
+            emptying = RecordBatch(promises=dict.fromkeys(keys, b""))
+        for batch in (filling, emptying):
+            store.write(batch)
+            await compactor.flush()
+        engine.db.compact_range(None, None, compaction.REWRITE_OPTIONS)
+        assert engine.numbers()["sst_bytes"] > 2 << 20
+
+        async with asyncio.TaskGroup() as group:
+            running = group.create_task(compactor.run())
+            await until(lambda: engine.numbers()["sst_bytes"] < 100_000, "the compaction")
+            running.cancel()
+
+
 def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(handle: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
