@@ -113,15 +113,15 @@ async def test_grpc_and_python_waiters_share_one_wait_queue(factor: int, monkeyp
 
         await acquire(a, "first")
         tasks = []
-        for turn, served in enumerate([c, None, b, b, a, None, b, c]):
+        for turn, served in enumerate([c, None, b, b, a, None, b, c] * 3):  # Distant waiters reread less often.
             tasks.append(asyncio.create_task(take(turn, served)))
             await until(lambda: len(waiters(cluster, order[0])) == len(tasks))
         for turn in (2, 4):
             tasks[turn].cancel()
-        await until(lambda: len(waiters(cluster, order[0])) == 6)
+        await until(lambda: len(waiters(cluster, order[0])) == 22)
         await release(b, "first")
         await asyncio.gather(*(task for task in tasks if not task.cancelled()))
-        assert turns == [0, 1, 3, 5, 6, 7]
+        assert turns == [0, 1, 3, *range(5, 24)]
         assert not waiters(cluster, order[0])
 
 

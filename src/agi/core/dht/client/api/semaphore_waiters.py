@@ -106,7 +106,7 @@ class WaiterLock(Lock):
             checks.cancel()
 
     async def _time_out_surplus(self) -> None:
-        """Lets the callers time out for which no slot is left, and all of them if the queue stands still."""
+        """Lets the callers time out for which no slot is left, and all of them if the queue is stuck."""
         pauses = Backoff(GRACE_S, GRACE_S_MAX)
         were_ahead = None
         stalled_at = math.inf
