@@ -2,12 +2,15 @@
 
 import asyncio
 import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
 from cluster import LOST, Cluster
+from waiting import HANG_S, blocking_until
 
-from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, TimedOut
+from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, SyncDHTClient, TimedOut
 from agi.core.dht.client.batching.sinks import OnEnd
 from agi.core.dht.client.core import base, turns, window
 from agi.core.dht.client.core.turns import Kind
@@ -262,3 +265,39 @@ def test_a_batch_with_one_result_does_not_count_as_failed():
     sink.fail([1], TimedOut("late"))
 
     assert errors == [None]
+
+
+async def test_a_waiting_update_of_fields_never_reaches_the_successor_of_its_collection(cluster, client):
+    other = await cluster.client(host="other")
+    items = await client.collection("item:", dims=2)
+    await items.put_many({"a": NewItem([1, 0])})
+    cluster.rule(lambda source, *_: (0.4,) if source == "client" else None)
+    burst = asyncio.gather(*(client.update(f"key{number}", lambda _: b"1") for number in range(300)))
+    late = asyncio.create_task(items.update_fields("a", {"old": 1}, timeout=60))
+
+    await asyncio.sleep(1)
+    await other.drop_collection("item:")
+    successor = await other.collection("item:", dims=3)
+    await successor.put_many({"a": NewItem([1, 0, 0])})
+    assert not late.done()
+    await asyncio.gather(burst, late, return_exceptions=True)
+
+    assert (await successor.get("a")).fields == {}
+
+
+@pytest.mark.real_time
+def test_the_transactions_of_threads_take_turns(tmp_path, monkeypatch):
+    monkeypatch.setattr(window, "BLOCKED_CHECKS", 10_000)
+    may_end = threading.Event()
+
+    def change(tx):
+        may_end.wait(HANG_S)
+        raise LookupError
+
+    with SyncDHTClient.open(tmp_path, timeout=HANG_S) as client, ThreadPoolExecutor(8) as pool:
+        calls = [pool.submit(client.transact, change) for _ in range(8)]
+        blocking_until(lambda: load_of(client._inner, Kind.TRANSACTION) == (2, 6))
+        may_end.set()
+
+        assert all(isinstance(call.exception(), LookupError) for call in calls)
+        blocking_until(lambda: load_of(client._inner, Kind.TRANSACTION) == (0, 0))

@@ -6,6 +6,7 @@ import pytest
 from cluster import Cluster
 
 from agi.core.dht import Overloaded
+from agi.core.dht.cognitive.plans import PlanCache
 
 
 async def refuse_all_calls(client, monkeypatch):
@@ -46,3 +47,23 @@ async def test_a_worker_keeps_its_job(monkeypatch):
             assert await other.queue("q", lease=3).take(timeout=15) is None
 
         await job.done()
+
+
+async def test_a_plan_is_made_once(monkeypatch):
+    async with Cluster(3) as cluster:
+        client = await cluster.client()
+        other = await cluster.client()
+        makers = []
+
+        async def make():
+            makers.append(len(makers))
+            with monkeypatch.context() as patches:
+                await refuse_all_calls(client, patches)
+                await asyncio.sleep(20)
+            return {}
+
+        first = asyncio.create_task(PlanCache(client).get_or_make("request", make, lease=7))
+        await asyncio.sleep(1)
+        await asyncio.gather(first, PlanCache(other).get_or_make("request", make, lease=7))
+
+        assert makers == [0]

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidKey, InvalidRequest
 from agi.core.dht.runtime.clock import SystemClock
-from agi.core.dht.runtime.retry import TRY_S
+from agi.core.dht.runtime.retry import TRY_S, exempt_from_load_shedding
 
 M = TypeVar("M", bound=Message)
 
@@ -100,8 +100,9 @@ async def keep(lease: float, renew: Callable[[float], Awaitable[bool]]) -> None:
         await asyncio.sleep(pause)
         pause = step
         try:
-            if not await renew(min(step, TRY_S)):
-                return
+            with exempt_from_load_shedding():
+                if not await renew(min(step, TRY_S)):
+                    return
         except ClientClosed:
             return
         except DHTError as error:

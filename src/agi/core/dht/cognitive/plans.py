@@ -40,7 +40,7 @@ from agi.core.dht.errors import (
 )
 from agi.core.dht.proto.dht_cognitive_pb2 import PlanGraph
 from agi.core.dht.runtime.backoff import Backoff
-from agi.core.dht.runtime.retry import retry_until_known
+from agi.core.dht.runtime.retry import exempt_from_load_shedding, retry_until_known
 from agi.core.dht.runtime.tasks import cancel_all
 from agi.core.dht.types import TTL_MS_MAX, real_number, ttl_to_ms
 
@@ -322,7 +322,7 @@ class PlanClaim(Generic[V]):
     async def release(self) -> None:
         """Gives up the right to compute the plan, so that another process can take over."""
         await cancel_all([self._renewal])
-        with contextlib.suppress(DHTError):  # The claim expires anyway.
+        with exempt_from_load_shedding(), contextlib.suppress(DHTError):  # The claim expires anyway.
             await self._plans._client.delete(_claim(self._name), if_version=self._version)
 
     async def made(self, plan: V) -> V:

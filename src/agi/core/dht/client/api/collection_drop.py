@@ -14,6 +14,7 @@ from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.parts.large import inline_part
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
 from agi.core.dht.protocol.formats.vectors import MARK, definition_of
+from agi.core.dht.runtime.retry import exempt_from_load_shedding
 from agi.core.dht.types import Consistency, Entry
 
 PERMISSION_PROBE_ITEM = "\0\0drop"
@@ -86,4 +87,5 @@ async def _strip_vectors(
         items = {entry.key: entry.value for entry in await next_entries(core, cursor) if entry.value.startswith(MARK)}
         if items and not await proceeds():
             return
-        await for_each([*items], strip)
+        with exempt_from_load_shedding():  # No wait may follow that check (M13).
+            await for_each([*items], strip)

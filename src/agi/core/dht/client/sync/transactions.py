@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import inspect
 import os
 import threading
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
-from agi.core.dht.client.api.transactions import Transaction
+from agi.core.dht.client.api.transactions import Transaction, TransactionRetries, inside
 from agi.core.dht.client.sync.bridge import HELD_BY_PARENT, CoroutineRunner, unwrap
 from agi.core.dht.client.sync.forwarders import TransactionForwarders
-from agi.core.dht.errors import ClientClosed
+from agi.core.dht.errors import ClientClosed, InvalidRequest
+from agi.core.dht.runtime.signal_handlers import is_from_handler
+
+T = TypeVar("T")
 
 
 class SyncTransaction(TransactionForwarders):
@@ -44,7 +49,31 @@ class SyncTransaction(TransactionForwarders):
             self._inner.delete(key)
 
 
-def wait_for_writes(tx: SyncTransaction) -> None:
+def run_transaction(attempts: TransactionRetries, change: Callable[[SyncTransaction], T], call: CoroutineRunner) -> T:
+    """Runs a transaction's function in the calling thread until it commits."""
+    with attempts.counted():
+        while True:
+            tx = call(attempts.begin())
+            try:
+                handle = SyncTransaction(tx, call)
+                with inside(tx):
+                    result = change(handle)
+                _wait_for_writes(handle)
+                if inspect.iscoroutine(result):
+                    result.close()
+                    raise InvalidRequest("transact() of a SyncDHTClient takes a plain function, not an `async def`")
+            except BaseException as error:
+                if not isinstance(error, Exception) or is_from_handler(error):
+                    call(attempts.give_up(tx))
+                    raise
+                if call(attempts.failed(tx, error)):
+                    raise
+            else:
+                if call(attempts.finish(tx)):
+                    return result
+
+
+def _wait_for_writes(tx: SyncTransaction) -> None:
     """Waits for a write that another thread began before the function ended, so that the commit includes it."""
     with tx._write_lock():
         pass
