@@ -11,6 +11,7 @@ from agi.core.dht.queues.keys import PRIORITIES
 from lab.swarm.caller import Caller
 
 PERMITS = 2
+MAPPED = 12
 
 
 def _queue(caller: Caller) -> Queue:
@@ -73,6 +74,38 @@ async def steer_jobs(caller: Caller) -> None:
         queue.stop()  # Cancelling does not end a worker in a thread.
         worker.cancel()
         await asyncio.gather(worker, return_exceptions=True)
+
+
+async def map_jobs(caller: Caller) -> None:
+    """Maps over a private queue until the end, a failure or a cancellation. Small constants make the map busy."""
+    queue = caller.client.queue(caller.fresh(), lease=max(1.0, caller.timeout), tries=1)
+    bodies = [b"%d" % number for number in range(MAPPED)]
+    last = caller.rng.randrange(MAPPED)
+    ending = caller.rng.choice((None, errors.JobFailed, errors.JobCancelled))
+
+    async def echo(body: bytes) -> bytes:
+        if body == bodies[last] and ending is errors.JobFailed:
+            raise ValueError("this job fails")
+        if body == bodies[last] and ending is errors.JobCancelled:
+            await queue.handle(queue.current_job().id).cancel()
+        return body
+
+    results = []
+    worker = asyncio.create_task(queue.work(echo, concurrency=4, grace=0.01))
+    try:
+        async for result in queue.map(bodies, timeout=2 * caller.timeout):
+            results.append(result)
+        is_right = results == bodies and ending is None
+    except errors.JobCancelled:
+        is_right = results == bodies[:last] and ending is errors.JobCancelled
+    except errors.JobFailed:  # A lost lease fails any job, because it has only one attempt.
+        is_right = results == bodies[: len(results)] and (ending is None or len(results) <= last)
+    finally:
+        queue.stop()
+        worker.cancel()
+        await asyncio.gather(worker, return_exceptions=True)
+    if not is_right:
+        caller.world.find("model", f"a map that ends with {ending} at job {last} has yielded {results}")
 
 
 async def configure_queue(caller: Caller) -> None:

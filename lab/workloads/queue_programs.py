@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import itertools
 import math
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Collection, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -39,7 +39,7 @@ FEATURES = (
     *("add", "priorities", "delays", "cancel", "backlog", "failures", "retry", "schedules"),
     *("running", "rate", "pause", "poll", "block", "time limit", "kill"),
 )
-RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit")
+RARE_FEATURES = ("burst", "many schedules", "sparse", "late limit", "map")
 """These are chosen less often, because they take longer to simulate or leave few calls."""
 PROGRAM_S = 30.0
 CHECK_S = 0.05
@@ -53,6 +53,7 @@ LEASE_S = 6.0
 BACKLOG = 400
 BURST = 300
 SCHEDULES = 100
+MAPPED = 250
 MAP_TTL_S = 1234.0
 DRAIN_S = 60.0
 """The `result_ttl` by which the jobs of the final `map` are recognized, and the time for the queue to drain."""
@@ -91,6 +92,10 @@ class QueueProgram:
         self._lease_s = LONG_LEASE_S if "block" in features else LEASE_S
         self._workers: list[Host] = []
         self._followers: dict[str, asyncio.Task[None]] = {}
+        self._map_task: asyncio.Task[None] | None = None
+        self._unread: deque[str] = deque()
+        """The jobs whose results the current map has yet to yield."""
+        self._read_at = 0.0
         self._numbers = itertools.count()
         self._is_draining = False
         self.counts: Counter[str] = Counter()
@@ -164,6 +169,7 @@ class QueueProgram:
             "retry": self._retry,
             "backlog": self._cancel_backlog,
             "burst": self._submit_burst,
+            "map": self._start_map,
             "schedules": self._schedule,
             "many schedules": self._schedule_many,
             "running": self._set_limits,
@@ -237,6 +243,10 @@ class QueueProgram:
         for name in self._followers:
             if self._sim.now > self._jobs[name].ended + START_S:
                 raise Violation("result", f"the handle of {name} has not reported its outcome in {START_S:g} s")
+        if self._map_task is not None and self._map_task.done():
+            self._map_task.result()
+        if self._unread and self._sim.now > max(self._jobs[self._unread[0]].ended, self._read_at) + START_S:
+            raise Violation("result", f"map has not reported the outcome of {self._unread[0]} in {START_S:g} s")
 
     async def _cancel(self, _: Queue) -> None:
         if names := list(self._followers):
@@ -266,6 +276,39 @@ class QueueProgram:
             self.counts["bursts"] += 1
             for names in await all_of(self._send(queue, [PlannedJob(self._lane(), 0)], 0) for _ in range(BURST)):
                 self._follow(*names)
+
+    async def _start_map(self, queue: Queue) -> None:
+        if self.counts["maps"] < 3 and not self._unread:
+            self.counts["maps"] += 1
+            lane = self._lane()
+            names = [f"{lane}{next(self._numbers)}" for _ in range(MAPPED)]
+            self._jobs |= {name: PlannedJob(lane, 0) for name in names}
+            if "failures" in self._features:
+                self._jobs[self._rng.choice(names)].failures = self._rng.choice((1, TRIES))
+            wanted = self._rng.choice((MAPPED, 60 if "cancel" in self._features else MAPPED))
+            self._unread.extend(names)
+            self._map_task = asyncio.create_task(self._map(queue, lane, wanted))
+
+    async def _map(self, queue: Queue, lane: str, wanted: int) -> None:
+        """Maps over jobs that are brief enough to make it busy. It cancels the rest after `wanted` results."""
+        self._note(f"map {self._unread[0]} and the next {MAPPED - 1}, for {wanted} results")
+        for name in self._unread:
+            self._reference.enqueuing(name, lane, 0, self._sim.now)
+            self._reference.enqueued(name, 0, self._sim.now + 2 * SLACK_S)  # It does not tell when.
+        results: Any = queue.map([name.encode() for name in self._unread], priority=lane)
+        with contextlib.suppress(JobFailed):
+            async with contextlib.aclosing(results):
+                for _ in range(wanted):
+                    await anext(results)
+                    name = self._unread.popleft()
+                    self._read_at = self._sim.now
+                    if self._jobs[name].ended == math.inf and not self._is_draining:
+                        raise Violation("result", f"map has yielded a result for {name}, which has not ended")
+        while self._unread:
+            name = self._unread.popleft()
+            self._jobs[name].is_cancelled = True
+            self._reference.cancelling(name, self._sim.now)
+            self._reference.cancelled(name, self._sim.now)
 
     async def _retry(self, _: Queue) -> None:
         busy = {run.job.name for run in self._reference.running}

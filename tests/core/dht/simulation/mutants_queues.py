@@ -7,6 +7,7 @@ a small real one.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -26,6 +27,7 @@ from agi.core.dht.client.queues import queue as calls
 from agi.core.dht.client.queues.consumer import Consumer, Delivery
 from agi.core.dht.client.queues.isolation import CrashSuspect
 from agi.core.dht.client.queues.lease_keeper import KeptLease
+from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.work_loop import WorkLoop
 from agi.core.dht.client.queues.worker import QueueWorker
 from agi.core.dht.protocol.formats import chunked_list
@@ -50,6 +52,21 @@ from lab.workloads.queues import BURSTS_EVERY, run_queues
 Plant = Callable[[], AbstractContextManager[Any]]
 Catch = Callable[[int], None]
 """Raises AssertionError, or any other error, if it notices something."""
+
+
+@contextlib.contextmanager
+def requiring_polls():
+    """Fails unless a map polls. A mock would keep the simulated clients alive beyond their run."""
+    poll = MapOutcomes._poll
+    polls = []
+
+    async def counted(self):
+        polls.append(None)
+        await poll(self)
+
+    with mock.patch.object(MapOutcomes, "_poll", counted):
+        yield
+    assert polls, "no map was busy"
 
 
 def simulated(seed: int) -> None:

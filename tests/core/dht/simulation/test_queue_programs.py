@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from unittest import mock
 
 import pytest
+from mutants_queues import requiring_polls
 
 from agi.core.dht.client.queues import consumer, periodic, view
 from agi.core.dht.client.queues.admission import Admission, _Retry
 from agi.core.dht.client.queues.follower import JobFollower
+from agi.core.dht.client.queues.map_outcomes import MapOutcomes
 from agi.core.dht.client.queues.upkeep import WorkerMaintenance
 from agi.core.dht.client.queues.worker import QueueManager
 from agi.core.dht.queues.submitted import JobRecords, LaneSteps
@@ -39,6 +42,13 @@ def test_it_does_so_in_a_crowd(seed, monkeypatch):
     assert not report.findings, f"{report}\n{report.plan}"
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_it_does_so_with_a_busy_map(seed):
+    with requiring_polls():
+        report = run_program(seed, ["map", "add", "priorities", "cancel", "failures"])
+    assert not report.findings, f"{report}\n{report.plan}"
+
+
 async def first_lane(ready, crash_limit):
     return min(ready, key=consumer.rank_of), None
 
@@ -60,6 +70,7 @@ MUTANTS = {
     "one-worker-is-woken": ("block,sparse", "stalled", QueueManager, "_check_wake_later", lambda *_: None),
     "ticks-go-singly": ("many schedules", "stalled", periodic, "BATCH_JOBS", 1),
     "map-keeps-results": ("add", "remains", JobRecords, "delete", mock.AsyncMock()),
+    "polls-never-end": ("map,failures", "result", MapOutcomes, "_poll", lambda _: asyncio.Event().wait()),
     "results-are-polled": ("priorities", "result", JobFollower, "_subscribe", lambda *_: None),
 }
 

@@ -3,9 +3,15 @@ work."""
 
 from __future__ import annotations
 
-import pytest
-from mutants_queues import PLANTED, simulated
+from unittest import mock
 
+import pytest
+from mutants_queues import PLANTED, requiring_polls, simulated
+
+from agi.core.dht.client.queues.attempts import Attempt
+from agi.core.dht.client.queues.map_outcomes import MapOutcomes
+from agi.core.dht.queues.submitted import JobRecords
+from lab.workloads.maps import run_maps
 from lab.workloads.queues import run_queues
 from lab.workloads.submitted_jobs import run_submitted
 
@@ -31,6 +37,45 @@ def test_submitted_jobs_and_semaphores_keep_their_guarantees_under_faults() -> N
     report = run_submitted(1)
     assert not report.findings, str(report)
     assert all(report.counts[name] for name in ("acknowledged", "cancellations", "ticks", "permits")), str(report)
+
+
+@pytest.mark.heavy
+@pytest.mark.timeout(600)
+def test_a_busy_map_keeps_its_guarantees_under_faults() -> None:
+    with requiring_polls():
+        report = run_maps(1)
+    assert not report.findings, str(report)
+
+
+def ids_in_any_order(self, first):
+    return sorted(UNKNOWN_IDS(self, first))
+
+
+async def trust_the_prediction(self):
+    return True
+
+
+async def delete_nothing(self, done):
+    return []
+
+
+UNKNOWN_IDS = MapOutcomes._unknown_ids
+MAP_MUTANTS = {
+    "polls-ignore-the-order": (MapOutcomes, "_unknown_ids", ids_in_any_order, "results"),
+    "predictions-are-trusted": (Attempt, "start", trust_the_prediction, "cancelled"),
+    "results-are-kept": (JobRecords, "delete", delete_nothing, "remains"),
+}
+
+
+@pytest.mark.heavy
+@pytest.mark.mutation
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("name", MAP_MUTANTS)
+def test_a_map_that_breaks_a_rule_is_caught(name: str) -> None:
+    owner, attribute, mutant, kind = MAP_MUTANTS[name]
+    with mock.patch.object(owner, attribute, mutant):
+        reports = (run_maps(seed) for seed in range(1, SEEDS_MAX))
+        assert any(finding.check == kind for report in reports for finding in report.findings)
 
 
 @pytest.mark.parametrize(
