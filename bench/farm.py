@@ -2,7 +2,8 @@
 
 Four worker processes run coroutines that only sleep, so the farm itself is the limit. A job takes as long as allows
 4,096 a second. The time runs from the first submission to the last completion, and the workers are warmed up before.
-Three nodes sync each step of a job to disk, whereas Dask keeps nothing on disk.
+In batches, a job has eight items, and takes eight times as long. Three nodes sync each step of a job to disk, whereas
+Dask keeps nothing on disk.
 """
 
 from __future__ import annotations
@@ -29,15 +30,19 @@ from agi.core.dht.local import LocalCluster
 PROCESSES = 4
 POSSIBLE_PER_S = 4096
 BODY = bytes(100)
+BATCH = 8
 POLL_S = 0.05
 RUN_S_MAX = 300.0
 
-Farm: TypeAlias = Callable[[int, bool], Awaitable[None]]
-"""Runs this many jobs, with or without fetching their results."""
+KINDS = {"without results": (False, 1), "with results": (True, 1), "with results, in batches of eight": (True, BATCH)}
+"""Whether each kind of run fetches results, and how many items its jobs have."""
+
+Farm: TypeAlias = Callable[[list[bytes], bool], Awaitable[None]]
+"""Runs a job for each body, with or without fetching their results."""
 
 
-async def job(seconds: float, body: bytes) -> bytes:
-    await asyncio.sleep(seconds)
+async def job(item_s: float, body: bytes) -> bytes:
+    await asyncio.sleep(item_s * len(body) / len(BODY))
     return body
 
 
@@ -49,13 +54,13 @@ async def work(address: str, in_flight: int) -> None:
 
 @contextlib.asynccontextmanager
 async def our_farm(in_flight: int) -> AsyncIterator[Farm]:
-    async def run(jobs: int, with_results: bool) -> None:
+    async def run(bodies: list[bytes], with_results: bool) -> None:
         if with_results:
-            results = [result async for result in queue.map([BODY] * jobs, buffersize=max(1024, 2 * in_flight))]
-            assert results == [BODY] * jobs
+            results = [result async for result in queue.map(bodies, buffersize=max(1024, 2 * in_flight))]
+            assert results == bodies
             return
-        target = (await queue.status()).done + jobs
-        await queue.add_many([BODY] * jobs)
+        target = (await queue.status()).done + len(bodies)
+        await queue.add_many(bodies)
         while (await queue.status()).done < target:  # noqa: ASYNC110  # Other processes do the work.
             await asyncio.sleep(POLL_S)
 
@@ -76,10 +81,10 @@ async def our_farm(in_flight: int) -> AsyncIterator[Farm]:
 async def dask_farm(in_flight: int) -> AsyncIterator[Farm]:
     import distributed
 
-    async def run(jobs: int, with_results: bool) -> None:
-        futures = client.map(job, [in_flight / POSSIBLE_PER_S] * jobs, [BODY] * jobs, pure=False)
+    async def run(bodies: list[bytes], with_results: bool) -> None:
+        futures = client.map(job, [in_flight / POSSIBLE_PER_S] * len(bodies), bodies, pure=False)
         if with_results:
-            assert await client.gather(futures) == [BODY] * jobs
+            assert await client.gather(futures) == bodies
         else:
             await distributed.wait(futures)
 
@@ -99,14 +104,13 @@ async def compare(sizes: list[int], jobs: int, rounds: int) -> str:
     for in_flight in sizes * rounds:
         for name, start in farms.items():
             async with asyncio.timeout(RUN_S_MAX), start(in_flight) as run:
-                await run(in_flight, False)
-                for with_results in (False, True):
+                await run([BODY] * in_flight, False)
+                for kind, (with_results, items) in KINDS.items():
                     began = time.monotonic()
-                    await run(jobs, with_results)
-                    row = f"{name}, {'with' if with_results else 'without'} results"
-                    rates[row][in_flight].append(jobs / (time.monotonic() - began))
+                    await run([BODY * items] * jobs, with_results)
+                    rates[f"{name}, {kind}"][in_flight].append(jobs * items / (time.monotonic() - began))
 
-    head = ["jobs per second: median (range)", *(f"{size:,} in flight" for size in sizes)]
+    head = ["items per second: median (range)", *(f"{size:,} in flight" for size in sizes)]
     return pages.table(head, [[row, *map(pages.with_range, cells.values())] for row, cells in rates.items()])
 
 
