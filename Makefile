@@ -108,7 +108,7 @@ test-mutants: $(STAMP)  ## the long mutation tests, which CI leaves out
 
 # These are separate targets, so that `make --keep-going check` shows the failures of all.
 CHECKS := $(addprefix check-,format lint types types-macos types-windows imports proto conventions)
-.PHONY: $(CHECKS) test-bindings test-environments test-forced test-mutants
+.PHONY: $(CHECKS) test-bindings test-environments test-forced test-mutants test-typing
 $(CHECKS): $(STAMP)
 check: $(CHECKS)  ## formatting, lint, types, import layers, generated code, project conventions
 check-format:
@@ -163,6 +163,11 @@ test-nodejs: $(STAMP)  ## the Node.js example over gRPC, while its node is kille
 	@mkdir -p dist/nodejs && cp examples/nodejs/package*.json dist/nodejs
 	@npm ci --loglevel error --ignore-scripts --no-audit --no-fund --prefix dist/nodejs
 	@NODE_PATH=$(abspath dist/nodejs/node_modules) $(BIN)/python -m pytest -n 0 tests/nodejs
+
+test-typing: $(STAMP)  ## right and wrong programs under mypy and pyright, and the first examples under mypy
+	@scripts/system_packages --require nodejs
+	@npm install --loglevel error --ignore-scripts --no-audit --no-fund --prefix dist/pyright pyright@1.1.414
+	@PYRIGHT=$(abspath dist/pyright/node_modules/.bin/pyright) $(BIN)/python -m pytest -n 0 tests/typing
 
 test-redis: dist/redis/.installed  ## Redis applications and the redis-py and Django test suites against the Redis port, in a separate environment
 	@scripts/test_redis "$(PYTHON)" dist/redis $(ONE_PART) $(if $(ONLY),-k $(ONLY))

@@ -35,6 +35,8 @@ from agi.core.dht.runtime.working_directory import module_command
 if TYPE_CHECKING:
     from agi.core.dht.results import NodeStatus
 
+__all__ = ["ClusterOfThreads", "LocalCluster", "NodeProcess", "wait_ready"]
+
 T = TypeVar("T")
 
 RECONNECT_S = 3.0

@@ -37,6 +37,8 @@ with needs("claude-agent"):
         SessionSummaryEntry,
     )
 
+__all__ = ["DHTSessionStore"]
+
 
 SMALL_BYTES = 0
 """Zero stores all transcript entries in separate chunks. This keeps each transcript's main key small, because listing

@@ -38,6 +38,8 @@ from agi.core.dht.integrations.application_modules import (
 from agi.core.dht.integrations.base import Integration
 from agi.core.dht.integrations.lazy_imports import load_lazy_submodules, resolved
 
+__all__ = ["cache_version"]
+
 F = TypeVar("F", bound=Callable[..., Any])
 
 PLAIN = (type(None), bool, int, float, complex, str, bytes, type(...))

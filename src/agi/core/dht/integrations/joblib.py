@@ -36,6 +36,8 @@ with needs("joblib"):
     from joblib.func_inspect import filter_args
     from joblib.memory import MemorizedFunc, extract_first_line
 
+__all__ = ["DHTStoreBackend", "register"]
+
 CODE = "func_code.py"
 FILES = ("output.pkl", "metadata.json", CODE)
 _SOURCE_HASH_IN_PATH = re.compile(r"(?<=/[0-9a-f]{32})/[0-9a-f]{16}(?=/[^/]+$|$)")

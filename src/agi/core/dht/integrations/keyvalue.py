@@ -27,6 +27,8 @@ with needs("keyvalue"):
         ManagedEntry,
     )
 
+__all__ = ["DHTKeyValue"]
+
 T = TypeVar("T")
 
 TTL_MIN_S = 0.001

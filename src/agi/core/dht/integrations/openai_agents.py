@@ -24,6 +24,8 @@ with needs("openai-agents"):
         resolve_session_limit,
     )
 
+__all__ = ["DHTSession"]
+
 
 T = TypeVar("T")
 

@@ -53,6 +53,8 @@ else:
         "optuna.storages.journal._base", "BaseJournalSnapshot", "workers replay the whole journal"
     )
 
+__all__ = ["DHTJournalBackend", "DHTStorage"]
+
 T = TypeVar("T")
 
 log = logging.getLogger("agi.core.dht.integrations")

@@ -21,6 +21,8 @@ with needs("parsl"):
     from parsl.dataflow.memoization import Memoizer, make_hash
     from parsl.dataflow.taskrecord import TaskRecord
 
+__all__ = ["DHTMemoizer"]
+
 SUBMITTED_FUNCTIONS_KEY = "dht_submitted"
 """The key in a task's record under which its functions are stored, with their fingerprint at submission."""
 CACHE_HIT_KEY = "dht_hit"

@@ -21,6 +21,8 @@ from agi.core.dht.types import whole_number
 with needs("pydantic-ai"):
     from pydantic_ai.concurrency import AbstractConcurrencyLimiter
 
+__all__ = ["DHTConcurrencyLimiter"]
+
 log = logging.getLogger("agi.core.dht.integrations")
 
 

@@ -18,8 +18,12 @@ if TYPE_CHECKING:
 __all__ = ["DHTEntry", "MemoryBackend", "RedisBackend", "RocksDBBackend", "StorageBackend"]
 
 
-def __getattr__(name: str) -> object:
+def _import_lazily(name: str) -> object:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     home = {"RedisBackend": "redis_backend", "DHTEntry": "entries"}.get(name, "storage_backends")
     return getattr(importlib.import_module(f"agi.core.dht.agi_hpc.{home}"), "NewEntry" if name == "DHTEntry" else name)
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelt name.
+    __getattr__ = _import_lazily

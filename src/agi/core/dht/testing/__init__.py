@@ -9,7 +9,7 @@ are built on these tools, and live in the repository's lab/ directory.
 """
 
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from agi.core.dht.testing.checks import Action, Call, Finding, History, Outcome, check_history
 from agi.core.dht.testing.clock import SimClock
@@ -78,7 +78,7 @@ _IN_THE_LAB = {
 older clone. They test this package itself, so they are no longer installed with it."""
 
 
-def __getattr__(name: str) -> Any:
+def _import_lazily(name: str) -> Any:
     if name not in _IN_THE_LAB:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     errors = []
@@ -91,3 +91,7 @@ def __getattr__(name: str) -> Any:
         f"{name} tests agi.core.dht itself, and is no longer installed with it. Clone the repository, and run your "
         f"program with PYTHONPATH=CLONE"
     ) from errors[0]
+
+
+if not TYPE_CHECKING:  # A type checker would accept any misspelt name.
+    __getattr__ = _import_lazily

@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Coroutine
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, Generic, cast
 
 from agi.core.dht.client.api.transactions import (
     Transaction,
@@ -23,6 +23,7 @@ from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.failures import note_traceback
 from agi.core.dht.client.queues.results import encode_progress
 from agi.core.dht.client.queues.transactions import post_commit_actions
+from agi.core.dht.client.type_variables import Body, Returned
 from agi.core.dht.errors import DHTError, InvalidRequest, JobCancelled, JobLost
 from agi.core.dht.queues.additions import DONE
 from agi.core.dht.queues.arguments import seconds_of
@@ -33,7 +34,7 @@ from agi.core.dht.runtime.loop_affinity import Unsendable
 _log = logging.getLogger("agi.core.dht.client")
 
 
-class Job(Unsendable):
+class Job(Unsendable, Generic[Body, Returned]):
     """A job delivered to this worker. Finish one from `Queue.take` with `done` or `fail`.
 
     Attributes:
@@ -58,9 +59,9 @@ class Job(Unsendable):
         return f"<Job {self.id} of {self._consumer.steps.keys.name!r}>"
 
     @cached_property
-    def body(self) -> Any:
+    def body(self) -> Body:
         """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
-        return self._consumer.codecs.decode_body(self._delivery.job.stored.body)
+        return cast(Body, self._consumer.codecs.decode_body(self._delivery.job.stored.body))
 
     @property
     def cancelled(self) -> bool:
@@ -76,7 +77,7 @@ class Job(Unsendable):
         """
         await report_encoded(self, encode_progress(progress))
 
-    async def done(self, result: object = None, *, tx: Transaction | None = None) -> None:
+    async def done(self, result: Returned | None = None, *, tx: Transaction | None = None) -> None:
         """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
 
         Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
+from typing import Generic, cast
 
 from agi.core.dht.client.queues.descriptions import DescribedFailure
 from agi.core.dht.client.queues.handles import JobHandle
@@ -14,9 +14,10 @@ from agi.core.dht.client.queues.results import NO_CODECS, JobCodecs, encode_prog
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper, unwrap
 from agi.core.dht.client.sync.forwarders import JobHandleForwarders
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
+from agi.core.dht.client.type_variables import Body, Returned, Returned_co
 
 
-class SyncJob(SyncWrapper[Job]):
+class SyncJob(SyncWrapper[Job], Generic[Body, Returned]):
     """A job delivered to this worker. Finish one from `SyncQueue.take` with `done` or `fail`.
 
     Attributes:
@@ -35,9 +36,9 @@ class SyncJob(SyncWrapper[Job]):
         self.attempt = job.attempt
 
     @cached_property
-    def body(self) -> Any:
+    def body(self) -> Body:
         """The payload passed to `add` or `submit`. Raises InvalidValue if the queue's codec cannot decode it."""
-        return self._codecs.decode_body(self._inner.body)
+        return cast(Body, self._codecs.decode_body(self._inner.body))
 
     @property
     def cancelled(self) -> bool:
@@ -46,7 +47,7 @@ class SyncJob(SyncWrapper[Job]):
         """
         return self._inner.cancelled
 
-    def done(self, result: object = None, *, tx: SyncTransaction | None = None) -> None:
+    def done(self, result: Returned | None = None, *, tx: SyncTransaction | None = None) -> None:
         """Acknowledges the job as complete. `result` is what the handle of a submitted job returns.
 
         Inside a transaction's function, or with its `tx`, the job is complete if and only if the transaction commits.
@@ -56,9 +57,9 @@ class SyncJob(SyncWrapper[Job]):
         Raises JobLost if this worker's lease expired, in which case the job may have been redelivered, or if another
         transaction has completed the job. In a transaction, raises JobCancelled if the job was cancelled.
         """
-        if delivery_of(self._inner).attempt is not None and not isinstance(result, SyncTransaction):
-            result = self._codecs.encode_result(result)
-        self._call(self._inner.done(transaction_of(result), tx=transaction_of(tx)))
+        is_stored = delivery_of(self._inner).attempt is not None and not isinstance(result, SyncTransaction)
+        passed = self._codecs.encode_result(result) if is_stored else transaction_of(result)
+        self._call(self._inner.done(passed, tx=transaction_of(tx)))
 
     def fail(self, error: object = "", *, delay: float | timedelta = 0.0) -> None:
         """Marks this attempt as failed, so that the job is retried after `delay` seconds.
@@ -77,7 +78,7 @@ class SyncJob(SyncWrapper[Job]):
         self._call(report_encoded(self._inner, encode_progress(progress)))
 
 
-class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
+class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders, Generic[Returned_co]):
     """A submitted job, returned by `SyncQueue.submit` and `SyncQueue.handle`. Two handles of one job are equal.
 
     Attributes:
@@ -95,14 +96,14 @@ class SyncJobHandle(ReopenedAfterFork[JobHandle], JobHandleForwarders):
         self.id = handle.id
         self._codecs = codecs
 
-    def result(self, timeout: float | timedelta | None = None) -> Any:
+    def result(self, timeout: float | timedelta | None = None) -> Returned_co:
         """Waits until the job is done, and returns what its function returned. With no timeout, waits forever, also
         through outages. Neither a timeout nor the cancellation of this call affects the job.
 
         Raises JobFailed, with the worker's traceback, if the job was dead-lettered. Raises JobCancelled, TimedOut, and
         NotFound if the id is unknown or the result has expired.
         """
-        return self._codecs.decode_result(self._call(self._inner.result(timeout)))
+        return cast(Returned_co, self._codecs.decode_result(self._call(self._inner.result(timeout))))
 
     def __eq__(self, other: object) -> bool:
         return unwrap(self) == unwrap(other) if isinstance(other, SyncJobHandle) else NotImplemented

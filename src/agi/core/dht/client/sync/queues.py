@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from datetime import timedelta
 from functools import partial
-from typing import Any
+from typing import Any, Generic
 
 from agi.core.dht.client.queues.handles import JobHandle, JobStatus
 from agi.core.dht.client.queues.job import hand_back
@@ -32,15 +32,17 @@ from agi.core.dht.client.sync.job_threads import JobThreads, thread_job
 from agi.core.dht.client.sync.jobs import SyncJob, SyncJobHandle
 from agi.core.dht.client.sync.loop_thread import is_exiting
 from agi.core.dht.client.sync.transactions import SyncTransaction, transaction_of
+from agi.core.dht.client.type_variables import Body, Returned, Returned_co
 from agi.core.dht.errors import ClientClosed, InvalidRequest, TimedOut, Unavailable
 from agi.core.dht.queues.admin import DeadJob, QueueStatus
 from agi.core.dht.types import real_number
 
 
-class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
+class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders, Generic[Body, Returned]):
     """A job queue with at-least-once delivery, returned by `SyncDHTClient.queue`.
 
-    The lease is renewed in the background, so even a function that computes for hours keeps its job.
+    The lease is renewed in the background, so even a function that computes for hours keeps its job. The type
+    arguments are those of the bodies and results, as in `SyncQueue[Request, Reply]`.
     """
 
     def __init__(
@@ -54,12 +56,12 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         self.name = queue.name
         self._codecs = codecs
 
-    def _wrap(self, handle: JobHandle) -> SyncJobHandle:
+    def _wrap(self, handle: JobHandle) -> SyncJobHandle[Returned]:
         return SyncJobHandle(handle, self._call, lambda: self._inner.handle(handle.id), self._codecs)
 
     def add(
         self,
-        body: Any,
+        body: Body,
         *,
         delay: float | timedelta = 0.0,
         key: str = "",
@@ -84,7 +86,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
     def submit(
         self,
-        body: Any,
+        body: Body,
         *,
         priority: str = "normal",
         delay: float | timedelta = 0.0,
@@ -92,7 +94,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         result_ttl: float | timedelta = RESULT_TTL_S,
         timeout: float | None = None,
         tx: SyncTransaction | None = None,
-    ) -> SyncJobHandle:
+    ) -> SyncJobHandle[Returned]:
         """Adds a job as `add` does, and returns a handle through which to get its result or cancel it.
 
         Args:
@@ -117,14 +119,14 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
     def submit_many(
         self,
-        bodies: Iterable[Any],
+        bodies: Iterable[Body],
         *,
         priority: str = "normal",
         delay: float | timedelta = 0.0,
         result_ttl: float | timedelta = RESULT_TTL_S,
         timeout: float | None = None,
         tx: SyncTransaction | None = None,
-    ) -> list[SyncJobHandle]:
+    ) -> list[SyncJobHandle[Returned]]:
         """Submits any number of jobs in order, as `submit` does, and returns their handles.
 
         If the call fails, its first jobs may have been submitted. `timeout` applies to each request. In a transaction,
@@ -139,13 +141,13 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
     def map(
         self,
-        bodies: Iterable[Any],
+        bodies: Iterable[Body],
         *,
         buffersize: int = MAP_BUFFER_SIZE,
         priority: str = "normal",
         result_ttl: float | timedelta = RESULT_TTL_S,
         timeout: float | timedelta | None = None,
-    ) -> Iterator[Any]:
+    ) -> Iterator[Returned]:
         """Submits a job for each body, and yields their results in the same order.
 
         Nothing is submitted until the iteration begins, and `bodies` may be endless. If the iteration ends early, for
@@ -203,15 +205,15 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         given = [unwrap(job) if isinstance(job, SyncJobHandle) else job for job in jobs]
         return self._call(self._inner.cancel_many(given))
 
-    def handle(self, job_id: str) -> SyncJobHandle:
+    def handle(self, job_id: str) -> SyncJobHandle[Returned]:
         """Returns the handle of a job that any client has submitted to this queue. It makes no request, so an unknown
         id raises NotFound only when the handle is used.
         """
         return self._wrap(self._inner.handle(job_id))
 
     def as_completed(
-        self, jobs: Iterable[SyncJobHandle], *, timeout: float | timedelta | None = None
-    ) -> Iterator[SyncJobHandle]:
+        self, jobs: Iterable[SyncJobHandle[Returned_co]], *, timeout: float | timedelta | None = None
+    ) -> Iterator[SyncJobHandle[Returned_co]]:
         """Yields each of any number of handles as soon as its job is done, has failed or is cancelled.
 
         A result stays readable until the loop has moved past its handle, even if its `result_ttl` ends earlier.
@@ -227,7 +229,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
     def schedule(
         self,
         name: str,
-        body: Any = b"",
+        body: Body | bytes = b"",
         *,
         every: float | timedelta | None = None,
         cron: str | None = None,
@@ -302,7 +304,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
     def add_many(
         self,
-        bodies: Iterable[Any],
+        bodies: Iterable[Body],
         *,
         delay: float | timedelta = 0.0,
         timeout: float | None = None,
@@ -320,7 +322,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
 
     def work(
         self,
-        function: Callable[[Any], object],
+        function: Callable[[Body], Returned | None],
         *,
         concurrency: int = 1,
         idle: float | None = None,
@@ -360,7 +362,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         finally:
             threads.end()
 
-    def current_job(self) -> SyncJob:
+    def current_job(self) -> SyncJob[Body, Returned]:
         """Returns the job that the caller is running, with its `id` and `attempt`. Call it from the function passed to
         this queue's `work`.
 
@@ -382,7 +384,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders):
         """
         self._inner.stop()
 
-    def take(self, *, timeout: float | None = None) -> SyncJob | None:
+    def take(self, *, timeout: float | None = None) -> SyncJob[Body, Returned] | None:
         """Returns the next job, or None if none arrives within `timeout` seconds. With None, waits forever.
 
         The job belongs to this client until you call its `done` or `fail`, or the client closes or crashes. During an
