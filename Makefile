@@ -262,7 +262,8 @@ figures-setup: $(STAMP)  ## install the libraries and remaining servers that `ma
 
 figures:  ## regenerate the documentation's figures, except keyword search and capacity, on an idle machine: ONLY=peers,redis, SMOKE=1
 	@[ -d dist/peers/node_modules ] || { echo "run make figures-setup first" >&2; exit 1; }
-	@NODE_PATH=$(abspath dist/peers/node_modules) env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath dist/bytecode) \
+	@PATH="$(abspath dist/peers/bin):$$PATH" NODE_PATH=$(abspath dist/peers/node_modules) \
+	  env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX=$(abspath dist/bytecode) \
 	  dist/peers/bin/python -m bench.figures $(if $(ONLY),--only $(call list,$(ONLY))) $(if $(SMOKE),--smoke)
 
 bench: $(STAMP)  ## throughput with the memory store and RocksDB; BARE=bench/bare_quorum.py to compare, ROUNDS, SECONDS, STORAGE, JSON=file

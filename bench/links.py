@@ -1,10 +1,10 @@
-"""Failed calls, and time over the wire's limit, on links of 100 Mbit/s and 1 Gbit/s, beside etcd.
+"""Failed calls, and time over the minimum transfer time, on links of 100 Mbit/s and 1 Gbit/s, beside etcd.
 
 Three nodes run in a network namespace each, and the clients in a fourth. `tc tbf` limits what each of the four sends
 and receives. Both stores have default settings and sync their writes, and their clients have the same timeout.
 etcd's clients connect to its leader. Each rate gets new connections, because TCP remembers earlier congestion.
 
-The wire's limit is the time in which the clients' link can carry each value once.
+The minimum transfer time is the time in which the clients' link can carry each value once.
 """
 
 from __future__ import annotations
@@ -220,7 +220,7 @@ def main() -> None:
         enter(sys.argv[1:], "bench.links")
     rows = asyncio.run(compare(options.came_from, options.rounds))
     version = subprocess.check_output(["etcd", "--version"], text=True, timeout=30).split()[2]
-    took = "time per call (over the wire's limit)"
+    took = "time per call (over the minimum transfer time)"
     table = pages.table(("link", "load", "failed calls", took, f"etcd {version}: failed calls", took), rows)
     algorithm = CONGESTION_CONTROL.read_text().strip().upper()
     table += f"\nMedians of {options.rounds} rounds, with {algorithm} as TCP's congestion control."

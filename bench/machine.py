@@ -84,6 +84,14 @@ def _sync_ms() -> float:
     return median(times)
 
 
+def server_version(package: str) -> str:
+    """Like `package_version`, except that it asks Redis itself, which may come from conda-forge."""
+    if package != "redis-server" or shutil.which(package) is None:
+        return package_version(package)
+    done = subprocess.run([package, "--version"], capture_output=True, text=True, timeout=QUERY_TIMEOUT_S, check=True)
+    return f"{package} {done.stdout.partition(' v=')[2].split()[0]}"
+
+
 def package_version(package: str) -> str:
     """Returns the name and version of an installed Debian package, or an empty string."""
     query = shutil.which("dpkg-query")

@@ -187,14 +187,17 @@ def variations(plain: Case) -> dict[str, Callable[[], AbstractAsyncContextManage
     }
 
 
-async def compare(plain: Case, case: Case, rounds: int, seconds: float) -> list[str]:
+async def compare(plain: Case, case: Case, rounds: int, seconds: float, *, is_absolute: bool) -> list[str]:
     cells = []
     for column in COLUMNS:
         pairs = [
             (await plain.cost_us(*column, seconds), await case.cost_us(*column, seconds)) for _ in range(rounds + 1)
         ]
         del pairs[0]  # The first round opens connections.
-        cells.append(f"{median(us for _, us in pairs):.0f} ({median(us / base for base, us in pairs):.1f})")
+        if is_absolute:
+            cells.append(f"{median(us for _, us in pairs):.0f} us")
+        else:  # The machine's speed drifts between rows, so their times cannot be compared.
+            cells.append(f"{median(us / base for base, us in pairs):.1f}")
     return cells
 
 
@@ -206,9 +209,9 @@ async def measure(rounds: int, seconds: float, only: list[str]) -> str:
             raise SystemExit(f"--only must name some of {list(known)}; got {sorted(unknown)}")
         for name in only or known:
             async with known[name]() as case:
-                rows.append([name, *await compare(plain, case, rounds, seconds)])
+                rows.append([name, *await compare(plain, case, rounds, seconds, is_absolute=name == "plain")])
             print(*rows[-1], sep="  ", file=sys.stderr)
-    return pages.table(["CPU us per call (ratio to plain)", *map(", ".join, COLUMNS)], rows)
+    return pages.table(["CPU time per call, relative to plain", *map(", ".join, COLUMNS)], rows)
 
 
 def main() -> None:

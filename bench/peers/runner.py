@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from importlib import metadata
 from pathlib import Path
 
-from bench.machine import busy_share, package_version, provenance
+from bench.machine import busy_share, provenance, server_version
 from bench.peers import bare
 from bench.peers.base import Facts, Peer, PeerFailed, Running, missing
 from bench.peers.cells import Cell, Plan, Sample
@@ -154,7 +154,7 @@ async def _measure(running: Running, plan: Plan, cell: Cell, seed: int) -> Sampl
 
 def _named(facts: Facts) -> Named:
     versions = [f"{name} {metadata.version(name)}" for name in facts.distributions]
-    versions += filter(None, map(package_version, facts.packages))
+    versions += filter(None, map(server_version, facts.packages))
     return Named(
         facts.title,
         facts.guarantee,

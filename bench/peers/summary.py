@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Iterable
 from pathlib import Path
 from statistics import median
@@ -86,10 +87,17 @@ def _relative(results: Results, names: Iterable[str], cell: str) -> str:
     return pages.two_digits(min(median(_ratios(results, name, cell)) for name in names))
 
 
+def _minor_version(results: Results, name: str) -> str:
+    """Returns the version of a peer's server, such as "3.4", or an empty string if it is unknown."""
+    found = re.search(r"(?:-server|tarantool) (?:\d+:)?(\d+\.\d+)", ", ".join(results.peers[name].versions))
+    return found[1] if found else ""
+
+
 def _headline(results: Results) -> str:
     rows = [["operations per second", *(_median(results.peers["ours-group"], cell) for cell in MIXED)]]
     for store, names in STORES.items():
-        rows.append([f"relative to {store}", *(_relative(results, names, cell) for cell in MIXED)])
+        title = f"relative to {store} {_minor_version(results, names[0])}".rstrip()
+        rows.append([title, *(_relative(results, names, cell) for cell in MIXED)])
     return pages.table(["", *CALLERS], rows)
 
 

@@ -300,7 +300,7 @@ def _peer(kind: str, client: str, fsync: str) -> Standalone | Cluster:
         modules=("redis", "glide" if client == GLIDE else "hiredis"),
         distributions=("valkey-glide",) if client == GLIDE else ("redis", "hiredis"),
         programs=("redis-server", "redis-cli"),
-        packages=("redis-server", "redis-tools"),
+        packages=("redis-server",),
         lacks=AS_PLAIN if client != PLAIN else NO_LOCK if wait else {},
         note=NOTES[client],
     )
