@@ -24,6 +24,8 @@ BUSY_RESULTS = 32
 BUSY_JOBS = 128
 """A map is busy while it yields BUSY_RESULTS in BUSY_S, and has at least BUSY_JOBS outstanding."""
 POLL_S = 0.02
+READS_MAX = 64
+"""How many records one poll reads. Their results may suddenly be large, and the first must wait for all."""
 POLLED_MAX = 256
 POLLED_BYTES = 1024 * 1024
 """How far the polls may be ahead of the caller's loop, in jobs and roughly in bytes of results."""
@@ -118,7 +120,7 @@ class MapOutcomes:
 
             sizes = [len(record.result.value) for record in new.values() if record.result]
             result_bytes = max([result_bytes, *sizes])
-            count = READ_AHEAD + 3 * len(new) // 2
+            count = min(READS_MAX, READ_AHEAD + 3 * len(new) // 2)
             if not ids or len(new) < len(ids):
                 await asyncio.sleep(POLL_S)
 
