@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Self, get_args, get_origin
 
 from agi.core.dht import client, cognitive
+from agi.core.dht.cli.api_reference import is_internal
 
 FORWARDERS = {
     "agi.core.dht.client.sync.forwarders": [
@@ -40,11 +41,8 @@ FORWARDERS = {
 _CLIENT_MODULES = "client", "data_calls", "jobs", "large_values", "locks", "queues", "search", "transactions", "watches"
 MODULES = [*(f"agi.core.dht.client.sync.{name}" for name in _CLIENT_MODULES), "agi.core.dht.cognitive.sync"]
 """The modules with blocking methods that are written by hand."""
-ASYNCIO_ONLY = {"PlanCache.plan_or_turn"}
-"""Coroutine methods that have no blocking version."""
 OWN_TEXT = {
     "SyncDHTClient.map",
-    "SyncLock.acquire",
     "SyncCollection.prefix",
     "SyncCollection.definition",
     "SyncPlanCache.get_or_make",
@@ -183,7 +181,7 @@ def _forwarded(kind: Any) -> list[Any]:
         for name, member in members.items()
         if inspect.iscoroutinefunction(member)
         and name not in by_hand
-        and f"{inner.__name__}.{name}" not in ASYNCIO_ONLY
+        and not is_internal(inner, name)
     ]
 
 

@@ -19,6 +19,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from agi.core.dht.cli.api_reference import is_internal
+
 ROOT = Path(__file__).parents[2]
 SITE = ROOT / "dist/site"
 RELEASED = ROOT / "tests/core/dht/upgrades"
@@ -64,7 +66,7 @@ def _methods(kind: type) -> set[str]:
         for base in bases
         if base.__module__.startswith("agi.") and not hasattr(base, "DESCRIPTOR")
         for name, member in vars(base).items()
-        if not name.startswith("_")
+        if not is_internal(kind, name)
         and (isinstance(member, property | functools.cached_property) or _is_defined_in(base, member))
     }
 

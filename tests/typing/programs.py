@@ -11,6 +11,7 @@ import agi.core.dht
 from agi.core.dht import (
     TEXT,
     Codec,
+    Consistency,
     DeadJob,
     DHTClient,
     Job,
@@ -24,6 +25,7 @@ from agi.core.dht import (
     SyncDHTClient,
     SyncJob,
     SyncJobHandle,
+    SyncLock,
     SyncQueue,
 )
 
@@ -107,3 +109,10 @@ async def annotations_without_arguments(client: DHTClient, blocking: SyncDHTClie
     sync_handle: SyncJobHandle = sync_queue.submit(other.body)
     codec: Json = Json(Note)
     print(handle, sync_handle, codec)
+
+
+def released_names_of_internals(client: DHTClient, lock: SyncLock, error: OutcomeUnknown) -> None:
+    print(client.closed_by)  # wrong
+    lock.acquire(wait=True)  # wrong
+    error.to_wire()  # wrong
+    Consistency.QUORUM.needed(3)  # wrong

@@ -14,7 +14,6 @@ import pytest
 from agi.core import dht
 from agi.core.dht import DHTClient, SyncDHTClient, cognitive
 from agi.core.dht.cli import main
-from agi.core.dht.cli.api_reference import INTERNAL
 from agi.core.dht.cli.commands.docs import described, pages, replace_links_with_commands
 
 ROOT = Path(__file__).parents[4]
@@ -109,12 +108,29 @@ def test_the_api_page_shows_no_special_or_private_members():
         assert not re.findall(r"__weakref__|__dict__|builtins\.|to_wire\(|add_note|For internal use", shown), name
 
 
+INTERNAL = {
+    "Consistency": {"needed"},
+    "DHTClient": {"closed_by"},
+    "DHTConfig": {"compare", "of"},
+    "DHTEntry": {"count", "index"},
+    "DHTError": {"to_wire"},
+    "HashRing": {"follow"},
+    "MemberStatus": {"word"},
+    "OlderNode": {"sent_as", "to_wire"},
+    "PlanCache": {"plan_or_turn"},
+    "Schedule": {"encode", "has_ticks_of", "tick_after"},
+    "SyncLock": {"acquire"},
+    "SyncPermit": {"acquire"},
+}
+"""The members without an underscore that are not public. Except for those of `tuple`, they are released aliases."""
+
+
 def test_the_api_page_hides_internal_methods():
     for name, members in INTERNAL.items():
         path = name if hasattr(dht, name) else f"cognitive.{name}"
         kind = getattr(dht, name, None) or getattr(cognitive, name)
         for member in members:
-            assert any(hasattr(each, member) for each in (kind, dht.OlderNode)), f"{name}.{member} no longer exists"
+            assert hasattr(kind, member), f"{name}.{member} no longer exists"
             assert not re.search(rf"^    (async )?{member}(\(|$)", described(path), re.M)
             assert described(f"{path}.{member}") is None
 

@@ -401,7 +401,7 @@ async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
     async def function(_):
         runs.append(now())
 
-    with mock.patch.object(Schedule, "tick_after", only_intervals):
+    with mock.patch.object(Schedule, "_tick_after", only_intervals):
         async with working(queue, function):
             await asyncio.sleep(10.25)
     assert len(runs) == 20

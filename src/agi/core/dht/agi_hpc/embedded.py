@@ -74,7 +74,7 @@ class DHTServer:
         if running is None or running.topology is None:
             return HashRing([self.node])
         ring = HashRing()
-        ring.follow(running.topology.ring_before())
+        ring._follow(running.topology.ring_before())
         return ring
 
     @property

@@ -12,20 +12,6 @@ from collections.abc import Iterator
 from types import ModuleType
 from typing import Any
 
-INTERNAL = {
-    "Consistency": {"needed"},
-    "DHTClient": {"closed_by"},
-    "DHTConfig": {"compare", "of"},
-    "DHTEntry": {"count", "index"},
-    "DHTError": {"sent_as", "to_wire"},
-    "HashRing": {"follow"},
-    "MemberStatus": {"word"},
-    "PlanCache": {"plan_or_turn"},
-    "Schedule": {"encode", "has_ticks_of", "tick_after"},
-    "SyncLock": {"acquire"},
-    "SyncPermit": {"acquire"},
-}
-"""By class, the members that have no leading underscore only because other modules of the package use them."""
 _SYNTAX = {
     "__aenter__": "async with self",
     "__aiter__": "async for item in self",
@@ -43,9 +29,17 @@ _SYNTAX = {
 
 
 def is_internal(owner: object, name: str) -> bool:
-    """Returns whether `name` is a member of the class or module `owner` that applications should not use."""
-    bases = owner.__mro__ if isinstance(owner, type) else ()
-    return name.startswith("_") or any(name in INTERNAL.get(base.__name__, ()) for base in bases)
+    """Returns whether `name` is a member of the class or module `owner` that applications should not use.
+
+    That includes the released name of a member that has since got an underscore.
+    """
+    if name.startswith("_"):
+        return True
+    if not isinstance(owner, type):
+        return False
+    if issubclass(owner, tuple) and hasattr(tuple, name):
+        return True
+    return any(name in vars(base) and vars(base)[name] is vars(base).get(f"_{name}") for base in owner.__mro__)
 
 
 def render(found: object, owner: object = None) -> str:

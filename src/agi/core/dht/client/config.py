@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.protocol.entry import DHTEntry
@@ -31,7 +31,7 @@ class DHTConfig:
     virtual_nodes: int = 150
 
     @classmethod
-    def of(cls, topology: Mapping[str, Any]) -> Self:
+    def _of(cls, topology: Mapping[str, Any]) -> Self:
         """Returns the settings recorded in a cluster's topology."""
         return cls(
             topology["factor"],
@@ -42,11 +42,15 @@ class DHTConfig:
             topology["virtual_nodes"],
         )
 
-    def compare(self, topology: Mapping[str, Any]) -> None:
+    def _compare(self, topology: Mapping[str, Any]) -> None:
         """Logs a warning for each setting that differs from the cluster's."""
         for name, theirs in ("replication_factor", "factor"), ("virtual_nodes", "virtual_nodes"):
             if getattr(self, name) != topology[theirs]:
                 _log.warning("%s is %s in the cluster, not %s", name, topology[theirs], getattr(self, name))
+
+    if not TYPE_CHECKING:  # The released names.
+        of = _of
+        compare = _compare
 
 
 def check_config(config: object) -> DHTConfig | None:

@@ -20,7 +20,7 @@ import secrets
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any, Generic, TypeAlias, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, TypeAlias, TypeVar, cast, overload
 
 from google.protobuf.message import Message
 
@@ -137,7 +137,7 @@ class PlanCache(Generic[V]):
         if a different plan has the new plan's id, and InvalidValue.
         """
         turns: list[PlanClaim[V]] = []
-        found = await self.plan_or_turn(request, lease, timeout, turns)
+        found = await self._plan_or_turn(request, lease, timeout, turns)
         if found is not None:
             return found
         try:
@@ -152,7 +152,9 @@ class PlanCache(Generic[V]):
         """Deletes a plan, so that its request is planned again. Returns whether it existed."""
         return await self._client.delete(_key(plan_id))
 
-    async def plan_or_turn(self, request: Request, lease: float, timeout: float, turns: list[PlanClaim[V]]) -> V | None:
+    async def _plan_or_turn(
+        self, request: Request, lease: float, timeout: float, turns: list[PlanClaim[V]]
+    ) -> V | None:
         """Returns the cached plan for a request. If there is none and this caller wins the right to compute it, appends
         that `PlanClaim` to `turns` and returns None. Internal to the sync and async `get_or_make`."""
         name = fingerprint(request)
@@ -281,6 +283,9 @@ class PlanCache(Generic[V]):
         except VersionConflict:
             stored = await self._client.get_entry(_claim(name))
             return stored.version if stored is not None and stored.value == mine else 0
+
+    if not TYPE_CHECKING:  # The released name.
+        plan_or_turn = _plan_or_turn
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,7 +62,7 @@ class SyncPlanCache(SyncService[PlanCache[V]], PlanCacheForwarders[V]):
         `make` must be synchronous, and runs in the calling thread. See `PlanCache.get_or_make` for the errors."""
         turns: list[PlanClaim[V]] = []
         try:
-            found = self._call(self._inner.plan_or_turn(request, lease, timeout, turns))
+            found = self._call(self._inner._plan_or_turn(request, lease, timeout, turns))
             if found is not None:
                 return found
             plan = make()

@@ -21,7 +21,7 @@ from agi.core.dht.protocol.registers.locks import fence_refusal, refusal_if_supe
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.node_state import NodeBase
 
-UNVERIFIED = OpResult(error=Unavailable("the fencing token has not been verified").to_wire())
+UNVERIFIED = OpResult(error=Unavailable("the fencing token has not been verified")._to_wire())
 """Stands in for the result of an operation that must run again after `TokenChecks.verify`."""
 LOCK_READ_TIMEOUT_S = 2.0
 VERDICT_TTL_S = 60.0
@@ -104,7 +104,7 @@ class TokenChecks:
         if result.error is None:
             error = self._refusal(fence, result.record)
             self._verdicts.pop(fence, None)
-            refusal = None if error is None else OpResult(error=error.to_wire())
+            refusal = None if error is None else OpResult(error=error._to_wire())
             self._verdicts[fence] = _Verdict(refusal, at_ms, at)
             if len(self._verdicts) > VERDICTS_MAX:
                 self._verdicts.popitem(last=False)

@@ -232,7 +232,7 @@ class OneRoundCommits:
         try:
             transaction = parse(op)
         except DHTError as error:
-            answer(OpResult(error=error.to_wire()))
+            answer(OpResult(error=error._to_wire()))
             return
         pending = self._proposer.pending_ops.add(op, deadline, answer)
         self._enqueue(_Commit(self, pending, transaction))
@@ -418,7 +418,7 @@ class OneRoundCommits:
         else:
             reason = self._space_refusal(states, written)
             if reason:
-                return OpResult(error=StorageFull(reason).to_wire())
+                return OpResult(error=StorageFull(reason)._to_wire())
             proposed = written
 
         records = {key: register_of(key, commit.bases[key].ballot, state) for key, state in proposed.items()}

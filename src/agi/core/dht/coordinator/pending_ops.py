@@ -68,7 +68,7 @@ class PendingOp(Attempt):
         if may_be_accepted and not is_read_only:
             message = f"{error.message}; some replica may have accepted it"
             error = OutcomeUnknown(message, needed=error.needed, answered=error.answered)
-        return OpResult(error=error.to_wire())
+        return OpResult(error=error._to_wire())
 
 
 class PendingOps:

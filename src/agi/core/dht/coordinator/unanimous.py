@@ -35,7 +35,7 @@ class UnanimousWrites:
         if accepted == needed or failed:
             error = OutcomeUnknown("the write took effect, but not on all replicas", needed=needed, answered=accepted)
             for pending, result in self.held.pop(round_, ()):
-                self._pending_ops.answer(pending, result if accepted == needed else OpResult(error=error.to_wire()))
+                self._pending_ops.answer(pending, result if accepted == needed else OpResult(error=error._to_wire()))
 
     def retry(self, round_: Round) -> None:
         """Tries a new round, because a replica will not accept this one."""

@@ -22,9 +22,9 @@ from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import BATCH_BYTES_MAX
 
 TIMEOUT_MS_MAX = 3_600_000
-TRUNCATED_RESULT = OpResult(error=TRUNCATED.to_wire())
+TRUNCATED_RESULT = OpResult(error=TRUNCATED._to_wire())
 """The result of a read whose record does not fit the reply."""
-_UNANSWERED = OpResult(error=OutcomeUnknown("the operation has no result").to_wire())
+_UNANSWERED = OpResult(error=OutcomeUnknown("the operation has no result")._to_wire())
 
 
 class _InFlightBatch:
@@ -84,7 +84,7 @@ class Updates:
         try:
             cost = self._admit(request, client, started)
         except DHTError as error:
-            answer = self._stamped(UpdateReply(request.id, [], refusal(error).to_wire()))
+            answer = self._stamped(UpdateReply(request.id, [], refusal(error)._to_wire()))
             self._dedup.add(client, request.id, answer, 1)  # Also refuses a first attempt that is still in flight.
             reply(answer)
             return None

@@ -55,7 +55,7 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     for name, peer in sorted(node.peers.all.items()):
         status = node.detector.status(name)
         if status in GONE:
-            yield f"{name} is {status.word}"
+            yield f"{name} is {status._word}"
         elif name not in node.peers.connected:
             yield f"{name} is not connected: {peer.last_error}"
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import UTC, datetime, tzinfo
+from typing import TYPE_CHECKING
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import msgspec
@@ -34,10 +35,10 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
     next_tick: int = 0
     last_job: str = ""
 
-    def has_ticks_of(self, other: Schedule) -> bool:
+    def _has_ticks_of(self, other: Schedule) -> bool:
         return (self.every, self.cron, self.timezone) == (other.every, other.cron, other.timezone)
 
-    def tick_after(self, now_ms: int) -> int:
+    def _tick_after(self, now_ms: int) -> int:
         """Returns the first tick after a time. Raises InvalidRequest if the expression or the time zone is invalid."""
         if self.cron is not None:
             return _cron_tick_after(self.cron, _zone(self.timezone), now_ms)
@@ -46,8 +47,13 @@ class Schedule(msgspec.Struct, array_like=True, frozen=True):
         since_ms = self.next_tick or now_ms
         return now_ms + every_ms - (now_ms - since_ms) % every_ms
 
-    def encode(self) -> bytes:
+    def _encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
+
+    if not TYPE_CHECKING:  # The released names.
+        has_ticks_of = _has_ticks_of
+        tick_after = _tick_after
+        encode = _encode
 
 
 _decode = msgpack_decoder(Schedule)

@@ -32,7 +32,7 @@ class SlowRequestServer:
     def begin(self, session: PeerSession, link: Link, message: Any, refusal: WireError | None) -> bool:
         """Starts serving a request, unless it is refused. Returns whether it started."""
         if refusal is None and self.in_flight >= self.most:
-            refusal = Overloaded(f"{self.in_flight} {self._what} are already being served").to_wire()
+            refusal = Overloaded(f"{self.in_flight} {self._what} are already being served")._to_wire()
         if refusal is not None:
             session.answer(link, refuse(message, refusal))
             return False
@@ -44,9 +44,9 @@ class SlowRequestServer:
         try:
             reply = await self._answer(session.name, message)
         except DHTError as error:
-            reply = refuse(message, error.to_wire())
+            reply = refuse(message, error._to_wire())
         except TimeoutError:
-            reply = refuse(message, NotReady(f"{self._node.node_id} timed out serving {self._what}").to_wire())
+            reply = refuse(message, NotReady(f"{self._node.node_id} timed out serving {self._what}")._to_wire())
         finally:
             self.in_flight -= 1
         session.answer(link, reply)

@@ -58,7 +58,7 @@ _STATUS: tuple[tuple[type[DHTError], grpc.StatusCode], ...] = (  # The first mat
 
 def error_detail(error: DHTError, *, retryable: bool = False) -> ErrorDetail:
     """Converts an error to its gRPC message. `retryable` marks it as retryable regardless of its class."""
-    code, message, *_ = error.to_wire()
+    code, message, *_ = error._to_wire()
     return ErrorDetail(
         code=code,
         message=_cut(message),

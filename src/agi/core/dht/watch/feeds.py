@@ -473,7 +473,7 @@ class Feeds:
         gone = [feed for link in session.links for feed in self._by_link.get(link, ())]
         for feed in gone:
             if not allows(feed.range.start, feed.range.end):
-                self._send_message(feed, Followed(feed.key[1], error=error.to_wire()))
+                self._send_message(feed, Followed(feed.key[1], error=error._to_wire()))
                 self._drop(feed)
 
     def link_closed(self, link: Link) -> None:

@@ -68,7 +68,7 @@ def topology(context: click.Context) -> None:
     output.line(f"cluster {found['cluster']}, {epoch}, {output.count_text(found['factor'], 'replica')}")
     columns = ("node", "address", "state", "status", "voter")
     if sys.stdout.isatty():
-        members = [{**member, "status": MemberStatus[member["status"]].word} for member in members]
+        members = [{**member, "status": MemberStatus[member["status"]]._word} for member in members]
     rows = [(m["node_id"], m["address"], m["state"], m["status"], "yes" if m["voter"] else "") for m in members]
     output.table(columns, rows)
     output.table(

@@ -44,7 +44,7 @@ class InspectionCalls(CallGroup):
     def config(self) -> DHTConfig:
         """The `DHTConfig` passed to the constructor, or else the cluster's settings."""
         if self._config is None and self._core.session is not None:
-            return DHTConfig.of(self._core.session.cluster.topology)
+            return DHTConfig._of(self._core.session.cluster.topology)
         return self._config or DHTConfig()
 
     @property
@@ -60,7 +60,7 @@ class InspectionCalls(CallGroup):
         if epoch != view.epoch:
             # Unless the application supplied the ring, build a new one: another thread may be reading the old one.
             ring = self._ring or HashRing()
-            ring.follow(view.ring or ring_of(view.topology, None))
+            ring._follow(view.ring or ring_of(view.topology, None))
             self._rings = view.epoch, ring
         return ring
 

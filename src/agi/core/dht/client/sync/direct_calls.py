@@ -185,7 +185,7 @@ class DirectCalls:
                 linked[node].send(frame)
             except LinkClosed:
                 self._sockets.drop(node)
-        needed = options.level.needed(len(nodes))
+        needed = options.level._needed(len(nodes))
         while put.acks < needed:
             if len(put.replies) == len(nodes):
                 return self._fall_back(put)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from agi.core.dht.client.api.locks import Lock, LockControl
 from agi.core.dht.client.api.semaphores import Permit, PermitsByOwner, Semaphore
@@ -60,8 +60,8 @@ class SyncLock(SyncWrapper[Lock]):
         """
         self._call(self._inner.release())
 
-    def acquire(self, *, wait: bool) -> bool:
-        """Tries to acquire the lock and returns whether it is held. For internal use: applications use `with`."""
+    def _acquire(self, *, wait: bool) -> bool:
+        """Tries to acquire the lock and returns whether it is held."""
         try:
             return self._call(self._control.acquire(wait=wait))
         except DHTError:
@@ -73,7 +73,7 @@ class SyncLock(SyncWrapper[Lock]):
     def __enter__(self) -> Self:
         if self._control.begin_block():
             self.check()
-        elif not self.acquire(wait=True):
+        elif not self._acquire(wait=True):
             raise LockHeld(self._control.timeout_message())
         return self
 
@@ -83,6 +83,9 @@ class SyncLock(SyncWrapper[Lock]):
         except ClientClosed:
             if kind is None:
                 raise LockLost(f"the lock {self.name!r} was given up: its client was closed") from None
+
+    if not TYPE_CHECKING:  # The released name.
+        acquire = _acquire
 
 
 class SyncPermit(SyncLock):

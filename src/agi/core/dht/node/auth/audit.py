@@ -150,7 +150,7 @@ class Auditor:
                 if deleted:
                     self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
         except StorageError as error:
-            link.send(refuse(message, error.to_wire()))
+            link.send(refuse(message, error._to_wire()))
             return False
         return True
 

@@ -102,5 +102,5 @@ class AuditWitnesses:
                 raise InvalidRequest(f"{session.name} may only send its own audit log head; got that of {head.node}")
             self._auditor.keep_head(head, session.name)
         except DHTError as error:
-            return error.to_wire()
+            return error._to_wire()
         return None

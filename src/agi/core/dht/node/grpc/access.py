@@ -71,7 +71,7 @@ def authorize(node: ClusterNode, message: messages.Message, call: ServiceCall) -
         batch = getattr(call, "batch", None)
         if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
             raise denial
-        batch.refuse(denials, denial.to_wire())
+        batch.refuse(denials, denial._to_wire())
 
 
 async def run_while_allowed(

@@ -87,12 +87,12 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
             try:
                 record = await reassemble_record(read, call.request.keys[position], record, limited=True)
             except DHTError as error:
-                detail = batch.detail(error.to_wire())
+                detail = batch.detail(error._to_wire())
 
         if detail is None and record is not None:
             cut = cut or (size > 0 and size + len(record) + ENTRY_BYTES > REPLY_BYTES_MAX)
             if cut:
-                detail = batch.detail(TRUNCATED.to_wire())
+                detail = batch.detail(TRUNCATED._to_wire())
 
         if detail is not None:
             results.append(pb.BatchGetResponse.Result(error=detail))

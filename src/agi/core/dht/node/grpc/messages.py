@@ -106,7 +106,7 @@ class CheckedKeys:
                 if values is not None:
                     self.values.append(check_value(values[position]))
             except InvalidRequest as error:
-                self.details[position] = self.detail(error.to_wire())
+                self.details[position] = self.detail(error._to_wire())
             else:
                 self.keys.append(raw)
                 self.positions.append(position)

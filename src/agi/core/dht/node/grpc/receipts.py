@@ -153,7 +153,7 @@ class Claim:
     def refused(self, error: DHTError) -> Receipt:
         """Returns the final receipt for an error which proves that no attempt has written."""
         version = error.version if isinstance(error, VersionConflict) else 0
-        return msgspec.structs.replace(self.receipt, refusal=(error.to_wire(), version))
+        return msgspec.structs.replace(self.receipt, refusal=(error._to_wire(), version))
 
     async def finish(self, final: Receipt) -> bool:
         """Stores the result. Returns False if that failed, or if a later attempt has taken over."""

@@ -129,7 +129,7 @@ class Queries:
 
         if self.in_flight >= QUERIES_MAX:
             error = Overloaded(f"{self.in_flight} queries are already in flight at {self._node.node_id}")
-            link.send(refuse(request, error.to_wire()))
+            link.send(refuse(request, error._to_wire()))
             return
         self.in_flight += 1
         self._node.own(self._reply(session, link, request), "query")
@@ -154,12 +154,12 @@ class Queries:
                     return await self._relay(session, request), None
                 return await self.answer(request.what, request.key), None
         except DHTError as error:
-            return b"", error.to_wire()
+            return b"", error._to_wire()
         except TimeoutError:
-            return b"", NotReady(f"the {request.what!r} query timed out at {self._node.node_id}").to_wire()
+            return b"", NotReady(f"the {request.what!r} query timed out at {self._node.node_id}")._to_wire()
         except Exception as error:  # noqa: BLE001  # the caller would fail over and crash the next node too
             _log.exception("query_failed", what=request.what)
-            return b"", DHTError(f"{self._node.node_id} cannot answer the {request.what!r} query: {error!r}").to_wire()
+            return b"", DHTError(f"{self._node.node_id} cannot answer the {request.what!r} query: {error!r}")._to_wire()
 
     async def _relay(self, session: PeerSession, request: Query) -> bytes:
         """Forwards a query to the node that it names, and returns that node's answer."""

@@ -29,7 +29,7 @@ without the old one."""
 COMMITTED = OpResult(number=1)
 DECLINED = OpResult(number=NOT_STARTED)
 """Nothing was written, and the transaction should commit in two phases."""
-CONFLICT = OpResult(error=VersionConflict("a key has changed since the transaction read it, or is in use").to_wire())
+CONFLICT = OpResult(error=VersionConflict("a key has changed since the transaction read it, or is in use")._to_wire())
 
 _decode = msgspec.msgpack.Decoder(
     list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[bytes | None, int, int] | None]]

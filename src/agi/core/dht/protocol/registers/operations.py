@@ -127,7 +127,7 @@ def _refused(
     is_chunked = op.condition == IF_EQUALS and state.value is not None and state.value.startswith(LARGE_MANIFEST_PREFIX)
     record = plain_of(key, state) if op.turn or is_chunked else None
     current_version = state.version if state.value is not None else 0
-    result = OpResult(current_version, 0, record, error.to_wire())
+    result = OpResult(current_version, 0, record, error._to_wire())
     # A version never recurs, so every coordinator refuses it. But a slower clock may not have passed the deadline.
     if _is_retried_write(op) and (_is_past_deadline(op, now_ms) or op.condition != IF_VERSION):
         state = with_refusal(state, op, tick(highest_version(op, state)), error, now_ms)
