@@ -50,6 +50,15 @@ _status = fallible("iter_get_error", "ptr")
 
 _READ = ReadOptions()
 _WRITE = WriteOptions()
+
+# The tags of a batch's entries (`ValueType` in RocksDB's db/dbformat.h). A family's id follows the last three.
+_PUT = b"\x01"
+_DELETE = b"\x00"
+_DELETE_RANGE = b"\x0f"
+_FAMILY_PUT = b"\x05"
+_FAMILY_DELETE = b"\x04"
+_FAMILY_DELETE_RANGE = b"\x0e"
+
 _BATCH_HEADER = struct.Struct("<8xI")
 _SHORT = 1024
 _LENGTHS = [varint(length) for length in range(_SHORT)]
@@ -74,17 +83,17 @@ class WriteBatch:
         return _BATCH_HEADER.size + sum(map(len, self._entries))
 
     def put(self, key: bytes, value: bytes, family: bytes = b"") -> None:
-        tag = b"\x05" if family else b"\x01"
+        tag = _FAMILY_PUT if family else _PUT
         if len(key) < _SHORT and len(value) < _SHORT:
             self._entries.append(b"".join((tag, family, _LENGTHS[len(key)], key, _LENGTHS[len(value)], value)))
         else:
             self._add(tag + family, key, value)
 
     def delete(self, key: bytes, family: bytes = b"") -> None:
-        self._add(b"\x04" + family if family else b"\x00", key)
+        self._add(_FAMILY_DELETE + family if family else _DELETE, key)
 
     def delete_range(self, start: bytes, end: bytes, family: bytes = b"") -> None:
-        self._add(b"\x0e" + family if family else b"\x0f", start, end)
+        self._add(_FAMILY_DELETE_RANGE + family if family else _DELETE_RANGE, start, end)
 
     def _add(self, head: bytes, *strings: bytes) -> None:
         self._entries.append(head + b"".join([varint(len(each)) + each for each in strings]))
