@@ -9,14 +9,28 @@ import copy
 import os
 import struct
 from collections.abc import Callable, Collection, Iterator, Mapping
-from ctypes import byref, c_char_p, c_size_t, c_void_p
+from ctypes import Array, byref, c_char_p, c_size_t, c_void_p
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 from agi.core.dht.storage.directory_kinds import STORE_SETTINGS
-from agi.core.dht.storage.rocksdb.c_api.calls import Owned, RocksDBError, fallible, free, function, take_text
+from agi.core.dht.storage.rocksdb.c_api import functions as c
+from agi.core.dht.storage.rocksdb.c_api.calls import Owned, RocksDBError, free, take_text
+
+# These run for every key or write, so they are spared the attribute lookup.
+from agi.core.dht.storage.rocksdb.c_api.functions import (
+    get_cf,
+    iter_key,
+    iter_next,
+    iter_prev,
+    iter_valid,
+    iter_value,
+    writebatch_create_from,
+    writebatch_destroy,
+)
 from agi.core.dht.storage.rocksdb.c_api.options import (
+    AccessType,
     CompactOptions,
     FlushOptions,
     Options,
@@ -26,27 +40,12 @@ from agi.core.dht.storage.rocksdb.c_api.options import (
 )
 from agi.core.dht.storage.rocksdb.manifest import varint
 
-_open = fallible("open_column_families", "ptr str int ptr ptr ptr", "ptr", slow=True)
-_open_read_only = fallible("open_for_read_only_column_families", "ptr str int ptr ptr ptr bool", "ptr", slow=True)
-_list_families = fallible("list_column_families", "ptr str ptr", "strs")
-_create_family = fallible("create_column_family", "ptr ptr str", "ptr")
-_family_id = function("column_family_handle_get_id", "ptr", "int")
-_cancel = function("cancel_all_background_work", "ptr bool", slow=True)
-_get = function("get_cf", "ptr ptr ptr str size ptr ptr", "bytes")
-_get_without_gil = function("get_cf", "ptr ptr ptr str size ptr ptr", "bytes", slow=True)
-_new_batch = function("writebatch_create_from", "str size", "ptr")
-_destroy_batch = function("writebatch_destroy", "ptr")
-_write = fallible("write", "ptr ptr ptr")
-_flush = fallible("flush_cf", "ptr ptr ptr", slow=True)
-_flush_wal = fallible("flush_wal", "ptr bool", slow=True)
-_compact = function("compact_range_cf_opt", "ptr ptr ptr str size str size", slow=True)
-_set_options = fallible("set_options_cf", "ptr ptr int ptr ptr")
-_valid = function("iter_valid", "ptr", "bool")
-_key = function("iter_key", "ptr ptr", "bytes")
-_value = function("iter_value", "ptr ptr", "bytes")
-_next = function("iter_next", "ptr")
-_prev = function("iter_prev", "ptr")
-_status = fallible("iter_get_error", "ptr")
+if TYPE_CHECKING:
+    from ctypes import _CArgObject
+
+    from agi.core.dht.storage.rocksdb.c_api.calls import Handle, Pointer
+
+    _Get = Callable[[Handle, Handle, Handle, bytes, int, _CArgObject, _CArgObject], Pointer[bytes]]
 
 _READ = ReadOptions()
 _WRITE = WriteOptions()
@@ -72,7 +71,7 @@ class WriteBatch:
     """Is encoded here in the format of the write-ahead log, which saves a foreign call for each entry. `family` is an
     encoded id, or empty for the default family."""
 
-    def __init__(self, raw_mode: bool = True) -> None:
+    def __init__(self, raw_mode: Literal[True] = True) -> None:
         assert raw_mode, "keys and values must be bytes"
         self._entries: list[bytes] = []
 
@@ -104,44 +103,44 @@ class WriteBatch:
 
 class Cursor(Owned):
     def seek(self, key: bytes) -> None:
-        function("iter_seek", "ptr str size")(self, key, len(key))
+        c.iter_seek(self, key, len(key))
 
     def seek_for_prev(self, key: bytes) -> None:
-        function("iter_seek_for_prev", "ptr str size")(self, key, len(key))
+        c.iter_seek_for_prev(self, key, len(key))
 
     def seek_to_last(self) -> None:
-        function("iter_seek_to_last", "ptr")(self)
+        c.iter_seek_to_last(self)
 
     def valid(self) -> bool:
-        return bool(_valid(self))
+        return bool(iter_valid(self))
 
     def next(self) -> None:
-        if _valid(self):
-            _next(self)
+        if iter_valid(self):
+            iter_next(self)
 
     def prev(self) -> None:
-        if _valid(self):
-            _prev(self)
+        if iter_valid(self):
+            iter_prev(self)
 
     def key(self) -> bytes | None:
         size = c_size_t()
-        return _key(self, byref(size))[: size.value] if _valid(self) else None
+        return iter_key(self, byref(size))[: size.value] if iter_valid(self) else None
 
     def status(self) -> None:
         try:
-            _status(self)
+            c.iter_get_error(self)
         finally:
             del self  # A traceback must not keep the database open.
 
 
 def _close(handles: Mapping[str, c_void_p], pointer: int) -> None:
-    _cancel(pointer, True)
+    c.cancel_all_background_work(pointer, True)
     for handle in handles.values():
-        function("column_family_handle_destroy", "ptr")(handle)
-    function("close", "ptr", slow=True)(pointer)
+        c.column_family_handle_destroy(handle)
+    c.close(pointer)
 
 
-def _strings(texts: Collection[str]) -> Any:
+def _strings(texts: Collection[str]) -> Array[c_char_p]:
     return (c_char_p * len(texts))(*map(str.encode, texts))
 
 
@@ -149,7 +148,11 @@ class Rdict:
     """One column family of an open database."""
 
     def __init__(
-        self, path: str, options: Options, column_families: Mapping[str, Options] | None = None, access_type: str = ""
+        self,
+        path: str,
+        options: Options,
+        column_families: Mapping[str, Options] | None = None,
+        access_type: AccessType | None = None,
     ) -> None:
         Path(path).mkdir(parents=True, exist_ok=True)
         # This file marks a directory as a store that has been used.
@@ -157,8 +160,11 @@ class Rdict:
         families = {"default": options, **(column_families or {})}
         handles = (c_void_p * len(families))()
         given = options, os.fsencode(path), len(families), _strings(families), pointers([*families.values()]), handles
-        self._read_only = bool(access_type)
-        pointer = _open_read_only(*given, False) if self._read_only else _open(*given)
+        self._read_only = access_type is not None
+        if self._read_only:
+            pointer = c.open_for_read_only_column_families(*given, False)
+        else:
+            pointer = c.open_column_families(*given)
         self._handles = dict(zip(families, map(c_void_p, handles), strict=True))
         self._owned: Owned | None = Owned(pointer, partial(_close, self._handles))
         self._name = "default"
@@ -173,9 +179,9 @@ class Rdict:
     @staticmethod
     def list_cf(path: str) -> list[str]:
         count = c_size_t()
-        names = _list_families(Options(), os.fsencode(path), byref(count))
+        names = c.list_column_families(Options(), os.fsencode(path), byref(count))
         found = [name.decode() for name in names[: count.value]]
-        function("list_column_families_destroy", "ptr size")(names, count)
+        c.list_column_families_destroy(names, count.value)
         return found
 
     def get_column_family(self, name: str) -> Rdict:
@@ -186,25 +192,31 @@ class Rdict:
 
     def get_column_family_handle(self, name: str) -> bytes:
         _held = self._db  # This keeps the handle valid.
-        number = _family_id(self._handles[name])
+        number = c.column_family_handle_get_id(self._handles[name])
         return varint(number) if number else b""
 
     def create_column_family(self, name: str, options: Options) -> Rdict:
-        self._handles[name] = c_void_p(_create_family(self._db, options, name.encode()))
+        self._handles[name] = c_void_p(c.create_column_family(self._db, options, name.encode()))
         return self.get_column_family(name)
 
-    def get(self, key: bytes | list[bytes], read_opt: ReadOptions | None = None) -> Any:
+    @overload
+    def get(self, key: bytes, read_opt: ReadOptions | None = None) -> bytes | None: ...
+
+    @overload
+    def get(self, key: list[bytes], read_opt: ReadOptions | None = None) -> list[bytes | None]: ...
+
+    def get(self, key: bytes | list[bytes], read_opt: ReadOptions | None = None) -> bytes | list[bytes | None] | None:
         """Returns a key's value or None, or a list of those. As in rocksdict, only a list releases the GIL."""
         if isinstance(key, list):
-            return [self._read(_get_without_gil, each, read_opt) for each in key]
-        return self._read(_get, key, read_opt)
+            return [self._read(c.get_cf_without_gil, each, read_opt) for each in key]
+        return self._read(get_cf, key, read_opt)
 
-    def _read(self, get: Callable[..., Any], key: bytes, read_opt: ReadOptions | None) -> bytes | None:
+    def _read(self, get: _Get, key: bytes, read_opt: ReadOptions | None) -> bytes | None:
         size = c_size_t()
         error = c_void_p()
         found = get(self._db, read_opt or _READ, self._family, key, len(key), byref(size), byref(error))
         if found:
-            value: bytes = found[: size.value]
+            value = found[: size.value]
             free(found)
             return value
         if error:
@@ -226,16 +238,16 @@ class Rdict:
 
     def write(self, batch: WriteBatch) -> None:
         encoded = batch.encode()
-        pointer = _new_batch(encoded, len(encoded))
+        pointer = writebatch_create_from(encoded, len(encoded))
         try:
-            _write(self._db, _WRITE, pointer)
+            c.write(self._db, _WRITE, pointer)
         finally:
-            _destroy_batch(pointer)
+            writebatch_destroy(pointer)
 
     def iter(self, read_opt: ReadOptions | None = None) -> Cursor:
         db = self._db
-        pointer = function("create_iterator_cf", "ptr ptr ptr", "ptr")(db, read_opt or _READ, self._family)
-        return Cursor(pointer, function("iter_destroy", "ptr"), db, read_opt)
+        pointer = c.create_iterator_cf(db, read_opt or _READ, self._family)
+        return Cursor(pointer, c.iter_destroy, db, read_opt)
 
     def items(
         self, backwards: bool = False, from_key: bytes | None = None, read_opt: ReadOptions | None = None
@@ -248,12 +260,12 @@ class Rdict:
             cursor.seek_to_last()
         else:
             cursor.seek_for_prev(from_key)
-        step = _prev if backwards else _next
+        step = iter_prev if backwards else iter_next
         pointer = cursor._as_parameter_
         size = c_size_t()
         size_out = byref(size)
-        while _valid(pointer):
-            yield _key(pointer, size_out)[: size.value], _value(pointer, size_out)[: size.value]
+        while iter_valid(pointer):
+            yield iter_key(pointer, size_out)[: size.value], iter_value(pointer, size_out)[: size.value]
             step(pointer)
 
     def keys(self) -> Iterator[bytes]:
@@ -262,22 +274,24 @@ class Rdict:
     def flush(self, wait: bool = True) -> None:
         options = FlushOptions()
         options.set_wait(wait)
-        _flush(self._db, options, self._family)
+        c.flush_cf(self._db, options, self._family)
 
     def flush_wal(self, sync: bool = True) -> None:
-        _flush_wal(self._db, sync)
+        c.flush_wal(self._db, sync)
 
     def compact_range(self, first: bytes | None, last: bytes | None, options: CompactOptions | None = None) -> None:
-        _compact(self._db, self._family, options or CompactOptions(), first, len(first or b""), last, len(last or b""))
+        c.compact_range_cf_opt(
+            self._db, self._family, options or CompactOptions(), first, len(first or b""), last, len(last or b"")
+        )
 
     def cancel_all_background(self, wait: bool) -> None:
-        _cancel(self._db, wait)
+        c.cancel_all_background_work(self._db, wait)
 
     def set_options(self, options: Mapping[str, str]) -> None:
-        _set_options(self._db, self._family, len(options), _strings(options), _strings(options.values()))
+        c.set_options_cf(self._db, self._family, len(options), _strings(options), _strings(options.values()))
 
     def property_value(self, name: str) -> str | None:
-        text = function("property_value_cf", "ptr ptr str", "ptr")(self._db, self._family, name.encode())
+        text = c.property_value_cf(self._db, self._family, name.encode())
         return take_text(text) if text else None
 
     def property_int_value(self, name: str) -> int | None:
@@ -285,24 +299,21 @@ class Rdict:
         return None if text is None else int(text)
 
     def latest_sequence_number(self) -> int:
-        return int(function("get_latest_sequence_number", "ptr", "u64")(self._db))
+        return c.get_latest_sequence_number(self._db)
 
     def live_files(self) -> list[dict[str, Any]]:
-        files = Owned(function("livefiles", "ptr", "ptr")(self._db), function("livefiles_destroy", "ptr"))
+        files = Owned(c.livefiles(self._db), c.livefiles_destroy)
         size = c_size_t()
-
-        def key(name: str, index: int) -> Any:
-            return function(f"livefiles_{name}", "ptr int ptr", "bytes")(files, index, byref(size))[: size.value]
 
         return [
             {
-                "name": function("livefiles_name", "ptr int", "str")(files, index).decode(),
-                "level": function("livefiles_level", "ptr int", "int")(files, index),
-                "size": function("livefiles_size", "ptr int", "size")(files, index),
-                "start_key": key("smallestkey", index),
-                "end_key": key("largestkey", index),
+                "name": c.livefiles_name(files, index).decode(),
+                "level": c.livefiles_level(files, index),
+                "size": c.livefiles_size(files, index),
+                "start_key": c.livefiles_smallestkey(files, index, byref(size))[: size.value],
+                "end_key": c.livefiles_largestkey(files, index, byref(size))[: size.value],
             }
-            for index in range(function("livefiles_count", "ptr", "int")(files))
+            for index in range(c.livefiles_count(files))
         ]
 
     def close(self) -> None:
