@@ -69,7 +69,7 @@ class DbClosedError(Exception):
 
 class WriteBatch:
     """Is encoded here in the format of the write-ahead log, which saves a foreign call for each entry. `family` is an
-    encoded id, or empty for the default family."""
+    encoded id, or empty or None for the default family."""
 
     def __init__(self, raw_mode: Literal[True] = True) -> None:
         assert raw_mode, "keys and values must be bytes"
@@ -81,17 +81,17 @@ class WriteBatch:
     def size_in_bytes(self) -> int:
         return _BATCH_HEADER.size + sum(map(len, self._entries))
 
-    def put(self, key: bytes, value: bytes, family: bytes = b"") -> None:
-        tag = _FAMILY_PUT if family else _PUT
+    def put(self, key: bytes, value: bytes, family: bytes | None = None) -> None:
+        head = _FAMILY_PUT + family if family else _PUT
         if len(key) < _SHORT and len(value) < _SHORT:
-            self._entries.append(b"".join((tag, family, _LENGTHS[len(key)], key, _LENGTHS[len(value)], value)))
+            self._entries.append(b"".join((head, _LENGTHS[len(key)], key, _LENGTHS[len(value)], value)))
         else:
-            self._add(tag + family, key, value)
+            self._add(head, key, value)
 
-    def delete(self, key: bytes, family: bytes = b"") -> None:
+    def delete(self, key: bytes, family: bytes | None = None) -> None:
         self._add(_FAMILY_DELETE + family if family else _DELETE, key)
 
-    def delete_range(self, start: bytes, end: bytes, family: bytes = b"") -> None:
+    def delete_range(self, start: bytes, end: bytes, family: bytes | None = None) -> None:
         self._add(_FAMILY_DELETE_RANGE + family if family else _DELETE_RANGE, start, end)
 
     def _add(self, head: bytes, *strings: bytes) -> None:
@@ -122,9 +122,11 @@ class Cursor(Owned):
         if iter_valid(self):
             iter_prev(self)
 
-    def key(self) -> bytes | None:
+    def key(self) -> bytes:
+        if not iter_valid(self):
+            raise ValueError("the cursor must be valid")
         size = c_size_t()
-        return iter_key(self, byref(size))[: size.value] if iter_valid(self) else None
+        return iter_key(self, byref(size))[: size.value]
 
     def status(self) -> None:
         try:
