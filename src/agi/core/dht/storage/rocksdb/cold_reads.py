@@ -270,7 +270,7 @@ class ColdReads(Prefetcher):
 
 def _read(batch: _Batch, places: list[bytes], engine: Engine, files: ValueFiles) -> None:
     """Reads what the event loop will read for these records. rocksdict releases the GIL only for a list of keys."""
-    stored: list[bytes | None] = engine.db.get(places)  # type: ignore[arg-type,assignment]  # the stub is too wide
+    stored = engine.db.get(places)
     for place, reference in zip(places, stored, strict=True):
         if reference is None or reference[0] != MARK:
             continue

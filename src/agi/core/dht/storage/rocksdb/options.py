@@ -161,7 +161,7 @@ def one_off_read(below: bytes | None = None) -> ReadOptions:
     options = ReadOptions()
     if below is not None:
         options.set_iterate_upper_bound(below)
-    options.fill_cache(False)  # type: ignore[call-arg]  # the type stub lacks the argument
+    options.fill_cache(False)
     return options
 
 
