@@ -224,7 +224,7 @@ class _RepeatableAcquisition(Acquisition):
     def _step_s(self, until: float | None) -> float:
         return super()._step_s(None)  # The call's deadline limits the steps, however short its wait is.
 
-    def _outlasts(self, error: DHTError) -> bool:
+    def _should_retry(self, error: DHTError) -> bool:
         """Whether to keep waiting after this error. If this node is stopping or has no quorum, the caller should wait
         at another node instead."""
         return isinstance(error, OutcomeUnknown)
