@@ -15,6 +15,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from agi.core.dht.errors import UNREADABLE, InvalidRequest, VersionConflict
+from agi.core.dht.protocol.registers import step_ops
 from agi.core.dht.protocol.registers.consensus import COMMIT, IF_ABSENT, IF_VERSION, State, validate
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.registers.transactions import NOT_STARTED, committed_in_one_round
@@ -54,7 +55,7 @@ def parse(op: Op) -> OneRoundTransaction:
     except UNREADABLE as error:
         raise InvalidRequest(f"a one-phase commit cannot be decoded: {error}") from None
 
-    write_count = op.delta
+    write_count = step_ops.write_count_of(op)
     has_valid_counts = 0 < write_count <= len(keys) and len(parts) == len(keys)
     has_distinct_keys = len(set(keys)) == len(keys) and all(keys)
     if not has_valid_counts or not has_distinct_keys or keys[0] != op.key:
