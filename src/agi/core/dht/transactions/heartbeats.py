@@ -27,12 +27,13 @@ class Heartbeats:
         found_abort: whether a heartbeat has found that a waiter aborted the attempt.
     """
 
-    __slots__ = ("_longest_gap_s", "_scheduled_at", "_steps", "_timer", "found_abort", "number")
+    __slots__ = ("_is_bulk", "_longest_gap_s", "_scheduled_at", "_steps", "_timer", "found_abort", "number")
 
     def __init__(self, steps: StepRunner, number: int) -> None:
         self._steps = steps
         self.number = number
         self.found_abort = False
+        self._is_bulk = False
         self._scheduled_at: float | None = None
         self._longest_gap_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
@@ -44,11 +45,16 @@ class Heartbeats:
             return self._longest_gap_s
         return max(self._longest_gap_s, self._steps.monotonic() - self._scheduled_at)
 
-    def schedule(self, send: Callable[[], Awaitable[None]], *, is_bulk: bool) -> None:
+    def make_bulk(self) -> None:
+        """Makes the heartbeats tell waiters that this is a bulk transaction. None may have been sent yet."""
+        self._is_bulk = True
+        self.number = BULK_HEARTBEAT_BASE
+
+    def schedule(self, send: Callable[[], Awaitable[None]]) -> None:
         """Runs `send` in the background when the next heartbeat is due."""
         self._longest_gap_s = self.silent_s
         self._scheduled_at = self._steps.monotonic()
-        has_announced_bulk = is_bulk and self.number > BULK_HEARTBEAT_BASE
+        has_announced_bulk = self._is_bulk and self.number > BULK_HEARTBEAT_BASE
         delay_s = BULK_HEARTBEAT_S if has_announced_bulk else HEARTBEAT_S
         self._timer = asyncio.get_running_loop().call_later(delay_s, lambda: self._steps.later(send()))
 
