@@ -113,14 +113,14 @@ class GroupQueue:
     """Tracks the keys that one client's transactions are writing, and forms groups of those that wait for them.
 
     Args:
-        new_attempt: creates an attempt, given its lowest starting version and its deadline.
+        new_attempt: creates an attempt, given its lowest starting version, its deadline and the deadline's clock.
 
     Attributes:
         combined: the number of transactions that needed no attempt of their own.
         locks_at_once: whether a group, like a single transaction, requests all locks at once after its first conflict.
     """
 
-    def __init__(self, steps: StepRunner, new_attempt: Callable[[int, float], Attempt]) -> None:
+    def __init__(self, steps: StepRunner, new_attempt: Callable[[int, float, CallClock], Attempt]) -> None:
         self._steps = steps
         self._new_attempt = new_attempt
         self._waiting: list[GroupMember] = []
@@ -204,8 +204,7 @@ class GroupQueue:
             for member in members:
                 member.clock.keys.update(keys)
             last = max(members, key=lambda each: each.until + each.clock.paused_s)
-            attempt = self._new_attempt(max(each.min_since for each in members), last.until)
-            attempt.paused_s = lambda: last.clock.paused_s
+            attempt = self._new_attempt(max(each.min_since for each in members), last.until, last.clock)
             most_losses = max(each.losses for each in members)
             takes_locks = most_losses > 0
             if takes_locks:
@@ -217,8 +216,7 @@ class GroupQueue:
             written = await self._run_functions(attempt, members, may_detach=may_detach)
             if first.detached:
                 # The slow function owns the attempt now, so it must not be released below.
-                attempt.until = first.until
-                attempt.paused_s = lambda: first.clock.paused_s
+                attempt.hand_over(first.until, first.clock)
                 attempt = None
                 return
             undeclared = [*written.keys() - keys]
