@@ -425,7 +425,7 @@ class OneRoundCommits:
         if is_linked:
             fits = sum(map(len, records.values())) <= LINKED_BYTES_MAX
         else:
-            fits = self._node.store.make_atomic(records)
+            fits = self._node.store.prepare_atomic_write(records)
         if not records or not fits:
             return DECLINED
 
