@@ -27,6 +27,7 @@ from agi.core.dht.protocol.formats.record import FLAGS, HEADER, REGISTER
 from agi.core.dht.runtime.native_threads import are_threads_greenlets
 from agi.core.dht.storage.prefetch import WINDOW_MIN, Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles, length_of
 from agi.core.dht.types import BATCH_BYTES_MAX
 
@@ -136,7 +137,7 @@ class ColdReads(Prefetcher):
 
     Args:
         sources: returns the open database and its value files. Raises StorageError.
-        uncached_places: returns the RocksDB keys of those keys whose records, or else headers, have to be read.
+        uncached_places: returns the places of those keys whose records, or else headers, have to be read.
         cache_bytes: the size of the block cache.
         is_encrypted: whether reading a header takes the whole record.
 
@@ -274,7 +275,7 @@ def _read(batch: _Batch, places: list[bytes], engine: Engine, files: ValueFiles)
     for place, reference in zip(places, stored, strict=True):
         if reference is None or reference[0] != MARK:
             continue
-        engine.keys.get([place[8:]])
+        engine.keys.get([place[KEY]])
         needs_value = batch.values or files.warm(reference, HEADER)[FLAGS] & REGISTER
         if needs_value and batch.value_bytes <= BATCH_BYTES_MAX:  # A reply has no room for more.
             batch.value_bytes += length_of(reference)

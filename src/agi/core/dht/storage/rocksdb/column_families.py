@@ -12,6 +12,7 @@ from agi.core.dht.storage.promises import check_promises, pack_promise, unpack_p
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import WriteBatch
+from agi.core.dht.storage.rocksdb.places import place_of
 from agi.core.dht.storage.rocksdb.scan import walk
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles
 
@@ -33,7 +34,7 @@ def purge(
     """
     if get is None:
         return []
-    places = {key: token_of(key) + key for key in keys}
+    places = {key: place_of(token_of(key), key) for key in keys}
     try:
         stored = dict(zip(places, map(get, places.values()), strict=True))
     except Exception as error:

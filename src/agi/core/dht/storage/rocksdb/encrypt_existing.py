@@ -26,6 +26,7 @@ from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
 from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
+from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import walk_briefly
 from agi.core.dht.storage.rocksdb.value_files import LOST
 from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
@@ -126,7 +127,7 @@ class EncryptionPass:
         writes = WriteBatch(raw_mode=True)
         last = None
         for last, stored in self._slice(engine.db, start):
-            key = last[8:]
+            key = last[KEY]
             if stored.startswith(LOST):  # It may be followed by an older record, which only its repair removes.
                 raise StorageCorrupt(f"the record of key {key[:64]!r} was in a damaged table")
             if stored[0] != REFERENCE and cipher.wants(stored):

@@ -35,6 +35,7 @@ from agi.core.dht.storage.rocksdb.compaction import versions_of
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.key_cursor import ABOVE_KEYS
 from agi.core.dht.storage.rocksdb.options import MIB, NO_FILL_CACHE
+from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import walk_briefly
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
@@ -163,7 +164,7 @@ class _SortedCopy:
         buckets = min(BUCKETS_MAX, self._records // BUCKET_KEYS + 1)
         sample: list[bytes] = []
         for entries in _steps(engine):  # Token order is random with respect to key order.
-            sample += [place[8:] for place, _ in entries]
+            sample += [place[KEY] for place, _ in entries]
             yield len(entries)
             if len(sample) >= SAMPLE_KEYS * buckets:
                 break
@@ -183,7 +184,7 @@ class _SortedCopy:
             for place, record in entries:
                 # A reference to a value file changes without a write of its key.
                 if len(record) <= RECORD_BYTES_MAX and record[0] != MARK:
-                    key = place[8:]
+                    key = place[KEY]
                     buffers[bisect_right(starts, key)][key] = record
             self._append(buffers, chunk_keys)
             yield len(entries)

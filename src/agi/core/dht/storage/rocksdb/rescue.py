@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from agi.core.dht.storage.base import SurvivingKeys
 from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.table_rewrite import END, end_of_gap, is_readable_at, read_chunk
 
 
@@ -24,7 +25,7 @@ async def surviving_keys(engine: Callable[[], Engine], start: bytes, end: bytes,
     has_gaps = False
     while position < END:
         entries, position, error = read_chunk(engine().db, position, END)
-        keys += [place[8:] for place in entries if start <= place[8:] < end]
+        keys += [place[KEY] for place in entries if start <= place[KEY] < end]
         if len(keys) > 2 * limit or position >= END or error is not None:
             keys = sorted(keys)[: limit + 1]
         if error is not None:

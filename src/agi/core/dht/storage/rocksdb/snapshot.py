@@ -20,6 +20,7 @@ from agi.core.dht.storage.rocksdb.engine import POWER_LOSS_ADVICE, Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
+from agi.core.dht.storage.rocksdb.places import place_of
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 from agi.core.dht.storage.rocksdb.value_files import MARK, refers_to
 
@@ -98,7 +99,7 @@ class SnapshotStore(UnreplicatedStore):
     def stored(self, key: bytes) -> bytes | None:
         """Returns a key's verified record from the directory, ignoring the overlay. May be called from any thread."""
         try:
-            record = self._open_engine().get(self._token_of(key) + key)
+            record = self._open_engine().get(place_of(self._token_of(key), key))
         except Exception as error:
             raise as_storage_error(error, "a read failed") from error
         if record is None:

@@ -22,6 +22,7 @@ from agi.core.dht.storage.rocksdb.engine import EXPIRY, HINTS, KEYS, RECORDS, VA
 from agi.core.dht.storage.rocksdb.large_records import index_entry
 from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
 from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
+from agi.core.dht.storage.rocksdb.places import KEY, place_of, token_at
 from agi.core.dht.storage.rocksdb.scan import CHUNK_BYTES_MAX, CHUNK_ITEMS_MAX, walk
 from agi.core.dht.storage.rocksdb.value_files import LOST, MARK
 from agi.core.dht.storage.tables import Pace, RewriteHooks
@@ -164,7 +165,7 @@ class TableRewrite:
                 start = position
                 position = end_of_gap(self._engine().db, position)
                 async for keys in self._keys_elsewhere(_prefix(start), _prefix(position)):
-                    places = [self._token_of(key) + key for key in keys]
+                    places = [place_of(self._token_of(key), key) for key in keys]
                     yield {place: LOST for place in places if self._may_exist(place)}
 
     def _may_exist(self, place: bytes) -> bool:
@@ -176,9 +177,9 @@ class TableRewrite:
     def _derived(self, entries: Entries) -> Entries:
         """Returns the keys that these entries of the other column family imply, and what to store if one is lost."""
         if self._name == RECORDS:
-            return {self._token_of(key) + key: LOST for key in entries}
+            return {place_of(self._token_of(key), key): LOST for key in entries}
         if self._name == KEYS:
-            return {place[8:]: b"" for place in entries}
+            return {place[KEY]: b"" for place in entries}
         return dict(index_entry(place, stored) for place, stored in entries.items() if stored[0] == MARK)
 
     def _current(self, key: bytes, stand_in: bytes | None) -> bytes | None:
@@ -189,7 +190,7 @@ class TableRewrite:
             self._note(error)
         if stand_in != LOST:
             return stand_in
-        self._on_lost(int.from_bytes(key[:8]))
+        self._on_lost(token_at(key))
         # The lookup may have failed although the bad block lacks the key, so the older record is kept.
         return LOST + (get(self._without, key) or b"").removeprefix(LOST)
 

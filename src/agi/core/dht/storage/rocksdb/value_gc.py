@@ -26,6 +26,7 @@ from agi.core.dht.storage.rocksdb.engine import Engine, get
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords, split_entry
 from agi.core.dht.storage.rocksdb.library import WriteBatch
+from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import CHUNK_S, walk
 from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of, refers_to
 
@@ -335,7 +336,7 @@ class ValueFileCollector:
             await self.collect(number, sys.maxsize)
 
     async def _used(self, number: int) -> list[tuple[bytes, bytes]]:
-        """Returns (RocksDB key, reference) for each live record in a file.
+        """Returns (place, reference) for each live record in a file.
 
         Also drops bulky undo data from `values`, which exists because earlier versions stored large records inline.
         """
@@ -383,7 +384,7 @@ class ValueFileCollector:
             while used and size < min(COPY_BYTES, bytes_max):
                 place, reference = used.pop()
                 if engine.db.get(place) == reference:  # It has not been overwritten meanwhile.
-                    key = place[8:]
+                    key = place[KEY]
                     stored = self._files.read(reference)
                     is_damaged = not refers_to(reference, stored)
                     if self._cipher is not None and self._cipher.wants(stored):
