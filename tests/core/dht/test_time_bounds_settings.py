@@ -133,7 +133,9 @@ async def test_the_log_is_synced_at_the_interval(tmp_path: Path) -> None:
     loop = asyncio.get_running_loop()
 
     def delays() -> list[float]:
-        return [call.args[0] for call in timers.call_args_list if call.args[1] == store._syncer._interval_sync]
+        return [
+            call.args[0] for call in timers.call_args_list if call.args[1] == store._supervisor.syncer._interval_sync
+        ]
 
     with mock.patch.object(loop, "call_later", wraps=loop.call_later) as timers:
         await store.open()

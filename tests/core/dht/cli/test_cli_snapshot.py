@@ -53,6 +53,7 @@ from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb.meta import read_meta
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 
 DATA = {f"key:{number}": os.urandom(20_000 if number % 50 == 0 else 100) for number in range(300)}
 ACCOUNTS = [f"account:{number}" for number in range(6)]
@@ -723,8 +724,8 @@ async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_
     async with nodes_on_disk(1) as cluster:
         client = await cluster.client()
         await client.put_many(DATA)
-        with mock.patch.object(RocksStore, "_has_room", return_value=False):
-            cluster.stores[0]._refuse(errors.StorageFull("No space left on device"))
+        with mock.patch.object(EngineSupervisor, "_has_room", return_value=False):
+            cluster.stores[0]._supervisor.refuse(errors.StorageFull("No space left on device"))
             (folder / "snapshots").touch()  # No directory can be created.
             before = set(folder.iterdir())
             await client.snapshot(tmp_path / "full", max_pause=5)
@@ -820,9 +821,11 @@ async def test_a_damaged_single_node_exports_its_intact_keys(tmp_path, nodes_on_
         await client.put_many(data)
         await client.queue("jobs").add_many([b"%d" % number for number in range(200)])
         store = cluster.stores[0]
-        store._engine.flush()
+        store._supervisor.engine.flush()
         for family in damaged:
-            flip_a_byte(state, "values-*.dat" if family == "value file" else min(store._engine.tables(family)))
+            flip_a_byte(
+                state, "values-*.dat" if family == "value file" else min(store._supervisor.engine.tables(family))
+            )
         store._cache.clear()
         with mock.patch.object(store._tables, "on_damage"):  # The key index would heal meanwhile.
             run = await command("dump", "--to", tmp_path / "keys.jsonl", "--json", on=cluster)
@@ -902,9 +905,9 @@ async def test_a_damaged_label_or_a_late_rotation_harms_no_other_snapshot(tmp_pa
 async def test_a_bad_block_in_the_index_of_value_files_does_not_prevent_reading(tmp_path, nodes_on_disk):
     async with nodes_on_disk(1) as cluster:
         await (await cluster.client()).put_many(DATA)
-        await cluster.stores[0]._syncer.sync()
-        cluster.stores[0]._engine.flush()
-        table = tmp_path / "node0" / min(cluster.stores[0]._engine.tables("values"))
+        await cluster.stores[0]._supervisor.syncer.sync()
+        cluster.stores[0]._supervisor.engine.flush()
+        table = tmp_path / "node0" / min(cluster.stores[0]._supervisor.engine.tables("values"))
     table.write_bytes(bytes(16) + table.read_bytes()[16:])
     async with DHTClient.open(tmp_path / "node0", read_only=True) as client:
         assert await client.get_many(DATA) == DATA

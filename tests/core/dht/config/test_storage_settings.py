@@ -101,8 +101,8 @@ async def test_cache_size_mb_sets_the_cache_size(tmp_path: Path) -> None:
         store = store_with(tmp_path / str(size_mb), cache_size_mb=size_mb)
         await store.open()
         try:
-            assert store._engine is not None
-            blocks = store._engine.db.property_int_value("rocksdb.block-cache-capacity")
+            assert store._supervisor.engine is not None
+            blocks = store._supervisor.engine.db.property_int_value("rocksdb.block-cache-capacity")
             assert blocks == size_mb << 19  # The cache of records has the other half.
         finally:
             await store.close()
@@ -129,12 +129,12 @@ async def node_on(store: RocksStore) -> AsyncIterator[tuple[DHTClient, Counting]
     async with Cluster(1, factor=1, formed=False, store=lambda _: store) as cluster:
         await cluster.connected()
         await cluster.node(0).chores.save()  # A new node stores its due times in the background.
-        assert store._engine is not None
-        counting = store._engine.db = Counting(store._engine.db)
+        assert store._supervisor.engine is not None
+        counting = store._supervisor.engine.db = Counting(store._supervisor.engine.db)
         try:
             yield await cluster.client(), counting
         finally:
-            store._engine.db = counting._db
+            store._supervisor.engine.db = counting._db
 
 
 @pytest.mark.real_time
@@ -166,17 +166,17 @@ async def test_a_shorter_interval_syncs_more_often(tmp_path: Path) -> None:
     try:
         for ms, store in stores.items():
             await store.open()
-            assert store._engine is not None
-            counting[ms] = store._engine.db = Counting(store._engine.db)
+            assert store._supervisor.engine is not None
+            counting[ms] = store._supervisor.engine.db = Counting(store._supervisor.engine.db)
         for round_ in range(1, 4):
             for store in stores.values():
-                store._syncer.is_dirty = True  # A write leaves the store in this state.
+                store._supervisor.syncer.is_dirty = True  # A write leaves the store in this state.
             await until(lambda: counting[5].syncs == round_)  # noqa: B023  # awaited here
         assert counting[60_000].syncs == 0
     finally:
         for ms, store in stores.items():
-            if store._engine is not None and ms in counting:
-                store._engine.db = counting[ms]._db
+            if store._supervisor.engine is not None and ms in counting:
+                store._supervisor.engine.db = counting[ms]._db
             await store.close()
 
 

@@ -154,7 +154,7 @@ class Site:
     async def damage_hint(self, store: RecordStore, name: bytes) -> None:
         """Flips a bit of a stored hint, bypassing the store. The memory store does not support this."""
         if isinstance(store, RocksStore):
-            family = store._open_engine().hints
+            family = store._supervisor.readable_engine().hints
             packed = family[name]
             family[name] = packed[:-1] + bytes([packed[-1] ^ 1])
         elif isinstance(store, RedisStore):
@@ -165,7 +165,7 @@ class Site:
     async def damage_promise(self, store: RecordStore, key: bytes, damage: Callable[[bytes], bytes]) -> None:
         """Changes the stored bytes of a promise, bypassing the store."""
         if isinstance(store, RocksStore):
-            family = store._open_engine().promises
+            family = store._supervisor.readable_engine().promises
             family[key] = damage(family[key])
         elif isinstance(store, RedisStore):
             client = store._server.open_client()

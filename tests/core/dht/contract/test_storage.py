@@ -287,9 +287,9 @@ async def test_summaries_have_the_header_and_size_and_never_replace_the_record(s
 async def test_token_scans_include_the_first_and_last_token(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     ends = {b"first": bytes(8), b"last": b"\xff" * 8, b"last too": b"\xff" * 8}
     store = site.make()
-    monkeypatch.setattr(store, "_token_of", ends.__getitem__)
-    if hasattr(store, "_scanner"):
-        monkeypatch.setattr(store._scanner, "_token_of", ends.__getitem__)
+    users = [store._reader, store._writer, store._scanner] if hasattr(store, "_scanner") else [store]
+    for user in users:
+        monkeypatch.setattr(user, "_token_of", ends.__getitem__)
     await store.open()
     content = {key: rec(key) for key in ends}
     await store.apply(inserts(content))

@@ -25,9 +25,11 @@ from agi.core.dht.storage.base import WalSync, WritesDeferred
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.host_lease import HostLease
 from agi.core.dht.storage.key_file import new_key, write_keys
-from agi.core.dht.storage.rocksdb.store import ATOMIC_BYTES_MAX, RocksStore
+from agi.core.dht.storage.rocksdb.disk_space import DiskSpace
+from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles
 from agi.core.dht.storage.rocksdb.wal_syncer import WalSyncer
+from agi.core.dht.storage.rocksdb.writer import ATOMIC_BYTES_MAX
 from agi.core.dht.types import Consistency
 
 
@@ -121,13 +123,13 @@ async def test_background_disk_failure_stops_the_node(tmp_path: Path, monkeypatc
 
         def _flush_wal(self, engine: Any) -> None:
             failing = SimpleNamespace(sync_wal=self.fail, seems_displaced=False, lease=None, read_only=False)
-            WalSyncer.flush_wal(self._syncer, failing if self.broken else engine)  # type: ignore[arg-type]
+            WalSyncer.flush_wal(self._supervisor.syncer, failing if self.broken else engine)  # type: ignore[arg-type]
 
         def fail(self) -> None:
             raise OSError(5, "Input/output error")
 
     disk = Broken(tmp_path, token_bytes("xxh3"), wal_sync=WalSync.INTERVAL, wal_sync_interval_ms=5)
-    monkeypatch.setattr(disk._syncer, "flush_wal", disk._flush_wal)
+    monkeypatch.setattr(disk._supervisor.syncer, "flush_wal", disk._flush_wal)
     async with Cluster(3, store=lambda i: disk if i == 1 else KeptStore(token_bytes("xxh3"))) as cluster:
         client = await cluster.client()
         disk.broken = True
@@ -161,7 +163,7 @@ async def test_node_reports_a_hung_disk_and_serves_again_when_it_recovers() -> N
 
 @pytest.mark.real_time
 @pytest.mark.parametrize("wal_sync", WalSync)
-@pytest.mark.parametrize(("owner", "state"), [(HostLease, "is_in_doubt"), (RocksStore, "is_recovering")])
+@pytest.mark.parametrize(("owner", "state"), [(HostLease, "is_in_doubt"), (DiskSpace, "is_recovering")])
 async def test_writes_wait_while_the_store_defers_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wal_sync: WalSync, owner: type, state: str
 ) -> None:
@@ -188,12 +190,12 @@ async def test_nothing_is_written_or_answered_while_the_lease_is_in_doubt(tmp_pa
         bench = Bench(store)
         stored = bench.write(record(b"k", b"v", 1000))
         await until(lambda: stored == [OK])
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         errors = []
         with monkeypatch.context() as outage:
             outage.setattr(HostLease, "_touch", mock.Mock(side_effect=OSError("the file server is gone")))
             engine.lease._valid_until = 0.0
-            store._in_place_until = 0.0
+            store._supervisor._in_place_until = 0.0
             writes_before = engine.db.latest_sequence_number()
             bench.replica.read([b"k"], lambda _, error: errors.append(error))
             bench.replica.read_headers([b"k"], lambda _, error: errors.append(error))
@@ -216,8 +218,8 @@ async def test_nothing_is_written_or_answered_while_the_lease_is_in_doubt(tmp_pa
 @contextlib.contextmanager
 def lease_in_doubt(store):
     with mock.patch.object(HostLease, "_touch", side_effect=OSError("the file server is gone")):
-        store._open_engine().lease._valid_until = 0.0
-        store._in_place_until = 0.0
+        store._supervisor.readable_engine().lease._valid_until = 0.0
+        store._supervisor._in_place_until = 0.0
         yield
 
 

@@ -25,7 +25,7 @@ ALONE = RewriteHooks(unpaced, lambda token: None, no_keys)
 
 def is_readable(store: RocksStore, key: bytes) -> bool:
     try:
-        store._open_engine().db.get(token_of(key) + key)
+        store._supervisor.readable_engine().db.get(token_of(key) + key)
         store.read([key])
     except Exception:  # noqa: BLE001  # rocksdict raises no specific class
         return False

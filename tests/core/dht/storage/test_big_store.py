@@ -85,10 +85,10 @@ async def test_scans_cross_purged_keys_in_bounded_reads(tmp_path, monkeypatch, s
         assert 200 * limits.count(200) < 10 * 2 * len(keys)
 
         store._count.restart()
-        await until(lambda: store._count.now(store._open_engine()).exact)
+        await until(lambda: store._count.now(store._supervisor.readable_engine()).exact)
         assert await store.count() == Count(len(kept), True)
 
-        await store._compactor._drop_crossed_markers(store._open_engine())
+        await store._maintenance.compactor._drop_crossed_markers(store._supervisor.readable_engine())
         limits.clear()
         assert await store.list_keys(b"", b"\xff" * 10, 9) == kept
         assert key_cursor.PROBED_MAX not in limits
@@ -135,7 +135,7 @@ async def test_headers_need_only_the_start_of_a_plain_record_and_never_much_memo
     async with opened(tmp_path / "store", cipher) as store:
         store.write(inserts(content))
         for key in content if kind == "without start checksum" else ():
-            store._open_engine().keys.put(key, b"")
+            store._supervisor.readable_engine().keys.put(key, b"")
         store._cache.clear()
 
         with spy(value_files.ValueFiles, "read") as whole_reads:
@@ -180,12 +180,12 @@ async def test_one_round_frees_the_deleted_values_without_inspecting_the_others(
         deleted = list(content)[5::10]
         store.write(RecordBatch({key: pack(key, b"", 2 << 40, 1, flags=TOMBSTONE) for key in deleted}))
         with spy(value_gc.ValueFileCollector, "_used") as inspections:
-            await store._collector._run_round(enough=100)
+            await store._maintenance.collector._run_round(enough=100)
 
         files = list(tmp_path.glob("values-*"))
         assert len(files) == len(content) - len(deleted)
         assert inspections.call_count == len(deleted) + value_gc.INSPECTED_MAX
-        assert store._large.files.size == sum(file.stat().st_size for file in files)
+        assert store._supervisor.value_files.size == sum(file.stat().st_size for file in files)
 
 
 async def test_writes_to_a_big_store_do_not_list_its_directory(tmp_path, monkeypatch):
@@ -198,10 +198,10 @@ async def test_writes_to_a_big_store_do_not_list_its_directory(tmp_path, monkeyp
 
 async def test_the_tables_are_checked_again_only_after_a_share_of_them_has_changed(tmp_path):
     async with opened(tmp_path) as store:
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         store.write(inserts(records(100 * compaction.BUSY)))
-        await store._compactor.check_now()
+        await store._maintenance.compactor.check_now()
 
         for is_needed in (False, True):
             store.write(RecordBatch(records(60)))
-            assert store._compactor._needs_check(engine, engine.db.latest_sequence_number()) == is_needed
+            assert store._maintenance.compactor._needs_check(engine, engine.db.latest_sequence_number()) == is_needed

@@ -49,8 +49,8 @@ def put(store, model, rng, count=20):
 
 
 def compact(store):
-    store._engine.flush()
-    store._engine.db.compact_range(None, None)
+    store._supervisor.engine.flush()
+    store._supervisor.engine.db.compact_range(None, None)
 
 
 async def export(checkpoints, name, target):
@@ -72,19 +72,22 @@ async def test_checkpoint_has_all_writes_before_its_barrier_whatever_happens_to_
             compact(store)  # It deletes the tables and logs that were pinned first.
             put(store, model, rng)
             expected.update(model)
-            with mock.patch("os.fsync", side_effect=AssertionError), mock.patch.object(store._engine, "flush", None):
+            with (
+                mock.patch("os.fsync", side_effect=AssertionError),
+                mock.patch.object(store._supervisor.engine, "flush", None),
+            ):
                 yield
             put(store, model, rng)
 
         put(store, model, rng)
         with OBSTACLES[obstacle]():
             await store.checkpoints.create("a", barrier())
-        assert store._large.files.is_shared(1)
+        assert store._supervisor.value_files.is_shared(1)
         put(store, model, rng)
         compact(store)
         await export(store.checkpoints, "a", tmp_path / "exported")
         kept = await store.checkpoints.keep("a", b"label")
-        assert not store._large.files.pins
+        assert not store._supervisor.value_files.pins
     for folder in (tmp_path / "exported", kept):
         async with opened(folder) as copy:
             assert await all_by_key(copy, 1000) == sorted(expected.items())
@@ -98,7 +101,7 @@ async def test_checkpoints_during_flushes_and_compactions(tmp_path):
         for number in range(8):
             put(store, model, rng)
             await asyncio.gather(asyncio.to_thread(compact, store), store.checkpoint(tmp_path / str(number)))
-            assert tables.update() == {each["name"].lstrip("/\\") for each in store._engine.db.live_files()}
+            assert tables.update() == {each["name"].lstrip("/\\") for each in store._supervisor.engine.db.live_files()}
             async with opened(tmp_path / str(number)) as copy:
                 assert await all_by_key(copy, 1000) == sorted(model.items())
 
@@ -172,7 +175,7 @@ async def test_a_snapshot_with_plaintext_is_reported_until_it_is_deleted(tmp_pat
             await take(store, "during")
             assert store.sealing()["plaintext_snapshots"] == ["before", "during"]
     async with opened(tmp_path / "store", cipher=RecordCipher(tmp_path / "key")) as store:
-        await store._tasks[0]
+        await store._maintenance._tasks[0]
         await take(store, "after")
     async with opened(tmp_path / "store", cipher=RecordCipher(tmp_path / "key")) as store:
         assert store.sealing() == {"key": mock.ANY, "whole": False, "plaintext_snapshots": ["before", "during"]}

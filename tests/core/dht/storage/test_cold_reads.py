@@ -29,7 +29,7 @@ async def store(tmp_path):
     store = RocksStore(tmp_path, token_of)
     await store.open()
     store.write(inserts(SMALL | LARGE))
-    store._open_engine().flush()
+    store._supervisor.readable_engine().flush()
     store._cache.clear()
     with mock.patch.object(cold_reads, "COLD_FOR_S", inf), mock.patch.object(cold_reads, "SAMPLE_S", inf):
         store.prefetcher._cold_until = inf
@@ -73,7 +73,7 @@ def test_a_store_is_cold_only_while_its_reads_wait(monkeypatch, cpu_ms, waits_ms
 
 
 async def test_a_read_after_a_prefetch_needs_no_further_block(store):
-    cache = store._open_engine().cache
+    cache = store._supervisor.readable_engine().cache
 
     await store.prefetcher.start(list(SMALL), values=True)
     used = cache.get_usage()
@@ -85,17 +85,17 @@ async def test_a_read_after_a_prefetch_needs_no_further_block(store):
 
 @pytest.mark.parametrize(("values", "length"), [(False, HEADER), (True, len(LARGE[b"large"]))])
 async def test_a_prefetch_reads_as_much_of_a_value_file_as_its_request(store, values, length):
-    with mock.patch.object(store._large.files, "warm", wraps=store._large.files.warm) as warm:
+    with mock.patch.object(store._supervisor.value_files, "warm", wraps=store._supervisor.value_files.warm) as warm:
         await store.prefetcher.start([b"large"], values=values)
 
     assert [call.args[1] for call in warm.call_args_list] == [length]
 
 
 async def test_a_batch_that_finds_the_store_cold_reads_its_other_keys_in_parallel(store, monkeypatch):
-    monkeypatch.setattr("agi.core.dht.storage.rocksdb.store.INLINE_KEYS_MAX", 32)
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.reader.INLINE_KEYS_MAX", 32)
     read = mock.Mock(wraps=cold_reads._read)
     monkeypatch.setattr(cold_reads, "_read", read)
-    engine = store._open_engine()
+    engine = store._supervisor.readable_engine()
 
     def slow_until_prefetched(place):
         if not any(place in call.args[1] for call in read.call_args_list):

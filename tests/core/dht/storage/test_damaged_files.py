@@ -27,7 +27,7 @@ async def fill(directory):
             batch = {key: rec(key, rng.randbytes(20_000 if key == keys[0] else 100)) for key in keys}
             await store.apply(inserts(batch))
             await store.put_meta("tables", b"%d" % (table + 1))
-            store._engine.db.flush(True)
+            store._supervisor.engine.db.flush(True)
             records |= batch
     return records
 

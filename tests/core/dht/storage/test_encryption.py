@@ -121,10 +121,10 @@ async def test_encryption_pass_resumes_once_a_damaged_table_has_healed(
     content = many(600)
     async with opened(folder, None) as store:
         await store.apply(inserts(content))
-        store._open_engine().flush()
+        store._supervisor.readable_engine().flush()
         await store.apply(RecordBatch(dict(content)))  # The older table then provides a record for each lost one.
-        store._open_engine().flush()
-        table = folder / max(store._open_engine().tables("default"))
+        store._supervisor.readable_engine().flush()
+        table = folder / max(store._supervisor.readable_engine().tables("default"))
     damage(table, 0.4)
     with capture_logs() as logs:
         async with opened(folder, key_file, whole=False) as store:
@@ -165,7 +165,7 @@ async def test_a_changed_or_moved_record_is_not_served(tmp_path: Path, key_file:
     async with opened(tmp_path / "data", key_file) as store:
         await store.apply(inserts({key: rec(key) for key in (b"a", b"b", b"c")}))
         await store.save_hints([hint(1), hint(2)], [])
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         stored = {key: engine.db[token_of(key) + key] for key in (b"a", b"b")}
         for at in range(len(stored[b"a"])):
             flipped = bytearray(stored[b"a"])
@@ -240,7 +240,7 @@ async def test_running_store_accepts_a_new_key(tmp_path: Path, key_file: Path) -
     [old] = read_keys(key_file)
     new = new_key()
     async with opened(folder, key_file) as store:
-        cipher = store._cipher
+        cipher = store.cipher
         assert cipher is not None
         await store.apply(inserts({b"k": rec(b"k")}))
         key_file.write_text("no key")
@@ -267,7 +267,7 @@ async def test_many_starts_leave_few_data_keys(tmp_path: Path, key_file: Path, m
     content: dict[bytes, bytes] = {}
     for start in range(8):
         async with opened(tmp_path / "data", key_file) as store:
-            cipher = store._cipher
+            cipher = store.cipher
             assert cipher is not None
             await until(lambda: not cipher.has_work, "the pass has ended")  # noqa: B023  # awaited here
             assert len(cipher._secrets) <= 3
@@ -385,9 +385,9 @@ async def test_encryption_pass_leaves_the_reserve_to_deletions(
     monkeypatch.setattr("agi.core.dht.storage.reserve.Reserve.free_bytes", lambda _: free_mb << 20)
     monkeypatch.setattr(encrypt_existing, "FULL_PAUSE_S", 0.01)
     async with opened(tmp_path / "a", key_file, whole=False) as store:
-        before = store._open_engine().db.latest_sequence_number()
+        before = store._supervisor.readable_engine().db.latest_sequence_number()
         await asyncio.sleep(0.05)
-        assert store._open_engine().db.latest_sequence_number() == before
+        assert store._supervisor.readable_engine().db.latest_sequence_number() == before
         free_mb = 1000
-        await store._keeper.check()
+        await store._maintenance.keeper.check()
         await until(lambda: store.sealing()["whole"], "all data is sealed")

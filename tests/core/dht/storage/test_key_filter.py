@@ -190,7 +190,7 @@ async def test_short_runs_finish_a_recount_and_start_no_other(
 async def test_a_write_that_fails_may_still_have_taken_place(tmp_path: Path) -> None:
     store = RocksStore(tmp_path, token_of)
     await store.open()
-    engine = store._open_engine()
+    engine = store._supervisor.readable_engine()
     db = engine.db
 
     def write(writes: Any) -> None:

@@ -18,6 +18,7 @@ from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb import cold_reads, read_ahead
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 
 pytestmark = pytest.mark.real_time
 KEYS = 3000
@@ -82,7 +83,7 @@ async def filled(folder: Path, cipher: RecordCipher | None = None) -> AsyncItera
     try:
         await until(lambda: cipher is None or cipher.whole, "the store is encrypted")
         scanned = Scanned(store)
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         scanned.put([b"%05d" % number for number in range(KEYS)])
         scanned.put(scanned.some(3), store.large_bytes)
         engine.flush()
@@ -167,7 +168,9 @@ async def test_an_abandoned_scan_copies_little_and_its_copy_is_deleted(
 
 
 @pytest.mark.parametrize("fault", ["garbled", "truncated", "disk full"])
-async def test_a_scan_survives_the_loss_of_its_copy(tmp_path: Path, fault: str) -> None:
+async def test_a_scan_survives_the_loss_of_its_copy(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
     async with filled(tmp_path) as scanned:
 
         def strike(keys: list[bytes]) -> None:
@@ -177,7 +180,7 @@ async def test_a_scan_survives_the_loss_of_its_copy(tmp_path: Path, fault: str) 
             assert copy is not None
             assert copy.ready
             if fault == "disk full":
-                scanned.store._ahead._lacks_space = lambda: True
+                monkeypatch.setattr(EngineSupervisor, "lacks_space", True)
                 return
             copy._file.seek(0)
             content = copy._file.read().replace(b"secret", b"SECRET") if fault == "garbled" else b""

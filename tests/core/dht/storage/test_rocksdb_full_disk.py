@@ -11,6 +11,7 @@ import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -27,14 +28,35 @@ from agi.core.dht.storage import reserve
 from agi.core.dht.storage.base import Count, RecordBatch, WalSync
 from agi.core.dht.storage.encryption import RecordCipher
 from agi.core.dht.storage.key_file import new_key, write_keys
-from agi.core.dht.storage.rocksdb import compaction, encrypt_existing, reserve_keeper, value_files, value_gc, wal_check
-from agi.core.dht.storage.rocksdb import store as rocksdb
+from agi.core.dht.storage.rocksdb import (
+    compaction,
+    encrypt_existing,
+    reserve_keeper,
+    supervisor,
+    value_files,
+    value_gc,
+    wal_check,
+)
+from agi.core.dht.storage.rocksdb.disk_space import DiskSpace
 from agi.core.dht.storage.rocksdb.engine import DAMAGED
 from agi.core.dht.storage.rocksdb.options import DATA_MERGE_FILES, STOP_FILES
+from agi.core.dht.storage.rocksdb.states import DiskFull
 from agi.core.dht.storage.rocksdb.store import RocksStore
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
 
 pytestmark = pytest.mark.real_time
+
+
+def full_supervisor(engine: Any, free_bytes: Any, reopen: Any) -> Any:
+    """Stands in for the supervisor of a store that lacks space."""
+    return SimpleNamespace(
+        writable_engine=lambda: engine,
+        keep_open=asyncio.Lock(),
+        lacks_space=True,
+        reopen_while_full=reopen,
+        free_bytes=free_bytes,
+    )
 
 
 @pytest.fixture
@@ -71,8 +93,8 @@ def leave(disk: Path, pages: int) -> None:
 async def flush(store: RocksStore) -> str:
     """Flushes the memtables. Returns the error text, or "" on success."""
     try:
-        async with store._keep_open_lock:
-            await asyncio.to_thread(store._open_engine().flush)
+        async with store._supervisor.keep_open:
+            await asyncio.to_thread(store._supervisor.readable_engine().flush)
     except Exception as error:  # noqa: BLE001 - rocksdict raises no other type
         return str(error)
     return ""
@@ -183,7 +205,7 @@ async def test_the_batch_that_fills_the_disk_leaves_nothing(small_disk: Path, tm
 async def test_store_resumes_automatically_whichever_write_hit_the_full_disk(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch, pages: int, unwritten: str
 ) -> None:
-    monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
+    monkeypatch.setattr(supervisor, "RESUME_INTERVAL_S", 0.02)
     told: list[StorageError] = []
     async with opened(small_disk / "a", WalSync.GROUP) as store:
         store.on_failed = told.append
@@ -231,10 +253,13 @@ async def test_compaction_without_space_blocks_no_write_and_is_retried(small_dis
             await add_file()
         leave(small_disk, 600)
         await add_file()  # The last file triggers a full compaction.
-        await until(lambda: store._open_engine().numbers()["background_errors"], "the merge fails")
+        await until(lambda: store._supervisor.readable_engine().numbers()["background_errors"], "the merge fails")
         store.write(inserts({b"taken": rec(b"taken")}))
         (small_disk / "ballast").unlink()
-        await until(lambda: any(file["level"] for file in store._open_engine().db.live_files()), "files are merged")
+        await until(
+            lambda: any(file["level"] for file in store._supervisor.readable_engine().db.live_files()),
+            "files are merged",
+        )
         assert await all_by_key(store, 1000) == sorted([*kept.items(), (b"taken", rec(b"taken"))])
 
 
@@ -243,18 +268,18 @@ async def test_compaction_without_space_blocks_no_write_and_is_retried(small_dis
 async def test_reads_continue_if_the_disk_fills_again_while_resuming(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
+    monkeypatch.setattr(supervisor, "RESUME_INTERVAL_S", 0.02)
     told: list[StorageError] = []
     async with opened(small_disk / "a", WalSync.GROUP) as store:
         store.on_failed = told.append
         kept = await fill(store)
         # The store's check found space, but the disk has filled up again.
-        monkeypatch.setattr(store, "_has_room", lambda: True)
-        await until(lambda: store._open_engine().read_only, "it reopens, and finds none")
+        monkeypatch.setattr(store._supervisor, "_has_room", lambda: True)
+        await until(lambda: store._supervisor.readable_engine().read_only, "it reopens, and finds none")
         store._cache.clear()
         assert store.read(list(kept)) == list(kept.values())
         assert await all_by_key(store, 1000) == sorted(kept.items())
-        await store._syncer.sync()
+        await store._supervisor.syncer.sync()
         with pytest.raises(StorageFull):
             store.write(inserts({b"refused": rec(b"refused")}))
         run("mount", "-o", "remount,size=96m", small_disk)
@@ -310,7 +335,7 @@ async def test_full_disk_refuses_large_records_and_loses_none(
     small_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(value_files, "FILE_BYTES", 1 << 20)
-    monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
+    monkeypatch.setattr(supervisor, "RESUME_INTERVAL_S", 0.02)
 
     def large(number: int) -> bytes:
         return rec(b"%d" % (number % 20), random.Random(number).randbytes(100_000), hlc=number + 1)
@@ -362,8 +387,8 @@ def hurried(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reserve_keeper, "CHECK_S", 0.02)
     monkeypatch.setattr(reserve_keeper, "IDLE_S", 0.02)
     monkeypatch.setattr(reserve_keeper, "FAILED_S", 0.05)
-    monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_S", 0.02)
-    monkeypatch.setattr(rocksdb, "RESUME_INTERVAL_MAX_S", 0.05)
+    monkeypatch.setattr(supervisor, "RESUME_INTERVAL_S", 0.02)
+    monkeypatch.setattr(supervisor, "RESUME_INTERVAL_MAX_S", 0.05)
     monkeypatch.setattr(reserve, "STEP_BYTES", 1 << 20)
     monkeypatch.setattr(reserve, "SPARE_BYTES", 1 << 20)
     monkeypatch.setattr(compaction, "FULL_CHECK_S", 0.02)
@@ -410,14 +435,16 @@ async def test_deletions_make_room_on_a_disk_full_of_values(
 
 @pytest.mark.usefixtures("hurried")
 @pytest.mark.parametrize("shared", [False, True])
-async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: Path, shared: bool) -> None:
+async def test_a_full_store_needs_little_room_to_shrink_a_value_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shared: bool
+) -> None:
     content = {b"%d" % number: rec(b"%d" % number, random.Random(number).randbytes(20_000)) for number in range(48)}
     sizes: list[int] = []
     async with opened(tmp_path / "a") as store:
         await store.apply(inserts(content))
         await store.apply(RecordBatch(purges=list(content)[::4]))
-        files = store._large.files
-        synced = store._collector._synced
+        files = store._supervisor.value_files
+        synced = store._supervisor.syncer.sync
         files.finish()
         before = files.path(1).read_bytes()
         if shared:
@@ -427,9 +454,9 @@ async def test_a_full_store_needs_little_room_to_shrink_a_value_file(tmp_path: P
             sizes.append(sum(path.stat().st_size for path in tmp_path.glob("a/*.dat")))
             await synced()
 
-        store._collector._synced = measured
-        store._collector._lacks_space = lambda: True
-        assert await store._collector.collect(1, len(before))
+        store._supervisor.syncer.sync = measured
+        monkeypatch.setattr(EngineSupervisor, "lacks_space", True)
+        assert await store._maintenance.collector.collect(1, len(before))
         assert (tmp_path / "snapshot").read_bytes() == before if shared else max(sizes) < 1.1 * len(before)
         assert files.size == len(before) * 3 // 4
     async with opened(tmp_path / "a") as store:
@@ -444,11 +471,12 @@ async def test_an_idle_store_frees_the_large_values_that_it_has_handed_over(
     content = {b"%d" % number: rec(b"%d" % number, bytes(20_000)) for number in range(104)}
     async with opened(tmp_path) as store:
         await store.apply(inserts(content))
-        await store._collector._synced()  # A later sync would write, and so make the collector look again.
-        before = store._large.files.size
+        await store._supervisor.syncer.sync()  # A later sync would write, and so make the collector look again.
+        before = store._supervisor.value_files.size
         store.write(RecordBatch(purges=list(content)[::4]))
-        store._collector.wake()  # A busy round sees the purges first, and spares a file that is mostly live.
-        await until(lambda: store._large.files.size < 0.9 * before, "the first file is collected")
+        # A busy round sees the purges first, and spares a file that is mostly live.
+        store._maintenance.collector.wake()
+        await until(lambda: store._supervisor.value_files.size < 0.9 * before, "the first file is collected")
 
 
 def limit_allocation(monkeypatch: pytest.MonkeyPatch, quota: int) -> None:
@@ -574,9 +602,9 @@ async def test_a_deferred_compaction_runs_without_another_write(
     room = mock.Mock(return_value=0 if obstacle == "no room" else free_bytes)
     reopen = mock.Mock()
     async with opened(tmp_path / "a") as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         numbers = engine.numbers
-        compactor = compaction.Compactor(lambda: engine, count, asyncio.Lock(), lambda: True, reopen, room)
+        compactor = compaction.Compactor(full_supervisor(engine, room, reopen), count)
         await store.apply(inserts({key: rec(key, rng.randbytes(4000)) for key in keys}))
         await compactor.flush()
         await store.apply(RecordBatch(purges=keys[5:]))
@@ -602,12 +630,12 @@ async def test_a_deferred_compaction_runs_without_another_write(
 async def test_a_full_store_recovers_without_a_write_if_its_last_flush_has_failed(sudden_disk: Path) -> None:
     rng = random.Random(1)
     async with opened(sudden_disk / "a", WalSync.GROUP) as store:
-        async with store._keeper._lock:
+        async with store._maintenance.keeper._lock:
             await store.apply(inserts({b"%d" % n: rec(b"%d" % n, rng.randbytes(4000)) for n in range(600)}))
-            store._keeper.state = store._keeper.state.opened(StorageFull("no space"))
-            store._reserve.release()
+            store._supervisor.space.state = store._supervisor.space.state.opened(StorageFull("no space"))
+            store._supervisor.space.reserve.release()
             leave(sudden_disk, 8)
-        await until(lambda: isinstance(store._refusal, StorageFull), "the flush fails")
+        await until(lambda: isinstance(store._supervisor.state, DiskFull), "the flush fails")
         (sudden_disk / "ballast").unlink()
         await until(lambda: not store.stuck(), "it takes values again")
         assert len(await all_by_key(store, 1000)) == 600
@@ -618,12 +646,12 @@ async def test_a_full_store_recovers_without_a_write_if_its_last_flush_has_faile
 async def test_a_refusal_can_be_sent_before_the_store_blocks_to_reopen(
     sudden_disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rocksdb, "RESUME_BUSY_S", 600)
+    monkeypatch.setattr(supervisor, "RESUME_BUSY_S", 600)
     async with opened(sudden_disk / "a") as store:
         await fill(store)
         for _ in range(10):
             await asyncio.sleep(0)
-        assert store.is_recovering
+        assert store._supervisor.space.is_recovering
 
 
 async def test_tables_that_a_low_disk_cannot_compact_never_stall_writes(
@@ -631,12 +659,12 @@ async def test_tables_that_a_low_disk_cannot_compact_never_stall_writes(
 ) -> None:
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
     async with opened(tmp_path) as store:
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         engine.pause_compactions(True)  # The tables pile up, as they do if a compaction has no room.
         for number in range(STOP_FILES):
             store.write(inserts({b"%d" % number: rec(b"%d" % number)}))
             assert await flush(store) == ""
-        await store._keeper.check()
+        await store._maintenance.keeper.check()
         engine.pause_compactions(False)
     assert "Stopping writes" not in (tmp_path / "LOG").read_text()
 
@@ -650,7 +678,7 @@ async def test_finished_rounds_leave_no_tables_on_a_full_disk(tmp_path: Path, mo
     async with opened(tmp_path) as store:
         store.write(RecordBatch(promises=dict.fromkeys(keys, promise(1))))
         store.write(RecordBatch(promises=dict.fromkeys(keys[1:], b"")))
-        await store._keeper.check()
+        await store._maintenance.keeper.check()
         assert await store.disk_bytes() < 100_000
         assert (await store.load_promises(b"", 10)).items == [(keys[0], promise(1))]
 
@@ -660,9 +688,9 @@ async def test_finished_rounds_leave_no_tables_on_a_full_disk(tmp_path: Path, mo
 async def test_a_full_store_frees_its_indexes_although_its_records_are_compacted(index: str, tmp_path: Path) -> None:
     keys = [random.Random(number).randbytes(900) for number in range(1500)]
     async with opened(tmp_path) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         count = mock.Mock(return_value=Count(1, exact=True))
-        compactor = compaction.Compactor(lambda: engine, count, asyncio.Lock(), lambda: True, None, lambda: 1 << 20)
+        compactor = compaction.Compactor(full_supervisor(engine, lambda: 1 << 20, None), count)
         store.write(inserts({b"live": rec(b"live")}))
         if index == "keys":
             filling, emptying = inserts({key: rec(key) for key in keys}), RecordBatch(purges=keys)
@@ -718,7 +746,7 @@ async def test_a_closed_local_store_keeps_its_reserve_only_on_a_low_disk(
     store = UnreplicatedStore(tmp_path, token_of)
     await store.open()
     store.write(inserts({b"k": rec(b"k", bytes(3 << 20))}))
-    await store._keeper.check()
+    await store._maintenance.keeper.check()
     assert (tmp_path / "reserve").exists()
     await store.close()
     assert (tmp_path / "reserve").exists() == is_low
@@ -733,7 +761,7 @@ async def test_a_refusal_says_how_much_space_is_missing_now(tmp_path: Path, monk
     missing = []
     async with opened(tmp_path) as store:
         for free_mb in (4, 10):  # noqa: B007  # The patch reads it.
-            await store._keeper.check()
+            await store._maintenance.keeper.check()
             with pytest.raises(StorageFull, match=r"has used up its disk space.*a reserve for deletions") as caught:
                 store.check_room(1)
             missing.append(int(re.search(r"(\d+) MiB more", str(caught.value))[1]))
@@ -751,7 +779,7 @@ async def test_the_saved_key_filter_takes_no_room_from_deletions(
         assert (tmp_path / "known").exists()
         async with opened(tmp_path) as store:
             assert not (tmp_path / "known").exists()
-            assert store._count.now(store._engine) == Count(1000, exact=True)
+            assert store._count.now(store._supervisor.engine) == Count(1000, exact=True)
 
 
 async def test_a_full_store_keeps_deleting_if_it_has_no_room_to_reopen_for_a_compaction(
@@ -760,8 +788,8 @@ async def test_a_full_store_keeps_deleting_if_it_has_no_room_to_reopen_for_a_com
     async with opened(tmp_path) as store:
         await store.apply(inserts({b"key": rec(b"key")}))
         monkeypatch.setattr(reserve.system, "disk_space", lambda _: (1 << 20, 1 << 30, None))
-        store._keeper.state = store._keeper.state.opened(StorageFull("no space"))
-        store._compactor._reopen()
+        store._supervisor.space.state = store._supervisor.space.state.opened(StorageFull("no space"))
+        store._supervisor.reopen_while_full()
         await store.apply(RecordBatch(purges=[b"key"]))
         assert await all_by_key(store, 10) == []
 
@@ -769,7 +797,7 @@ async def test_a_full_store_keeps_deleting_if_it_has_no_room_to_reopen_for_a_com
 async def test_a_store_with_a_few_records_keeps_no_reserve(tmp_path: Path) -> None:
     async with opened(tmp_path) as store:
         await store.apply(inserts(many(100)))
-        assert await store._keeper.check()
+        assert await store._maintenance.keeper.check()
     assert not (tmp_path / "reserve").exists()
 
 
@@ -797,7 +825,7 @@ async def test_the_reserve_keeps_up_with_a_burst(size: int, tmp_path: Path, monk
     for name, value in (("CHECK_S", 600), ("IDLE_S", 600), ("CHECK_INTERVAL_BYTES", 100_000)):
         monkeypatch.setattr(reserve_keeper, name, value)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper.state.fitted >= 0, "the first check")
+        await until(lambda: store._supervisor.space.state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7_000_000 // size)):
             store.write(inserts({key: rec(key, bytes(size))}))
         replay_bytes = wal_check.wal_bytes(tmp_path)
@@ -814,7 +842,7 @@ async def test_a_burst_wakes_the_task_that_grows_the_reserve_of_a_low_disk(
     monkeypatch.setattr(reserve, "STEP_BYTES", step)
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: True)
     async with opened(tmp_path) as store:
-        await until(lambda: store._keeper.state.fitted >= 0, "the first check")
+        await until(lambda: store._supervisor.space.state.fitted >= 0, "the first check")
         for key in (b"%d" % number for number in range(7 * step // 4000)):
             store.write(inserts({key: rec(key, os.urandom(4000))}))
         assert not path.exists()
@@ -831,8 +859,8 @@ async def test_a_low_disk_restores_the_reserve_only_if_it_has_room_to_spare(
     monkeypatch.setattr(reserve.Reserve, "free_bytes", lambda _: free_mb << 20)
     monkeypatch.setattr(reserve, "target_reserve_bytes", lambda *_, is_low=False: 8 << 20)
     async with opened(tmp_path) as store:
-        await store._keeper.check()
-        assert store._reserve.in_use != is_restored
+        await store._maintenance.keeper.check()
+        assert store._supervisor.space.reserve.in_use != is_restored
 
 
 async def test_the_reserve_of_a_store_that_overwrites_its_keys_shrinks_only_once_it_is_idle(
@@ -848,7 +876,7 @@ async def test_the_reserve_of_a_store_that_overwrites_its_keys_shrinks_only_once
             store.write(RecordBatch({b"k": rec(b"k", bytes(4000), hlc=number + 1)}, [] if number else [b"k"]))
         assert await flush(store) == ""
         for exists in (True, False):
-            await store._keeper.check()
+            await store._maintenance.keeper.check()
             assert (tmp_path / "reserve").exists() == exists
 
 
@@ -858,7 +886,7 @@ async def test_writes_wait_for_an_overdue_flush_only_on_a_low_disk(
 ) -> None:
     monkeypatch.setattr(reserve.Reserve, "is_low", lambda _: is_low)
     async with opened(tmp_path) as store:
-        await store._keeper.check()
+        await store._maintenance.keeper.check()
         for key in (b"%d" % number for number in range(1200)):
             store.write(inserts({key: rec(key, bytes(4000))}))
         assert store.defers_writes == is_low
@@ -892,7 +920,7 @@ async def test_an_idle_store_frees_what_was_deleted(tmp_path: Path, monkeypatch:
         monkeypatch.setattr(compaction, name, value)
 
     def used() -> int:
-        return sum(int(file["size"]) for file in store._open_engine().db.live_files())
+        return sum(int(file["size"]) for file in store._supervisor.readable_engine().db.live_files())
 
     async with opened(tmp_path / "a") as store:
         content = {b"%d" % number: rec(b"%d" % number, random.randbytes(4000)) for number in range(1000)}
@@ -957,9 +985,9 @@ async def test_writes_that_are_queued_when_the_disk_fills_up_leave_the_reserve_t
     async with opened(sudden_disk / "a", wal_sync) as store:
         bench = Bench(store)
         await store.apply(inserts({b"k": rec(b"k", bytes(20_000))}))
-        await store._keeper.check()
+        await store._maintenance.keeper.check()
         leave(sudden_disk, 0)
-        with mock.patch.object(reserve_keeper.ReserveKeeper, "blocks_writes", True):  # As during a flush.
+        with mock.patch.object(DiskSpace, "blocks_writes", True):  # As during a flush.
             puts = [bench.write(record_at(b"%d" % number, bytes(1 << 20), 1000)) for number in range(10)]
         if is_noticed_by_metadata:
             with pytest.raises(StorageFull):

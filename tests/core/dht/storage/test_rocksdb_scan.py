@@ -30,10 +30,10 @@ async def _cached_by_a_scan(folder: Path) -> int:
     store = RocksStore(folder, token_bytes("xxh3"))
     await store.open()
     try:
-        assert store._engine is not None
-        before = store._engine.db.property_int_value("rocksdb.block-cache-usage")
+        assert store._supervisor.engine is not None
+        before = store._supervisor.engine.db.property_int_value("rocksdb.block-cache-usage")
         assert len(await all_by_token(store, 0, LAST, 500)) == 2000
-        return (store._engine.db.property_int_value("rocksdb.block-cache-usage") or 0) - (before or 0)
+        return (store._supervisor.engine.db.property_int_value("rocksdb.block-cache-usage") or 0) - (before or 0)
     finally:
         await store.close()
 
@@ -51,7 +51,7 @@ async def test_consecutive_keys_in_token_order_are_read_and_purged_without_looku
         records = {key: pack(key, bytes(size), 1 << 40, 1) for key, size in sizes.items()}
         store.write(RecordBatch(records, list(records)))
         store._cache.clear()
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         lookups = list[bytes]()
         engine.get = lambda place: lookups.append(place) or engine.db.get(place)
         run = [keys[at] for at in islice(accumulate(cycle(gaps)), 40)]
@@ -187,7 +187,7 @@ async def test_a_reverse_scan_does_not_skip_the_purged_keys_below_its_range(
 
     keys = [number.to_bytes(2) for number in live]
     async with _purged(tmp_path, 2010, keys) as store:
-        engine = store._open_engine()
+        engine = store._supervisor.readable_engine()
         family = Mock()
         family.iter = lambda options=None: engine.db.get_column_family(KEYS).iter(limited(options))
         with monkeypatch.context() as patch:

@@ -16,7 +16,7 @@ from waiting import HANG_S, until
 from agi.core.dht.errors import Overloaded, StorageError
 from agi.core.dht.storage import sync_thread, unsynced
 from agi.core.dht.storage.base import RecordBatch, WalSync
-from agi.core.dht.storage.rocksdb import store as rocksdb
+from agi.core.dht.storage.rocksdb import supervisor
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.unsynced import Unsynced
 
@@ -60,7 +60,7 @@ async def test_only_reads_work_after_a_failed_sync(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
         store.on_failed = told.append
         await store.apply(inserts({b"a": rec(b"a")}))
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         whole = engine.db
         engine.db = Broken(engine.db)
@@ -90,9 +90,9 @@ async def test_stalled_sync_is_reported_until_it_completes(tmp_path: Path, monke
             goes_on.wait(60)
             self._db.flush_wal(sync)
 
-    monkeypatch.setattr("agi.core.dht.storage.rocksdb.store.SYNC_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("agi.core.dht.storage.rocksdb.supervisor.SYNC_TIMEOUT_S", 0.05)
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         assert store.stuck() == ""
         engine.db = Hung(engine.db)
@@ -109,17 +109,17 @@ async def test_stalled_sync_is_reported_until_it_completes(tmp_path: Path, monke
 async def test_an_interval_store_syncs_when_written_and_fails_when_that_fails(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         assert not store.group_sync
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         counting = engine.db = Counting(engine.db)
         await store.apply(inserts({b"a": rec(b"a")}))
         await until(lambda: counting.syncs == 1, "the write was synced")
-        turns = store._syncer._timer
-        await until(lambda: store._syncer._timer is not turns, "the timer goes on")
+        turns = store._supervisor.syncer._timer
+        await until(lambda: store._supervisor.syncer._timer is not turns, "the timer goes on")
         assert counting.syncs == 1, "an idle store does not sync"
         engine.db = Broken(counting._db)
         await store.apply(inserts({b"b": rec(b"b")}))
-        await until(lambda: store._syncer.error is not None, "the background sync failed")
+        await until(lambda: store._supervisor.syncer.error is not None, "the background sync failed")
         with pytest.raises(StorageError, match="the store rejects writes"):
             await store.apply(inserts({b"c": rec(b"c")}))
         engine.db = counting._db
@@ -140,33 +140,33 @@ async def test_writes_dropped_by_a_network_file_system_are_rewritten(
     kept = many(3) | {b"large": rec(b"large", bytes(20_000), hlc=9)}
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
         await store.apply(inserts(kept))
-        await until(lambda: not len(store._syncer.unsynced), "this was synced")
+        await until(lambda: not len(store._supervisor.syncer.unsynced), "this was synced")
         shutil.copytree(tmp_path / "a", tmp_path / "server", ignore=shutil.ignore_patterns("values-*", "LOCK"))
 
         def reopened(folder: Path, *options: Any, **more: Any) -> Engine:
-            monkeypatch.setattr(rocksdb, "Engine", Engine)
+            monkeypatch.setattr(supervisor, "Engine", Engine)
             for path in folder.iterdir():
                 if not path.name.startswith("values-"):
                     path.unlink()
             shutil.copytree(tmp_path / "server", folder, dirs_exist_ok=True)
             return Engine(folder, *options, **more)
 
-        monkeypatch.setattr(rocksdb, "Engine", reopened)
-        engine = store._engine
+        monkeypatch.setattr(supervisor, "Engine", reopened)
+        engine = store._supervisor.engine
         assert engine is not None
         engine.db = Full(engine.db)
         changes = {b"new": rec(b"new"), b"large": rec(b"large", bytes(30_000), hlc=10)}
         store.write(RecordBatch(changes, [b"new"], promises={b"new": promise(7)}))
         store.write(RecordBatch(purges=[b"key:000001"]))
         if found_by == "a write":
-            store._write_failed(Exception("IO error: No space left on device"))
-        assert store._engine is engine
-        await until(lambda: store._engine is not engine and not store.stuck(), "the store goes on by itself")
+            store._supervisor.note_failed_write(Exception("IO error: No space left on device"))
+        assert store._supervisor.engine is engine
+        await until(lambda: store._supervisor.engine is not engine and not store.stuck(), "the store goes on by itself")
         del kept[b"key:000001"]
         kept |= changes
         store._cache.clear()
         assert await all_by_key(store, 100) == sorted(kept.items())
-        await until(lambda: not len(store._syncer.unsynced), "the interval goes on")
+        await until(lambda: not len(store._supervisor.syncer.unsynced), "the interval goes on")
         assert await exact_count(store) == len(kept)
         copy_store(tmp_path / "a", tmp_path / "killed")
     async with opened(tmp_path / "killed") as store:
@@ -190,7 +190,7 @@ def test_unsynced_writes_are_kept_within_a_bound(monkeypatch: pytest.MonkeyPatch
 
 async def test_a_store_without_syncs_never_syncs(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.NONE) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         counting = engine.db = Counting(engine.db)
         await store.apply(inserts(many(100)))
@@ -220,7 +220,7 @@ class Slow(Counting):
 async def test_a_sync_works_whatever_the_mode(tmp_path: Path, mode: WalSync) -> None:
     async with opened(tmp_path / "a", mode, wal_sync_interval_ms=50) as store:
         assert not store.group_sync
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         counting = engine.db = Counting(engine.db)
         store.write(RecordBatch({b"a": rec(b"a")}, [b"a"], promises={b"a": promise(1)}))
@@ -242,7 +242,7 @@ async def test_a_sync_works_whatever_the_mode(tmp_path: Path, mode: WalSync) -> 
 
 async def test_syncs_queue_behind_the_interval_sync(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         slow = engine.db = Slow(engine.db)
         store.write(inserts({b"a": rec(b"a")}))
@@ -266,7 +266,7 @@ async def test_syncs_queue_behind_the_interval_sync(tmp_path: Path) -> None:
 
 async def test_a_failed_sync_fails_those_queued_behind_it(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.NONE) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         whole = engine.db
         engine.db = Broken(engine.db)
@@ -284,7 +284,7 @@ async def test_interval_syncs_continue_after_the_queue_was_full(
 ) -> None:
     monkeypatch.setattr(sync_thread, "QUEUE_ITEMS_MAX", 2)
     async with opened(tmp_path / "a", WalSync.INTERVAL, wal_sync_interval_ms=1) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         slow = engine.db = Slow(engine.db)
         ended: list[Exception | None] = []
@@ -305,7 +305,7 @@ async def test_interval_syncs_continue_after_the_queue_was_full(
 
 async def test_hints_reach_the_log_without_a_sync_of_their_own(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         counting = engine.db = Counting(engine.db)
         await store.save_hints([hint(1), hint(2)], [])
@@ -323,7 +323,7 @@ async def test_hints_reach_the_log_without_a_sync_of_their_own(tmp_path: Path) -
 
 async def test_a_store_that_refuses_writes_refuses_hints(tmp_path: Path) -> None:
     async with opened(tmp_path / "a", WalSync.GROUP) as store:
-        engine = store._engine
+        engine = store._supervisor.engine
         assert engine is not None
         whole = engine.db
         engine.db = Broken(engine.db)

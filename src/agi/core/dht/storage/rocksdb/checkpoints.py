@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import xxhash
 
@@ -31,30 +31,19 @@ from agi.core.dht.storage.rocksdb.failures import as_storage_error, is_disk_full
 from agi.core.dht.storage.rocksdb.image import StoreImage, read_part
 from agi.core.dht.storage.rocksdb.meta import stored_name, unpack_meta
 from agi.core.dht.storage.rocksdb.options import MIB
+from agi.core.dht.storage.rocksdb.supervisor import CHECKPOINT_TIMEOUT_S, EngineSupervisor
 from agi.core.dht.storage.rocksdb.value_files import ValueFiles, number_of
+
+if TYPE_CHECKING:
+    from agi.core.dht.storage.encryption import RecordCipher
 
 T = TypeVar("T")
 Barrier = AbstractAsyncContextManager[None]
 
-CHECKPOINT_TIMEOUT_S = 300.0
 LABEL = "SNAPSHOT"
 TEMPORARY = ".unfinished"
 _STAGING = f"{TEMPORARY}.tmp"  # Version 0.8.0 may have left one behind.
 CHECKSUMS_CACHED = 1 << 14
-
-
-class OpenStore(NamedTuple):
-    """What a checkpoint needs of its store.
-
-    Attributes:
-        has_room: whether the store accepts all writes.
-        may_have_plaintext: whether the store has a key, but may still have plaintext.
-    """
-
-    engine: Engine
-    files: ValueFiles
-    has_room: bool
-    may_have_plaintext: bool = False
 
 
 class _PinnedFiles(NamedTuple):
@@ -73,16 +62,14 @@ class CheckpointDirectory(Checkpoints):
     """The checkpoints of a data directory.
 
     Args:
-        hold: returns a context in which the store neither closes nor deletes value files.
         writable: whether this process may change the directory. If not, another process may be changing it.
     """
 
-    def __init__(
-        self, directory: Path, hold: Callable[[], AbstractAsyncContextManager[OpenStore]], *, writable: bool = True
-    ) -> None:
-        self._directory = directory.absolute()
+    def __init__(self, supervisor: EngineSupervisor, cipher: RecordCipher | None, *, writable: bool = True) -> None:
+        self._supervisor = supervisor
+        self._cipher = cipher
+        self._directory = supervisor.directory.absolute()
         self._root = self._directory / SNAPSHOTS
-        self._hold = hold
         self._writable = writable
         self._temporary: dict[str, _PinnedFiles] = {}
         self._checksums: dict[tuple[object, ...], str] = {}
@@ -100,13 +87,23 @@ class CheckpointDirectory(Checkpoints):
             raise as_storage_error(error, doing) from error
 
     @contextlib.asynccontextmanager
+    async def _hold(self) -> AsyncIterator[Engine]:
+        """Keeps the store from closing and from deleting value files. Its directory must stay in place throughout."""
+        async with self._supervisor.keep_open:
+            yield self._supervisor.checked_engine()
+            self._supervisor.checked_engine()
+
+    @contextlib.asynccontextmanager
     async def _pin(self, image: StoreImage, barrier: Barrier | None) -> AsyncIterator[_PinnedFiles]:
         """Pins the store's files, and releases them after an error. Nothing here blocks the event loop, and nothing
         inside the barrier waits for a sync."""
         with contextlib.ExitStack() as on_error:
             try:
-                async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as (engine, files, has_room, encrypting):
-                    pinned = _PinnedFiles(image, files, [], encrypting)
+                async with asyncio.timeout(CHECKPOINT_TIMEOUT_S), self._hold() as engine:
+                    files = self._supervisor.value_files
+                    has_room = self._supervisor.is_writable and not self._supervisor.lacks_space
+                    may_have_plaintext = self._cipher is not None and not self._cipher.whole
+                    pinned = _PinnedFiles(image, files, [], may_have_plaintext)
                     on_error.callback(pinned.close)
 
                     if self._writable and image.target.parent == self._root:

@@ -27,6 +27,7 @@ from agi.core.dht.protocol.formats.record import FLAGS, HEADER, REGISTER
 from agi.core.dht.runtime.native_threads import are_threads_greenlets
 from agi.core.dht.storage.prefetch import WINDOW_MIN, Prefetcher
 from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.rocksdb.interfaces import EngineSource
 from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.value_files import MARK, ValueFiles, length_of
 from agi.core.dht.types import BATCH_BYTES_MAX
@@ -136,7 +137,6 @@ class ColdReads(Prefetcher):
     """The prefetcher of one RocksDB store.
 
     Args:
-        sources: returns the open database and its value files. Raises StorageError.
         uncached_places: returns the places of those keys whose records, or else headers, have to be read.
         cache_bytes: the size of the block cache.
         is_encrypted: whether reading a header takes the whole record.
@@ -147,7 +147,7 @@ class ColdReads(Prefetcher):
 
     def __init__(
         self,
-        sources: Callable[[], tuple[Engine, ValueFiles]],
+        supervisor: EngineSource,
         uncached_places: Callable[[Sequence[bytes], bool], list[bytes]],
         *,
         cache_bytes: int,
@@ -156,7 +156,7 @@ class ColdReads(Prefetcher):
         super().__init__()
         self.window = max(WINDOW_MIN, cache_bytes // CACHE_BYTES_PER_READ)
         self.waits = 0
-        self._sources = sources
+        self._supervisor = supervisor
         self._uncached_places = uncached_places
         self._is_encrypted = is_encrypted
         self._excess_s = 0.0
@@ -243,9 +243,10 @@ class ColdReads(Prefetcher):
         if not places:
             return None
         try:
-            engine, files = self._sources()
+            engine = self._supervisor.readable_engine()
         except StorageError:  # The read itself reports it.
             return None
+        files = self._supervisor.value_files
         self._sample(engine, files, places)
 
         if are_threads_greenlets():  # The event loop would never switch to them.

@@ -12,7 +12,7 @@ import itertools
 import os
 import re
 import shutil
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -22,12 +22,13 @@ import structlog
 from agi.core.dht.errors import UNREADABLE, StorageCorrupt, StorageError
 from agi.core.dht.runtime.tasks import in_thread
 from agi.core.dht.storage.retire import SNAPSHOTS
-from agi.core.dht.storage.rocksdb.checkpoints import TEMPORARY
+from agi.core.dht.storage.rocksdb.checkpoints import TEMPORARY, CheckpointDirectory
+from agi.core.dht.storage.rocksdb.count import RecordCount
 from agi.core.dht.storage.rocksdb.engine import DAMAGED, KEYS, RECORDS, Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
-from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.manifest import manifest_of, remove_tables
 from agi.core.dht.storage.rocksdb.options import MIB
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 from agi.core.dht.storage.rocksdb.table_rewrite import END, REWRITABLE, TableRewrite, chunks
 from agi.core.dht.storage.tables import Pace, RewriteHooks, TableFiles
 
@@ -50,39 +51,22 @@ def _checkpoint_path(parent: Path) -> Path:
 
 
 class RocksDBTables(TableFiles):
-    """The tables of a RocksDB store.
-
-    Args:
-        engine: returns the open database. Raises StorageError.
-        write: writes a batch, and reports failures to the store.
-        checkpoint: creates a checkpoint at a path.
-        reopen_soon: makes the store close its database, and open it again through `reopen`.
-    """
+    """The tables of a RocksDB store."""
 
     def __init__(
-        self,
-        directory: Path,
-        token_of: Callable[[bytes], bytes],
-        engine: Callable[[], Engine],
-        write: Callable[[Engine, WriteBatch], None],
-        checkpoint: Callable[[Path], Awaitable[None]],
-        reopen_soon: Callable[[str], object],
+        self, supervisor: EngineSupervisor, checkpoints: CheckpointDirectory, token_of: Callable[[bytes], bytes]
     ) -> None:
         self.damaged = {}
-        self._directory = directory
+        self._supervisor = supervisor
+        self._directory = supervisor.directory
+        self._checkpoints = checkpoints
         self._token_of = token_of
-        self._engine = engine
-        self._write = write
-        self._checkpoint = checkpoint
-        self._reopen_soon = reopen_soon
         self._redundant: tuple[str, dict[str, int]] | None = None
         """A column family, and the levels of its tables that the next opening removes."""
 
-    def load(self, engine: Engine, held: asyncio.Lock, recount: Callable[[], None]) -> None:
-        """Loads the list of damaged tables after the store has opened. `held` keeps the store from closing or reopening
-        its database, and `recount` counts its records again."""
-        self._held = held
-        self._recount = recount
+    def load(self, engine: Engine, count: RecordCount) -> None:
+        """Loads the list of damaged tables after the store has opened. A rewrite of the key index restarts `count`."""
+        self._count = count
         self._reopened = asyncio.Event()
         self.damaged = {}
         self._redundant = None
@@ -103,7 +87,7 @@ class RocksDBTables(TableFiles):
             _log.error("table_damaged", table=table, error=error.message)
             self.damaged[table] = error.message
             with contextlib.suppress(StorageError):
-                self._update(self._engine())
+                self._update(self._supervisor.readable_engine())
             self.on_damage()
         return True
 
@@ -130,26 +114,27 @@ class RocksDBTables(TableFiles):
 
     def _damaged_levels(self, family: str) -> dict[str, int]:
         """Returns the level of each damaged table of a column family."""
-        engine = self._engine()
+        engine = self._supervisor.readable_engine()
         tables = engine.tables(family) if family in engine.family_names else {}
         return {name: level for name, level in tables.items() if name in self.damaged}
 
     async def verify_indexes(self, pace: Pace) -> None:
-        for family in self._engine().family_names:
+        for family in self._supervisor.readable_engine().family_names:
             if family != RECORDS:
                 await self._is_intact(family, b"", END, pace)
 
     async def recheck(self, pace: Pace) -> None:
-        for family in self._engine().family_names:
+        for family in self._supervisor.readable_engine().family_names:
             for name in self._damaged_levels(family):
-                bounds = _key_ranges(self._engine()).get(name)  # A compaction may have ended meanwhile.
+                live = _key_ranges(self._supervisor.readable_engine())  # A compaction may have ended meanwhile.
+                bounds = live.get(name)
                 if bounds is None or await self._is_intact(family, *bounds, pace):
                     self.damaged.pop(name, None)
-                    self._update(self._engine())
+                    self._update(self._supervisor.readable_engine())
 
     async def _is_intact(self, family: str, start: bytes, end: bytes, pace: Pace) -> bool:
         try:
-            async for _ in chunks(lambda: self._engine().family(family), start, end, pace):
+            async for _ in chunks(lambda: self._supervisor.readable_engine().family(family), start, end, pace):
                 pass
         except StorageCorrupt as error:
             self.note(error)
@@ -167,26 +152,29 @@ class RocksDBTables(TableFiles):
                     raise
             if family != RECORDS:  # The scrub has stopped at the first bad block.
                 await self._is_intact(family, b"", END, hooks.pace)
-        self._update(self._engine())
+        self._update(self._supervisor.readable_engine())
         if self.damaged:
             raise StorageCorrupt(next(iter(self.damaged.values())))
 
     async def _next_family(self) -> str:
         """Returns the next column family to rewrite, or "", once the compactions from before the pause have ended. No
         table changes its level after that, so the MANIFEST is valid even if the node crashes right after its edit."""
-        async with asyncio.timeout(COMPACTION_TIMEOUT_S), self._held:
-            while self.damaged and self._engine().compacting:  # noqa: ASYNC110  # RocksDB has no event for this
+        async with asyncio.timeout(COMPACTION_TIMEOUT_S), self._supervisor.keep_open:
+            while self.damaged and self._is_compacting():  # noqa: ASYNC110  # RocksDB has no event for this
                 await asyncio.sleep(COMPACTION_POLL_S)
         for family in REWRITABLE:
             if self._damaged_levels(family):
                 return family
         return ""
 
+    def _is_compacting(self) -> bool:
+        return self._supervisor.readable_engine().compacting
+
     async def _replace(self, family: str, levels: dict[str, int], hooks: RewriteHooks) -> None:
-        opened = self._engine()
+        opened = self._supervisor.readable_engine()
 
         def engine() -> Engine:
-            if self._engine() is not opened:  # Reopening may have lost earlier writes.
+            if self._supervisor.readable_engine() is not opened:  # Reopening may have lost earlier writes.
                 raise StorageError("the store was reopened while a damaged table was being rewritten")
             return opened
 
@@ -194,20 +182,20 @@ class RocksDBTables(TableFiles):
         ranges = _key_ranges(opened)
         try:
             path = await in_thread(partial(_checkpoint_path, self._directory / SNAPSHOTS))
-            await self._checkpoint(path)
+            await self._checkpoints.copy_to(path)
             remove_tables(manifest_of(path), family, levels)
             with contextlib.closing(Engine(path, MIB, read_only=True)) as without:
                 rewrite = TableRewrite(
                     name=family,
                     engine=engine,
                     without=without.family(family),
-                    write=self._write,
+                    write=self._supervisor.write,
                     token_of=self._token_of,
                     note=self.note,
                     hooks=hooks,
                 )
                 await rewrite.run(sorted(ranges[name] for name in levels))
-            async with self._held:
+            async with self._supervisor.keep_open:
                 await in_thread(engine().flush)
         except Exception as error:
             raise as_storage_error(error, "cannot rewrite a damaged table") from error
@@ -216,14 +204,14 @@ class RocksDBTables(TableFiles):
                 shutil.rmtree(path, ignore_errors=True)
         self._redundant = family, levels
         self._reopened.clear()
-        self._reopen_soon("the store is removing a damaged table")
+        self._supervisor.reopen_to_repair("the store is removing a damaged table")
         async with asyncio.timeout(REOPEN_TIMEOUT_S):
             await self._reopened.wait()
         if not self.damaged.keys().isdisjoint(levels):
             raise StorageError(f"cannot remove the damaged tables {', '.join(levels)}")
         _log.warning("tables_rewritten", tables=list(levels))
         if family == KEYS:
-            self._recount()
+            self._count.restart()
 
     def reopen(self, open_engine: Callable[[], Engine]) -> Engine:
         """Opens the closed database, without the tables that have become redundant. Raises StorageError, OSError."""

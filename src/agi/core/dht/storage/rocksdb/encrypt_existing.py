@@ -28,6 +28,7 @@ from agi.core.dht.storage.rocksdb.library import Rdict, WriteBatch
 from agi.core.dht.storage.rocksdb.options import NO_FILL_CACHE
 from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import walk_briefly
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 from agi.core.dht.storage.rocksdb.value_files import LOST
 from agi.core.dht.storage.rocksdb.value_files import MARK as REFERENCE
 from agi.core.dht.storage.rocksdb.value_gc import ValueFileCollector
@@ -49,32 +50,25 @@ class EncryptionPass:
 
     Args:
         collector: encrypts a value file's records as it copies them, then deletes the file.
-        engine: returns the open database if it is writable. Raises StorageError.
-        write: writes a batch, and reports failures to the store.
-        held: a lock that keeps the store from closing or reopening its database.
     """
 
     def __init__(
         self,
         store: RecordStore,
+        supervisor: EngineSupervisor,
         tables: RocksDBTables,
         cipher: RecordCipher,
         collector: ValueFileCollector,
-        engine: Callable[[], Engine],
-        write: Callable[[Engine, WriteBatch], None],
-        held: asyncio.Lock,
     ) -> None:
         self._store = store
+        self._supervisor = supervisor
         self._tables = tables
         self._cipher = cipher
         self._collector = collector
-        self._writable = engine
-        self._write = write
-        self._held = held
 
     def _engine(self) -> Engine:
         self._store.check_room(1)  # The pass must leave the reserve to deletions.
-        return self._writable()
+        return self._supervisor.writable_engine()
 
     async def run(self) -> None:
         """Runs until no plaintext remains. It waits for damage to heal. If the store fails, the pass continues at the
@@ -87,7 +81,7 @@ class EncryptionPass:
             _log.exception("data_left_in_clear")
 
     async def _run(self) -> None:
-        first = self._collector.large.files.finish()
+        first = self._supervisor.value_files.finish()
         backoff = Backoff(DAMAGE_PAUSE_S, DAMAGE_PAUSE_MAX_S)
 
         while self._cipher.has_work:
@@ -153,7 +147,7 @@ class EncryptionPass:
 
     def _end_slice(self, engine: Engine, writes: WriteBatch, last: bytes | None) -> bytes | None:
         if len(writes):
-            self._write(engine, writes)
+            self._supervisor.write(engine, writes)
         return None if last is None else last + b"\0"
 
     async def _compact(self) -> None:
@@ -167,7 +161,7 @@ class EncryptionPass:
 
     async def _hold(self, work: Callable[[Engine], None]) -> None:
         """Runs `work` on the database in a thread, while holding the lock that keeps it open."""
-        async with self._held:
+        async with self._supervisor.keep_open:
             if self._tables.damaged:  # Compactions must stay paused.
                 raise StorageCorrupt(next(iter(self._tables.damaged.values())))
             engine = self._engine()

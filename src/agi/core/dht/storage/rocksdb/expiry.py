@@ -7,17 +7,16 @@ when a scan encounters them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
 from itertools import islice
 from time import monotonic
 
 from agi.core.dht.errors import StorageCorrupt, StorageError
 from agi.core.dht.protocol.formats.record import EXPIRY, FLAGS, HEADER, SHRUNK
-from agi.core.dht.storage.prefetch import Prefetcher
-from agi.core.dht.storage.rocksdb.engine import Engine
+from agi.core.dht.storage.base import RecordStore
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.options import MIB
 from agi.core.dht.storage.rocksdb.scan import CHUNK_ITEMS_MAX, CHUNK_S, walk
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 
 STALE_MAX = 1024
 """One `expired` call checks and drops at most this many stale entries beyond its limit."""
@@ -29,29 +28,13 @@ BYTES_MAX = 256 * MIB
 class Expiry:
     """The expiry index of one open store.
 
-    Args:
-        readable: returns the open database. Raises StorageError.
-        writable: like `readable`, but also raises if the store rejects writes.
-        headers: returns at least the headers of the given keys' records.
-        write: writes a batch, and reports failures to the store.
-
     Attributes:
         floor: a lower bound on all entries, where scans start.
     """
 
-    def __init__(
-        self,
-        readable: Callable[[], Engine],
-        writable: Callable[[], Engine],
-        headers: Callable[[Sequence[bytes]], list[bytes | None]],
-        write: Callable[[Engine, WriteBatch], None],
-        prefetcher: Prefetcher,
-    ) -> None:
-        self._prefetcher = prefetcher
-        self._readable = readable
-        self._writable = writable
-        self._headers = headers
-        self._write = write
+    def __init__(self, supervisor: EngineSupervisor, store: RecordStore) -> None:
+        self._supervisor = supervisor
+        self._store = store
         self.floor = b""
 
     async def expired(self, before_ms: int, limit: int) -> list[tuple[bytes, bytes]]:
@@ -63,15 +46,15 @@ class Expiry:
         bytes_left = BYTES_MAX
 
         while entries_left > 0 and bytes_left > 0:
-            if self._prefetcher.is_cold:
-                await self._prefetcher.fetch(self._next_keys(start, bound))
+            if self._store.prefetcher.is_cold:
+                await self._store.prefetcher.fetch(self._next_keys(start, bound))
 
             stale: list[bytes] = []
             after = None
             visited = 0
             size = 0
             until = monotonic() + CHUNK_S
-            for visited, (entry, _value) in enumerate(walk(self._readable().expiry, start)):
+            for visited, (entry, _value) in enumerate(walk(self._supervisor.readable_engine().expiry, start)):
                 is_chunk_full = visited >= CHUNK_ITEMS_MAX or size >= TURN_BYTES or (visited and monotonic() > until)
                 is_finished = entry[:8] >= bound or len(found) >= limit
                 if is_chunk_full or is_finished:
@@ -80,7 +63,7 @@ class Expiry:
 
                 key = entry[8:]
                 try:
-                    record = self._headers((key,))[0]
+                    record = self._store.headers((key,))[0]
                 except StorageCorrupt:  # Its repair adds the entry again.
                     record = None
                 size += len(record or b"")
@@ -103,7 +86,7 @@ class Expiry:
         return found
 
     def _next_keys(self, start: bytes, bound: bytes) -> list[bytes]:
-        entries = islice(walk(self._readable().expiry, start), CHUNK_ITEMS_MAX)
+        entries = islice(walk(self._supervisor.readable_engine().expiry, start), CHUNK_ITEMS_MAX)
         return [entry[8:] for entry, _ in entries if entry < bound]
 
     def _drop(self, entries: list[bytes]) -> None:
@@ -111,10 +94,10 @@ class Expiry:
         if not entries:
             return
         try:
-            engine = self._writable()
+            engine = self._supervisor.writable_engine()
         except StorageError:
             return
         writes = WriteBatch(raw_mode=True)
         for entry in entries:
             writes.delete(entry, engine.expiry_handle)
-        self._write(engine, writes)
+        self._supervisor.write(engine, writes)

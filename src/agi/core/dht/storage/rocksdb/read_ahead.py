@@ -37,6 +37,7 @@ from agi.core.dht.storage.rocksdb.key_cursor import ABOVE_KEYS
 from agi.core.dht.storage.rocksdb.options import MIB, NO_FILL_CACHE
 from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import walk_briefly
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 from agi.core.dht.storage.rocksdb.value_files import MARK
 
 if TYPE_CHECKING:
@@ -233,22 +234,13 @@ class ReadAhead:
     """Detects the long scans of one store, and keeps a copy for one of them at a time. Other scans may use it too.
 
     Args:
-        engine: returns the open database if it is writable. Raises StorageError.
         cipher: decrypts encrypted records, which stay encrypted in the copy.
-        lacks_space: returns whether the store is rejecting values for lack of space.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        engine: Callable[[], Engine],
-        cipher: RecordCipher | None,
-        lacks_space: Callable[[], bool],
-    ) -> None:
-        self._directory = directory
-        self._engine = engine
+    def __init__(self, supervisor: EngineSupervisor, cipher: RecordCipher | None) -> None:
+        self._supervisor = supervisor
+        self._directory = supervisor.directory
         self._cipher = cipher
-        self._lacks_space = lacks_space
         self._verify = verify if cipher is None else cipher.verify
         self._scans: list[_Scan] = []
         self._copy: _SortedCopy | None = None
@@ -329,7 +321,7 @@ class ReadAhead:
 
     async def _consider(self, scan: _Scan) -> None:
         """Makes a copy if that is worthwhile, and keeps it until the scan ends."""
-        engine = self._engine()
+        engine = self._supervisor.writable_engine()
         records, size = versions_of(engine)
         if scan.records * LONG_SHARE < records:
             return
@@ -344,7 +336,7 @@ class ReadAhead:
         copy = _SortedCopy(self._directory, scan.low, scan.high, records, size)
         self._copy = copy
         try:
-            steps = copy.build(self._engine)
+            steps = copy.build(self._supervisor.writable_engine)
             work = 0
             while scan.active and not copy.closed and self._has_room(size):
                 self._progress.clear()
@@ -366,4 +358,4 @@ class ReadAhead:
             self._progress.set()  # Another scan may be waiting for its turn.
 
     def _has_room(self, size: int) -> bool:
-        return not self._lacks_space() and shutil.disk_usage(self._directory).free >= FREE_BYTES + 2 * size
+        return not self._supervisor.lacks_space and shutil.disk_usage(self._directory).free >= FREE_BYTES + 2 * size

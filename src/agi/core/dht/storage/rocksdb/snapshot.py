@@ -6,7 +6,6 @@ value or resolve a write intent. Those writes go to an in-memory overlay, so the
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
 import threading
 from collections.abc import Callable, Sequence
@@ -18,41 +17,31 @@ from agi.core.dht.storage.base import Page, RecordBatch, WalSync
 from agi.core.dht.storage.rocksdb.checkpoints import CheckpointDirectory
 from agi.core.dht.storage.rocksdb.engine import POWER_LOSS_ADVICE, Engine
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
+from agi.core.dht.storage.rocksdb.interfaces import SavedCount
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.rocksdb.manifest import manifest_of
 from agi.core.dht.storage.rocksdb.places import place_of
-from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore
+from agi.core.dht.storage.rocksdb.reader import RecordReader
+from agi.core.dht.storage.rocksdb.states import Closed, ReadOnly
+from agi.core.dht.storage.rocksdb.unreplicated import UnreplicatedStore, UnreplicatedSupervisor
 from agi.core.dht.storage.rocksdb.value_files import MARK, refers_to
 
 OPEN_ATTEMPTS = 10
 
 
-class SnapshotStore(UnreplicatedStore):
-    """A read-only view of a data directory. It takes no lock, so any number of processes and hosts can have one."""
+class _SnapshotSupervisor(UnreplicatedSupervisor):
+    """Opens a directory that another process may be writing to. It is only ever `Closed` or `ReadOnly`."""
 
-    def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
-        path = path.resolve()  # All files must be of one version, even if a symbolic link is switched meanwhile.
-        super().__init__(path, token_of, wal_sync=WalSync.NONE, cache_size_mb=cache_size_mb)
-        self.checkpoints = self._checkpoints = CheckpointDirectory(path, self._hold, writable=False)
-        self.tables = None
-        self._records: dict[bytes, bytes] = {}
-        self._meta: dict[str, bytes] = {}
-        self._files_lock = threading.Lock()
+    def _reset(self) -> None:
+        super()._reset()
+        self.files_lock = threading.Lock()
+        """Guards the value files, which any thread may read."""
 
-    async def open(self) -> None:
-        if self._engine is not None:
-            return
-        engine, self._large = self._open_consistently()
-        self._engine = engine
-        self._loop = asyncio.get_running_loop()
-        self._refusal = StorageError("the store is open read-only")
-        try:
-            self._count.estimate(engine)
-            await data_keys.refuse_encrypted(self)
-        except BaseException:
-            self._engine = None
-            engine.close_failed()
-            raise
+    def open(self) -> Engine:
+        engine, self.large = self._open_consistently()
+        self.engine = engine
+        self.state = ReadOnly(StorageError("the store is open read-only"))
+        return engine
 
     def _open_consistently(self) -> tuple[Engine, LargeRecords]:
         """Retries if a writer flushed meanwhile, because it may have deleted a log before the log was replayed.
@@ -72,34 +61,44 @@ class SnapshotStore(UnreplicatedStore):
             if self._manifest_position() == before:
                 return engine, large
             engine.close_failed()
-        raise FolderUnusable(f"{self._directory} changes too quickly to be opened read-only; open it without read_only")
+        raise FolderUnusable(f"{self.directory} changes too quickly to be opened read-only; open it without read_only")
 
     def _new_engine(self) -> Engine:
-        return Engine(self._directory, self._block_cache_bytes, read_only=True)
+        return Engine(self.directory, self.cache_bytes, read_only=True)
 
     def _manifest_position(self) -> tuple[Path, int] | None:
         try:
-            manifest = manifest_of(self._directory)
+            manifest = manifest_of(self.directory)
             return manifest, manifest.stat().st_size
         except OSError:  # Opening the database reports it.
             return None
 
-    async def close(self) -> None:
-        self._cold_reads.stop()
-        engine = self._engine
-        self._engine = None
+    def abandon(self) -> None:
+        """Closes the database of a store that has failed to open."""
+        engine = self.readable_engine()
+        self.engine = None
+        engine.close_failed()
+
+    async def close(self, count: SavedCount) -> None:
+        self._announce_closing()
+        engine = self.engine
+        self.engine = None
         if engine is not None:
-            self._refusal = StorageClosed("the store is closed")
-            with self._files_lock:
-                self._large.files.close()
+            self.state = Closed(StorageClosed("the store is closed"))
+            with self.files_lock:
+                self.value_files.close()
             engine.close_failed()
-            self._checkpoints.close()
-            self._cache.clear()
+
+
+class _SnapshotReader(RecordReader):
+    """Reads value files that a writer may have replaced, from any thread."""
+
+    _supervisor: _SnapshotSupervisor
 
     def stored(self, key: bytes) -> bytes | None:
-        """Returns a key's verified record from the directory, ignoring the overlay. May be called from any thread."""
+        """Returns a key's verified record, without using the cache."""
         try:
-            record = self._open_engine().get(place_of(self._token_of(key), key))
+            record = self._supervisor.readable_engine().get(place_of(self._token_of(key), key))
         except Exception as error:
             raise as_storage_error(error, "a read failed") from error
         if record is None:
@@ -112,17 +111,57 @@ class SnapshotStore(UnreplicatedStore):
         try:
             return self._read_verified(key, reference, length)
         except StorageCorrupt as error:
-            if self._large.is_unsynced(self._open_engine(), reference):
+            if self._supervisor.large.is_unsynced(self._supervisor.readable_engine(), reference):
                 raise StorageCorrupt(f"{error.message}; {POWER_LOSS_ADVICE}") from None
             raise
 
     def _read_verified(self, key: bytes, reference: bytes, length: int | None) -> bytes:
-        with self._files_lock:  # Opening one value file may close another.
-            self._open_engine()
+        with self._supervisor.files_lock:  # Opening one value file may close another.
+            self._supervisor.readable_engine()
             stored = super()._read_large(key, reference, length)
         if length is None and not refers_to(reference, stored):  # Another store may have a valid record in its place.
-            raise StorageCorrupt(f"the record of key {key[:64]!r} is damaged, or {self._directory} was replaced")
+            directory = self._supervisor.directory
+            raise StorageCorrupt(f"the record of key {key[:64]!r} is damaged, or {directory} was replaced")
         return stored
+
+
+class SnapshotStore(UnreplicatedStore):
+    """A read-only view of a data directory. It takes no lock, so any number of processes and hosts can have one."""
+
+    _supervisor: _SnapshotSupervisor
+    _reader: _SnapshotReader
+    _supervisor_type = _SnapshotSupervisor
+    _reader_type = _SnapshotReader
+
+    def __init__(self, path: Path, token_of: Callable[[bytes], bytes], cache_size_mb: int) -> None:
+        path = path.resolve()  # All files must be of one version, even if a symbolic link is switched meanwhile.
+        super().__init__(path, token_of, wal_sync=WalSync.NONE, cache_size_mb=cache_size_mb)
+        self.checkpoints = CheckpointDirectory(self._supervisor, None, writable=False)
+        self.tables = None
+        self._records: dict[bytes, bytes] = {}
+        self._meta: dict[str, bytes] = {}
+
+    async def open(self) -> None:
+        if self._supervisor.engine is not None:
+            return
+        engine = self._supervisor.open()
+        try:
+            self._count.estimate(engine)
+            await data_keys.refuse_encrypted(self)
+        except BaseException:
+            self._supervisor.abandon()
+            raise
+
+    async def close(self) -> None:
+        was_open = self._supervisor.engine is not None
+        await self._supervisor.close(self._count)
+        if was_open:
+            self.checkpoints.close()
+            self._cache.clear()
+
+    def stored(self, key: bytes) -> bytes | None:
+        """Returns a key's verified record from the directory, ignoring the overlay. May be called from any thread."""
+        return self._reader.stored(key)
 
     # --- the overlay
 

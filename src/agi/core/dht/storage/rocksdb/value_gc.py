@@ -14,7 +14,6 @@ import random
 import sys
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -22,12 +21,13 @@ import structlog
 
 from agi.core.dht.errors import StorageError, StorageFull
 from agi.core.dht.runtime.tasks import in_thread
-from agi.core.dht.storage.rocksdb.engine import Engine, get
+from agi.core.dht.storage.rocksdb.engine import get
 from agi.core.dht.storage.rocksdb.failures import as_storage_error
-from agi.core.dht.storage.rocksdb.large_records import LargeRecords, split_entry
+from agi.core.dht.storage.rocksdb.large_records import split_entry
 from agi.core.dht.storage.rocksdb.library import WriteBatch
 from agi.core.dht.storage.rocksdb.places import KEY
 from agi.core.dht.storage.rocksdb.scan import CHUNK_S, walk
+from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
 from agi.core.dht.storage.rocksdb.value_files import REFERENCE_BYTES, START, length_of, number_of, refers_to
 
 if TYPE_CHECKING:
@@ -55,35 +55,14 @@ class ValueFileCollector:
     """Garbage-collects the value files of one open store.
 
     Args:
-        readable: returns the open database. Raises StorageError.
-        writable: like `readable`, but also raises if the store rejects writes.
-        write: writes a batch, and reports failures to the store.
-        synced: syncs all earlier writes to disk.
-        held: a lock that keeps the store from being closed or checkpointed.
         cipher: encrypts the store's records.
-        lacks_space: returns whether the store is rejecting values for lack of space.
     """
 
-    def __init__(
-        self,
-        large: LargeRecords,
-        readable: Callable[[], Engine],
-        writable: Callable[[], Engine],
-        write: Callable[[Engine, WriteBatch], None],
-        synced: Callable[[], Awaitable[None]],
-        held: asyncio.Lock,
-        cipher: RecordCipher | None,
-        lacks_space: Callable[[], bool],
-    ) -> None:
-        self.large = large
-        self._files = large.files
-        self._readable = readable
-        self._writable = writable
-        self._write = write
-        self._synced = synced
-        self._held = held
+    def __init__(self, supervisor: EngineSupervisor, cipher: RecordCipher | None) -> None:
+        self._supervisor = supervisor
+        self._large = supervisor.large
+        self._files = supervisor.value_files
         self._cipher = cipher
-        self._lacks_space = lacks_space
         self._collecting = asyncio.Lock()
         self._owed = asyncio.Semaphore(0)
         self._idle = False
@@ -91,7 +70,7 @@ class ValueFileCollector:
         """Whether the timer has started a round."""
         self._seen: dict[int, tuple[int, ...]] = {}
         """The result of `_state` when each file was last inspected."""
-        self._rotation: deque[int] = deque(random.SystemRandom().sample(list(large.files.live), len(large.files.live)))
+        self._rotation: deque[int] = deque(random.SystemRandom().sample(list(self._files.live), len(self._files.live)))
         """The files that the current pass over all files has yet to reach. The first pass is in random order, because
         the process may not live to finish it."""
 
@@ -119,7 +98,7 @@ class ValueFileCollector:
                 self.has_run = True
             try:
                 await self._run_round(sys.maxsize if self._idle else FREED_MAX)
-                if self._idle or self._lacks_space():
+                if self._idle or self._supervisor.lacks_space:
                     await self._collect_active_file()
             except (StorageError, OSError) as error:
                 _log.debug("cannot_collect", error=str(error))
@@ -174,7 +153,8 @@ class ValueFileCollector:
         size = self._files.written
         state = self._state(number)
         least = self._files.file_bytes // 2
-        if self._lacks_space():  # Even a little garbage may occupy all the room that the reserve has for moving data.
+        if self._supervisor.lacks_space:
+            # Even a little garbage may occupy all the room that the reserve has for moving data.
             least = max(size // FULL_SHARE, self._cut_bytes)
         if share:
             least = max(1, size // share)
@@ -190,7 +170,8 @@ class ValueFileCollector:
 
     def _state(self, number: int) -> tuple[int, ...]:
         """Everything that decides whether a file is worth collecting, with the database's sequence number first."""
-        return self._readable().db.latest_sequence_number(), self._lacks_space(), self._used_max(number)
+        sequence = self._supervisor.readable_engine().db.latest_sequence_number()
+        return sequence, self._supervisor.lacks_space, self._used_max(number)
 
     @property
     def _cut_bytes(self) -> int:
@@ -201,17 +182,17 @@ class ValueFileCollector:
         is full. Copying from a file that a snapshot shares frees nothing."""
         size = self._files.size_of(number)
         half = self._files.file_bytes // 2
-        if self._lacks_space():
+        if self._supervisor.lacks_space:
             return 0 if self._files.is_shared(number) else size - size // FULL_SHARE
         if self._idle and not self._files.is_shared(number):
             return max(half, size - size // IDLE_SHARE)
         return half
 
     def _is_full(self) -> bool:
-        if self._lacks_space():
+        if self._supervisor.lacks_space:
             return True
         try:
-            self._writable()
+            self._supervisor.writable_engine()
         except StorageError as error:
             return isinstance(error, StorageFull)
         return False
@@ -223,7 +204,7 @@ class ValueFileCollector:
         """
         live = self._files.live
         seen = self._seen
-        sequence = self._readable().db.latest_sequence_number()
+        sequence = self._supervisor.readable_engine().db.latest_sequence_number()
 
         def is_eligible(number: int) -> bool:
             if number not in live or number == self._files.newest or number in inspected:
@@ -283,25 +264,25 @@ class ValueFileCollector:
 
         has_copies = bool(used)
         while used:
-            await self._copy(used, self._cut_bytes if self._lacks_space() else sys.maxsize)
+            await self._copy(used, self._cut_bytes if self._supervisor.lacks_space else sys.maxsize)
             if used:
-                await self._synced()
-                async with self._held:
-                    self._writable()  # As below.
+                await self._supervisor.syncer.sync()
+                async with self._supervisor.keep_open:
+                    self._supervisor.writable_engine()  # As below.
                     self._files.cut_after(used[-1][1])
 
-        await self._synced()  # No reference to the old file may survive a power failure.
+        await self._supervisor.syncer.sync()  # No reference to the old file may survive a power failure.
         if has_copies:
-            self._writable()  # Raises after a failed write, since the WAL may then lack the copies.
+            self._supervisor.writable_engine()  # Raises after a failed write, since the WAL may then lack the copies.
 
-        async with self._held:
+        async with self._supervisor.keep_open:
             self._files.forget_file(number)
             self._files.live[number] = 0  # Keep the file scheduled until its entries in `values` are deleted.
             await in_thread(partial(self._files.delete, number))
             writes = WriteBatch(raw_mode=True)
-            engine = self._writable()
+            engine = self._supervisor.writable_engine()
             writes.delete_range(number.to_bytes(4, "big"), (number + 1).to_bytes(4, "big"), engine.values_handle)
-            self._write(engine, writes)
+            self._supervisor.write(engine, writes)
             self._files.live.pop(number, None)
             self._seen.pop(number, None)
         return True
@@ -309,11 +290,11 @@ class ValueFileCollector:
     async def sweep(self, first: int) -> None:
         """Collects every file numbered below `first`, and drops the undo data (previous records) from `values`."""
         end = self._files.end
-        await self._synced()
+        await self._supervisor.syncer.sync()
 
-        following: bytes | None = START if self._readable().values is not None else None
+        following: bytes | None = START if self._supervisor.readable_engine().values is not None else None
         while following is not None:
-            engine = self._writable()
+            engine = self._supervisor.writable_engine()
             writes = WriteBatch(raw_mode=True)
             start = following
             following = None
@@ -326,10 +307,10 @@ class ValueFileCollector:
                     following = position
                     break
                 size += len(entry)
-                self.large.drop_undo_data(engine, writes, position, entry)
+                self._large.drop_undo_data(engine, writes, position, entry)
 
             if len(writes):
-                self._write(engine, writes)
+                self._supervisor.write(engine, writes)
             await asyncio.sleep(0)
 
         for number in [number for number in self._files.live if number < first]:
@@ -345,7 +326,7 @@ class ValueFileCollector:
         following: bytes | None = number.to_bytes(4, "big")
 
         while following is not None:
-            engine = self._readable()
+            engine = self._supervisor.readable_engine()
             writes = WriteBatch(raw_mode=True)
             start = following
             following = None
@@ -366,10 +347,10 @@ class ValueFileCollector:
                 if get(engine.db, place) == reference:
                     used.append((place, reference))
                 if len(before) > REFERENCE_BYTES and position < synced:
-                    self.large.drop_undo_data(engine, writes, position, entry)
+                    self._large.drop_undo_data(engine, writes, position, entry)
 
             if len(writes) and not self._is_full():
-                self._write(self._writable(), writes)
+                self._supervisor.write(self._supervisor.writable_engine(), writes)
             await asyncio.sleep(0)
         return used
 
@@ -378,7 +359,7 @@ class ValueFileCollector:
         while used and bytes_max > 0:
             began = time.perf_counter()
             size = 0
-            engine = self._writable()
+            engine = self._supervisor.writable_engine()
             writes = WriteBatch(raw_mode=True)
 
             while used and size < min(COPY_BYTES, bytes_max):
@@ -389,11 +370,11 @@ class ValueFileCollector:
                     is_damaged = not refers_to(reference, stored)
                     if self._cipher is not None and self._cipher.wants(stored):
                         stored = self._cipher.encrypt(key, self._cipher.decrypt(key, stored))
-                    self.large.put(engine, writes, place, stored, is_damaged=is_damaged)
+                    self._large.put(engine, writes, place, stored, is_damaged=is_damaged)
                     size += length_of(reference)
                 if time.perf_counter() > began + CHUNK_S:
                     break
 
-            self._write(engine, writes)
+            self._supervisor.write(engine, writes)
             bytes_max -= size
             await asyncio.sleep(time.perf_counter() - began)  # Leave at least half of the time to requests.

@@ -10,7 +10,6 @@ Syncs run in order in one thread, without the GIL, and each covers all earlier w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from agi.core.dht.storage.base import SyncDone, WalSync
 from agi.core.dht.storage.rocksdb import wal_check
 from agi.core.dht.storage.rocksdb.engine import Engine
 from agi.core.dht.storage.rocksdb.failures import copy_error, is_disk_full
+from agi.core.dht.storage.rocksdb.interfaces import SyncOwner
 from agi.core.dht.storage.rocksdb.large_records import LargeRecords
 from agi.core.dht.storage.sync_thread import SyncThread
 from agi.core.dht.storage.unsynced import Unsynced
@@ -31,10 +31,6 @@ class WalSyncer:
 
     Args:
         interval_s: the time between background syncs with `WalSync.INTERVAL`.
-        engine: returns the open database. Raises StorageError.
-        has_engine: returns whether the database is open.
-        accepts_writes: returns False after a failed write, when the WAL may lack earlier writes despite a sync.
-        on_error: called in the sync thread with the new `error`, and whether a full disk has caused it.
 
     Attributes:
         thread: the sync thread. None unless the store is open.
@@ -43,22 +39,10 @@ class WalSyncer:
         is_dirty: whether anything was written since the last `submit`.
     """
 
-    def __init__(
-        self,
-        mode: WalSync,
-        interval_s: float,
-        *,
-        engine: Callable[[], Engine],
-        has_engine: Callable[[], bool],
-        accepts_writes: Callable[[], bool],
-        on_error: Callable[[StorageError, bool], None],
-    ) -> None:
+    def __init__(self, supervisor: SyncOwner, mode: WalSync, interval_s: float) -> None:
+        self._supervisor = supervisor
         self._mode = mode
         self._interval_s = interval_s
-        self._engine = engine
-        self._has_engine = has_engine
-        self._accepts_writes = accepts_writes
-        self._on_error = on_error
         self.thread: SyncThread | None = None
         self.error: StorageError | None = None
         self.unsynced = Unsynced()
@@ -97,11 +81,11 @@ class WalSyncer:
         written = self.unsynced.written
 
         def ended(error: Exception | None) -> None:
-            if error is None and self._accepts_writes():
+            if error is None and self._supervisor.is_writable:
                 self.unsynced.synced(written)
             done(error)
 
-        self.thread.submit(partial(self.flush_wal, self._engine()), ended)
+        self.thread.submit(partial(self.flush_wal, self._supervisor.readable_engine()), ended)
         self.is_dirty = False  # The thread works in order, so this sync covers all writes up to now.
 
     async def sync(self) -> None:
@@ -109,8 +93,8 @@ class WalSyncer:
         if self.thread is None:
             raise StorageClosed("the store is not open")
         written = self.unsynced.written
-        await self.thread.run(partial(self.flush_wal, self._engine()), SYNC_TIMEOUT_S, "a sync")
-        if self._accepts_writes():
+        await self.thread.run(partial(self.flush_wal, self._supervisor.readable_engine()), SYNC_TIMEOUT_S, "a sync")
+        if self._supervisor.is_writable:
             self.unsynced.synced(written)
 
     def flush_wal(self, engine: Engine) -> None:
@@ -138,7 +122,7 @@ class WalSyncer:
                 failure = StorageError(f"a sync failed, so the store rejects writes: {error}")
 
             self.error = failure
-            self._on_error(failure, is_full)
+            self._supervisor.note_failed_sync(failure, is_full)
             raise copy_error(failure) from error
 
     # --- background syncs
@@ -149,7 +133,7 @@ class WalSyncer:
             self._timer = self._loop.call_later(self._interval_s, self._interval_sync)
 
     def _interval_sync(self) -> None:
-        if self.thread is None or not self._has_engine() or not self.is_dirty:
+        if self.thread is None or self._supervisor.engine is None or not self.is_dirty:
             self._interval_synced(None)
             return
         try:
