@@ -690,7 +690,7 @@ async def test_a_full_store_frees_its_indexes_although_its_records_are_compacted
     async with opened(tmp_path) as store:
         engine = store._supervisor.engine
         count = mock.Mock(return_value=Count(1, exact=True))
-        compactor = compaction.Compactor(full_supervisor(engine, lambda: 1 << 20, None), count)
+        compactor = compaction.Compactor(full_supervisor(engine, lambda: 4 << 20, None), count)
         store.write(inserts({b"live": rec(b"live")}))
         if index == "keys":
             filling, emptying = inserts({key: rec(key) for key in keys}), RecordBatch(purges=keys)
@@ -707,6 +707,18 @@ async def test_a_full_store_frees_its_indexes_although_its_records_are_compacted
             running = group.create_task(compactor.run())
             await until(lambda: engine.numbers()["sst_bytes"] < 100_000, "the compaction")
             running.cancel()
+
+
+@pytest.mark.parametrize(("purged", "free_bytes"), [(0, 1 << 30), (1000, 1 << 20)])
+async def test_a_full_store_compacts_no_index_that_is_live_or_may_not_fit(purged, free_bytes, tmp_path: Path) -> None:
+    keys = [random.Random(number).randbytes(900) for number in range(2500)]
+    for batch in (inserts({key: rec(key) for key in keys[:1500]}), RecordBatch(purges=keys[1500 : 1500 + purged])):
+        async with opened(tmp_path) as store:
+            store.write(batch)
+    async with opened(tmp_path) as store:  # A full disk makes the store reopen.
+        tables = set(tmp_path.glob("*.sst"))
+        compaction._compact_mostly_deleted(store._supervisor.engine, free_bytes)
+        assert set(tmp_path.glob("*.sst")) == tables
 
 
 def test_a_reserve_that_could_not_be_created_is_not_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
