@@ -213,20 +213,21 @@ async def test_the_time_held_counts_towards_the_timeout(cluster):
     assert cluster.held("cold") == [None] * 3
 
 
-@pytest.mark.parametrize(("timeout_ms", "is_overload"), [(1000, True), (20_000, False)])
-async def test_a_backlog_refuses_reads_only_once_they_time_out(cluster, timeout_ms, is_overload):
+@pytest.mark.parametrize(("impatient_every", "is_overload"), [(1, True), (10, False), (100, False)])
+async def test_a_backlog_refuses_reads_only_once_many_time_out(cluster, impatient_every, is_overload):
     """The disk does ten reads a second, and gets twice as many."""
     disk = cluster.node(0).store.prefetcher
     disk.window = 1
     disk.delay_s = 0.1
     wire = await cluster.wire(0)
 
-    for number in range(1, 91):
+    for number in range(1, 161):
+        timeout_ms = 20_000 if number % impatient_every else 1000
         wire.link.send(Get(number, Consistency.ONE, timeout_ms, [b"cold%d" % number]))
         await asyncio.sleep(0.05)
-    await until(lambda: sum(isinstance(each, GetReply) for each in wire.heard) == 90)
+    await until(lambda: sum(isinstance(each, GetReply) for each in wire.heard) == 160)
 
-    last = [each for each in wire.heard if isinstance(each, GetReply) and each.id > 70]
+    last = [each for each in wire.heard if isinstance(each, GetReply) and each.id > 140]
     errors = [each.error[0] for each in last if each.error]
     assert set(errors) == ({Overloaded.code} if is_overload else set())
     assert len(errors) < len(last)
