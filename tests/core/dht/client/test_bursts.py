@@ -11,6 +11,7 @@ from cluster import LOST, Cluster
 from waiting import HANG_S, blocking_until
 
 from agi.core.dht import ClientClosed, DHTError, NewItem, Overloaded, SyncDHTClient, TimedOut
+from agi.core.dht.client.api.transactions import ThreadTurn
 from agi.core.dht.client.batching.sinks import OnEnd
 from agi.core.dht.client.core import base, turns, window
 from agi.core.dht.client.core.turns import Kind
@@ -265,6 +266,21 @@ def test_a_batch_with_one_result_does_not_count_as_failed():
     sink.fail([1], TimedOut("late"))
 
     assert errors == [None]
+
+
+@pytest.mark.parametrize("steps", range(4))
+@pytest.mark.parametrize("others", [0, 2])
+async def test_an_interrupted_thread_leaves_no_turn(client, steps, others):
+    running = [asyncio.create_task(client.transact(lambda _: asyncio.sleep(0))) for _ in range(others)]
+    turn = ThreadTurn()
+    starting = asyncio.create_task(turn.start(client, print, None, None))
+    for _ in range(steps):
+        await asyncio.sleep(0)
+
+    turn.end(KeyboardInterrupt())
+    await asyncio.gather(starting, *running)
+
+    assert load_of(client, Kind.TRANSACTION) == (0, 0)
 
 
 async def test_a_waiting_update_of_fields_never_reaches_the_successor_of_its_collection(cluster, client):
