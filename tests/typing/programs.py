@@ -69,6 +69,8 @@ def blocking_queues(client: SyncDHTClient, maybe: Codec[Note] | None) -> None:
     assert_type(client.queue("q", result_codec=TEXT), SyncQueue[bytes, str])
     client.queue("q", codec=Json()).add({"anything": 1})
     client.queue("q", codec=maybe).add(Note("a"))
+    client.queue("q", codec=Json(Note)).work(length)  # A job from `add` has no result.
+    client.queue("q", codec=TEXT).work(length)  # wrong
     client.queue("q").add("text")  # wrong
 
     queue = client.queue("q", codec=Json(Note), result_codec=Json(int))
@@ -82,7 +84,6 @@ def blocking_queues(client: SyncDHTClient, maybe: Codec[Note] | None) -> None:
     queue.work(print)
     queue.add(3)  # wrong
     queue.add_many([3])  # wrong
-    queue.work(repr)  # wrong
     queue.current_job().done("text")  # wrong
 
 
@@ -98,6 +99,7 @@ async def asyncio_queues(client: DHTClient) -> None:
     assert_type(await anext(queue.map([Note("a")])), int)
     assert_type(await queue.take(), Job[Note, int] | None)
     await queue.work(right)
+    await client.queue("q", codec=Json(Note)).work(right)
     await queue.work(wrong)  # wrong
     await queue.submit(3)  # wrong
 

@@ -49,7 +49,12 @@ SOCKET_PATH_BYTES_MAX = 100
 
 
 class NodeProcess:
-    """A node's process. `announced` is its JSON startup message, with ports, addresses and pid."""
+    """A node's process.
+
+    Attributes:
+        process: the asyncio subprocess.
+        announced: its JSON startup message, with ports, addresses and pid.
+    """
 
     def __init__(self, process: asyncio.subprocess.Process, announced: dict[str, Any]) -> None:
         self.process = process
@@ -72,6 +77,10 @@ class LocalCluster:
         per_node: settings for individual nodes, by index, which override `settings`. Changes apply at the node's next
             start.
         identity: the certificate that `wait_ready` uses, if the nodes require one.
+
+    Attributes:
+        addresses: the host:port of each node.
+        nodes: the process of each node, or None before its first start.
     """
 
     def __init__(

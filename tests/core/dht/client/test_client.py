@@ -70,7 +70,7 @@ def test_public_exports() -> None:
         "ChangePlan", "ClusterTopology", "KeyLocation", "NodeStatistics", "NodeStatus", "PastEpoch", "RepairReport",
         "SnapshotSummary", "SpanRecord",
         "JobHandle", "JobStatus", "Permit", "QueueLimits", "Schedule", "Semaphore", "SyncJobHandle", "SyncPermit",
-        "SyncSemaphore",
+        "SyncSemaphore", "DeadJob", "Definition", "EntryWithParts", "QueueStatus", "RunningJob",
     }  # fmt: skip
     public = {name for name in vars(agi.core.dht) if not name.startswith("_") and name not in names}
     others = {name for name in public if type(getattr(agi.core.dht, name)).__name__ != "module"}

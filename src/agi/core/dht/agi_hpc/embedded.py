@@ -51,6 +51,7 @@ class DHTServer:
     """A node that runs in the current event loop.
 
     Attributes:
+        config: the node's settings.
         address: the host:port for clients and other nodes, or empty while the node is not running.
     """
 

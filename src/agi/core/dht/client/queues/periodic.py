@@ -147,7 +147,8 @@ class StoredQueueSettings:
                 except DHTError as error:  # This worker may lack its time zone, for example.
                     outcomes[name] = error
             for schedule in await self._submit_ticks(tx, due):
-                tx.put(self._keys.schedule(schedule.name), replace(schedule, next_tick=ticks[schedule.name])._encode())
+                ticked = replace(schedule, next_tick=ticks[schedule.name])
+                tx.put(self._keys.schedule(schedule.name), ticked._encode())
             self._store(tx, settings, replace(settings, ticks=ticks))
 
         try:

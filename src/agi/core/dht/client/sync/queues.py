@@ -43,6 +43,9 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders, Generic[Body, Returne
 
     The lease is renewed in the background, so even a function that computes for hours keeps its job. The type
     arguments are those of the bodies and results, as in `SyncQueue[Request, Reply]`.
+
+    Attributes:
+        name: the queue's name.
     """
 
     def __init__(
@@ -322,7 +325,7 @@ class SyncQueue(ReopenedAfterFork[Queue], QueueForwarders, Generic[Body, Returne
 
     def work(
         self,
-        function: Callable[[Body], Returned | None],
+        function: Callable[[Body], object],
         *,
         concurrency: int = 1,
         idle: float | None = None,
