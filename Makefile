@@ -100,8 +100,8 @@ test-flaky: $(STAMP) missing-packages  ## repeat the real-time tests beside a CP
 	@$(BIN)/python scripts/test_flaky.py $(addprefix --passes ,$(PASSES)) $(addprefix --hogs ,$(HOGS)) \
 	  $(addprefix --since ,$(SINCE)) $(FILES) -- $(PYTEST) $(BY_TEST)
 
-test-forced: $(STAMP) missing-packages  ## the tests of exit, forks and gevent with the paths that need stress forced on (tests/forced): FORCE=cold,asyncio, PART=1/3
-	@TEST_FORCE=$(or $(FORCE),cold$(,)asyncio) PYTHONPATH=$(abspath tests/forced) $(PYTEST) $(ONE_PART) $(BY_TEST) @tests/forced/processes.txt
+test-forced: $(STAMP) missing-packages  ## the tests of exit, forks and gevent with the paths that need stress forced on (tests/forced): FORCE=cold,asyncio,windows, TESTS=paths, PART=1/3
+	@TEST_FORCE=$(or $(FORCE),cold$(,)asyncio$(,)windows) PYTHONPATH=$(abspath tests/forced) $(PYTEST) $(ONE_PART) $(BY_TEST) $(or $(TESTS),@tests/forced/processes.txt)
 
 test-mutants: $(STAMP)  ## the long mutation tests, which CI leaves out
 	@$(PYTEST) $(ONE_PART) $(BY_TEST) --long-mutants
