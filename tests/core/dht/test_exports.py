@@ -9,6 +9,7 @@ import re
 import sys
 from importlib import metadata
 from pathlib import Path
+from typing import get_args, get_origin
 
 import pytest
 
@@ -56,9 +57,10 @@ def names_of(module):
 def classes_in(annotation):
     if isinstance(annotation, type) and annotation.__module__.startswith("agi."):
         yield annotation
-    for part in (getattr(annotation, "__origin__", None), *getattr(annotation, "__args__", ())):
-        if part is not None:
-            yield from classes_in(part)
+    if get_origin(annotation) is not None:
+        yield from classes_in(get_origin(annotation))
+    for part in annotation if isinstance(annotation, list) else get_args(annotation):  # A Callable has a list.
+        yield from classes_in(part)
 
 
 def test_what_a_documented_call_returns_is_exported():
