@@ -114,6 +114,7 @@ INTERNAL = {
     "DHTConfig": {"compare", "of"},
     "DHTEntry": {"count", "index"},
     "DHTError": {"to_wire"},
+    "Definition": {"check", "fits", "of_index", "packed"},
     "HashRing": {"follow"},
     "MemberStatus": {"word"},
     "OlderNode": {"sent_as", "to_wire"},

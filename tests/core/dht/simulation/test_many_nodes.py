@@ -44,7 +44,8 @@ def test_every_cost_grows_as_declared() -> None:
 
 
 def test_every_public_method_has_a_row_or_a_reason() -> None:
-    values = {"Arrays", "Codec", "DHTConfig", "DHTEntry", "Json", "MessagePack", "Schedule"}  # They have no client.
+    # These have no client.
+    values = {"Arrays", "Codec", "Definition", "DHTConfig", "DHTEntry", "Json", "MessagePack", "Schedule"}
     exported = {name: getattr(public, name) for name in {*public.__all__} - values}
     methods = {
         f"{name.removeprefix('Sync')}.{method}".removeprefix("DHTClient.")

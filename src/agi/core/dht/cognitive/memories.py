@@ -94,7 +94,7 @@ class MemoryIndex:
         async def store(tx: Transaction) -> None:
             if new is not None:  # Part of the transaction, so that a refused reference does not fix the dimensions.
                 if (stored := await tx.get(definition_key(prefix))) is None:
-                    tx.put(definition_key(prefix), new.packed)
+                    tx.put(definition_key(prefix), new._packed)
                 else:
                     check_current(prefix, stored, new)
             await _delete(tx, key)
@@ -245,7 +245,7 @@ def _collection_definition(vector: Vector) -> Definition:
     """Returns the definition of a collection whose vectors have the dimensions of this one. Raises InvalidRequest if
     the vector is invalid."""
     definition = Definition(dims_of(vector))
-    definition.check()
+    definition._check()
     vectors_of(vector, definition.dims)
     return definition
 

@@ -68,7 +68,7 @@ def _terms_of(items: Iterable[CollectionItem]) -> list[bytes]:
 
 def _satisfies(known: Definition, wanted: Definition) -> bool:
     """Returns whether a collection that was opened as `known` can be used as `wanted` without being opened again."""
-    if not known.fits(structs.replace(wanted, dims=wanted.dims or known.dims)):
+    if not known._fits(structs.replace(wanted, dims=wanted.dims or known.dims)):
         return False
     if wanted.model and not known.model:
         return False
@@ -238,7 +238,7 @@ class OwnCollection:
             return await self._collect(page, limit, fits)
         if (dims := await self._stored_dims()) is None:
             return []
-        sampled = Definition.of_index(dims, COSINE)
+        sampled = Definition._of_index(dims, COSINE)
         return await self._collect(page, limit, fits)
 
     async def drop(self) -> None:

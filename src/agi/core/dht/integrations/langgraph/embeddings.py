@@ -95,7 +95,7 @@ class Meaning:
         if (distance := index.get("distance_type", "cosine")) not in METRICS:
             raise InvalidRequest(f"distance_type must be one of {', '.join(METRICS)}; got {distance!r:.40}")
         self.definition = Definition(index["dims"], METRICS[distance], name)
-        self.definition.check()
+        self.definition._check()
 
     def embed(self, texts: Texts) -> Vectors:
         """Calls the embedding model, once per distinct text."""
