@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import functools
 import inspect
+import itertools
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from agi.core.dht.client.sync.bridge import SyncWrapper, unwrap
+from agi.core.dht.errors import DHTError
 from lab.swarm import keys
 from lab.swarm.caller import Caller
 
@@ -95,9 +97,23 @@ class Awaited:
         return self._iterate(value) if isinstance(value, Iterator) else value
 
     async def _iterate(self, items: Iterator[Any]) -> AsyncIterator[Any]:
-        while chunk := await self._threads.run(lambda: [item for _, item in zip(range(CHUNK), items, strict=False)]):
+        def read(chunk: list[Any]) -> None:
+            for item in itertools.islice(items, CHUNK):
+                chunk.append(item)  # The items before an error must be kept.
+
+        while True:
+            chunk: list[Any] = []
+            error = None
+            try:
+                await self._threads.run(functools.partial(read, chunk))
+            except DHTError as raised:
+                error = raised
             for item in chunk:
                 yield self._result(item)
+            if error is not None:
+                raise error
+            if not chunk:
+                return
 
 
 async def sequential(caller: Caller) -> None:
