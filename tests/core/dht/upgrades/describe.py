@@ -162,19 +162,24 @@ def _of_class(kind: type) -> dict[str, Any]:
     return described
 
 
-def python_names(modules: Sequence[str] = MODULES) -> dict[str, Any]:
-    """Describes each public module by its exports. A name that several modules export is described at the first one."""
+def python_names(modules: Sequence[str] = MODULES, *, unlisted: bool = False) -> dict[str, Any]:
+    """Describes each public module by its exports. A name that several modules export is described at the first one.
+
+    Args:
+        unlisted: also describes what a module defines but leaves out of `__all__`, which a release may have lacked.
+    """
     found: dict[str, Any] = {}
     first: dict[int, str] = {}
     for name in (PACKAGE + suffix for suffix in modules):
         if importlib.util.find_spec(name) is None:  # The module came with a later version.
             continue
         module = importlib.import_module(name)
-        names = getattr(module, "__all__", None) or [
+        defined = [
             name
             for name, value in vars(module).items()
             if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
         ]
+        names = [*getattr(module, "__all__", defined), *(defined if unlisted else ())]
         described = found[module.__name__] = {}
         for name in sorted({*names, *getattr(module, "_IN_THE_LAB", ())}):
             value = getattr(module, name)
