@@ -20,4 +20,4 @@ was always refused."""
 def test_released_integrations_keep_their_signatures(version: str) -> None:
     then = yaml.safe_load((HERE / version / "drop_ins.yaml").read_text("utf-8"))
     assert then
-    assert set(lost(then, describe.python_names(describe.DROP_INS, unlisted=True))) <= MEANT
+    assert set(lost(then, describe.python_names(describe.DROP_INS))) <= MEANT

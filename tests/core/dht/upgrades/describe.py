@@ -162,7 +162,7 @@ def _of_class(kind: type) -> dict[str, Any]:
     return described
 
 
-def python_names(modules: Sequence[str] = MODULES, *, unlisted: bool = False) -> dict[str, Any]:
+def python_names(modules: Sequence[str] = MODULES, *, unlisted: bool = True) -> dict[str, Any]:
     """Describes each public module by its exports. A name that several modules export is described at the first one.
 
     Args:
@@ -438,7 +438,8 @@ class _Dumper(yaml.SafeDumper):
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["drop-ins"]:
-        offered = python_names(DROP_INS)
+        offered = python_names(DROP_INS, unlisted=False)
     else:
         offered = {part: describe() for part, describe in STILL.items()} | asyncio.run(running())
+        offered["python"] = python_names(unlisted=False)
     yaml.dump(offered, sys.stdout, _Dumper, width=118, allow_unicode=True)

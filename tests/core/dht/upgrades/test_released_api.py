@@ -47,8 +47,7 @@ MEANT |= {f"{name} was {seconds:.1f} unless told, is None" for name, seconds in 
 @pytest.mark.parametrize("part", describe.STILL)
 def test_released_api_is_still_available(part: str) -> None:
     # A call may have come between a log event's name and the logger.
-    wider = {"log events": lambda: list(describe.texts()), "python": lambda: describe.python_names(unlisted=True)}
-    now = (describe.STILL | wider)[part]()
+    now = list(describe.texts()) if part == "log events" else describe.STILL[part]()
     takes = functools.cache(describe.takes)
     problems = []
     for version, offered in OFFERED.items():
