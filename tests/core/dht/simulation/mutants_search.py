@@ -107,7 +107,7 @@ def failing_writes() -> AbstractContextManager[Any]:
 
 def any_model() -> AbstractContextManager[Any]:
     """M10: all clients use the first client's model. Here any model is accepted."""
-    return mock.patch.object(Definition, "fits", lambda *_: True)
+    return mock.patch.object(Definition, "_fits", lambda *_: True)
 
 
 def whole_filter_sent() -> AbstractContextManager[Any]:
