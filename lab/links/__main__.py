@@ -1,4 +1,4 @@
-"""Prints each cell's failed calls, and its time and bytes as multiples of the least. Exits 1 if a call fails."""
+"""Prints each cell's failed calls, and its time and bytes as multiples of the least. Exits 1 on unexpected errors."""
 
 from __future__ import annotations
 
@@ -35,13 +35,15 @@ def main() -> int:
         print(measured, flush=True)
         results.append(measured)
     print(summary(results))
-    return any(each.errors for each in results)
+    return any(each.has_unexpected_errors for each in results)
 
 
 def summary(results: list[Measurement]) -> str:
     failed = sum(each.errors.total() for each in results)
     failing = sum(bool(each.errors) for each in results)
+    unexpected = sum(each.has_unexpected_errors for each in results)
     text = f"{failed} of {sum(each.calls for each in results)} calls failed, in {failing} of {len(results)} cells"
+    text += f" ({failing - unexpected} expected)"
     text += f"; geometric means: time x {statistics.geometric_mean(each.time_ratio for each in results):.2f}"
     # Headers outweigh a value of 100 bytes.
     if ratios := [each.bytes_ratio for each in results if each.cell.size != "100B"]:

@@ -116,6 +116,16 @@ class Cell(NamedTuple):
     def takes_turns(self) -> bool:
         return self.callers == "hot32" and self.call in ("update", "transact")
 
+    @property
+    def outlasts_default_timeout(self) -> bool:
+        """The only expected failure: concurrent two-phase commits on the slowest disks (docs/transactions.md).
+
+        The floor counts one sync. These commits take three rounds, each of which may first wait for another's sync.
+        """
+        is_concurrent = self.callers in ("shared16", "many32")
+        has_two_phases = self.nodes > REPLICAS or self.size == "1MB"
+        return self.call == "transact" and self.site == "sync400" and is_concurrent and has_two_phases
+
     def limits(self) -> Limits:
         least = CALLS[self.call]
         site = SITES[self.site]

@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from agi.core.dht.client import DHTClient, Transaction
-from agi.core.dht.errors import BatchError, DHTError
+from agi.core.dht.errors import BatchError, DHTError, OutcomeUnknown, TimedOut
 from agi.core.dht.protocol.wire.messages import Message, Ping, Pong
 from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
 from agi.core.dht.testing.bandwidth import LinkSpeeds
@@ -22,6 +22,7 @@ from lab.links.cells import BATCH_KEYS, BROADCASTS, CALLERS, CALLS, SITES, SIZES
 
 GIVE_UP_S = 30.0
 LIMIT_S = 3000.0
+TIMEOUT_ERRORS = (TimedOut.__name__, OutcomeUnknown.__name__)
 Policy = Callable[[str, str, Message], Sequence[float]]
 
 
@@ -35,6 +36,11 @@ class Measurement:
     errors: Counter[str]
     time_ratio: float
     bytes_ratio: float
+
+    @property
+    def has_unexpected_errors(self) -> bool:
+        expected = TIMEOUT_ERRORS if self.cell.outlasts_default_timeout else ()
+        return any(not error.startswith(expected) for error in self.errors)
 
     def __str__(self) -> str:
         costs = f"time x {self.time_ratio:<5.1f} bytes x {self.bytes_ratio:<5.2f}"

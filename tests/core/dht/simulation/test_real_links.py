@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -53,6 +54,20 @@ def test_no_call_fails_and_no_value_is_sent_twice(name):
     measured = measure(Cell.parse(name))
     assert not measured.errors
     assert measured.bytes_ratio <= (QUICK_CELLS | HEAVY_CELLS)[name]
+
+
+@pytest.mark.parametrize("name", ["transact/100B/sync400/shared16/8", "transact/1MB/sync400/shared16/3"])
+def test_expected_failures_pass_with_a_timeout_of_twenty_syncs(name, monkeypatch):
+    cell = Cell.parse(name)
+    by_default = measure(cell)
+    assert by_default.errors
+    assert not by_default.has_unexpected_errors
+    assert replace(by_default, cell=cell._replace(site="sync50")).has_unexpected_errors
+    assert replace(by_default, errors=Counter(["Unavailable: no quorum"])).has_unexpected_errors
+
+    limits = cell.limits()._replace(timeout_s=20 * SITES[cell.site].sync_s)
+    monkeypatch.setattr(Cell, "limits", lambda _: limits)
+    assert not measure(cell).errors
 
 
 def test_without_notices_a_slow_coordinator_is_taken_for_hung(monkeypatch):
