@@ -304,6 +304,22 @@ async def test_a_store_closes_on_a_disk_that_has_just_filled_up(small_disk: Path
 
 @pytest.mark.root
 @as_root
+@pytest.mark.parametrize("free_pages", range(4))
+@pytest.mark.parametrize("records", [0, 100])
+async def test_a_store_with_an_empty_log_closes_on_a_full_disk(small_disk: Path, records: int, free_pages: int) -> None:
+    kept = many(records)
+    async with opened(small_disk / "a", WalSync.GROUP) as store:
+        store.write(inserts(kept))
+        assert await flush(store) == ""
+        leave(small_disk, free_pages)
+    (small_disk / "ballast").unlink()
+    async with opened(small_disk / "a") as store:
+        assert await all_by_key(store, 1000) == sorted(kept.items())
+        assert await exact_count(store) == len(kept)
+
+
+@pytest.mark.root
+@as_root
 async def test_full_disk_is_reported_at_startup(small_disk: Path) -> None:
     async with opened(small_disk / "a") as store:
         store.write(inserts(many(10)))

@@ -307,6 +307,7 @@ class EngineSupervisor:
                 except Exception as error:
                     if not is_disk_full(error):
                         raise
+                    healthy = False  # After a failed append, closing fails too, and may not say why.
         except Exception as error:
             raise as_storage_error(error, "cannot close the store") from error
         finally:
