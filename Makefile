@@ -203,7 +203,7 @@ sim-failover: $(STAMP)  ## failed calls and pauses of every kind of call when on
 	@$(BIN)/python -m lab.failover $(addprefix --seed ,$(SEED)) $(if $(ROWS),--rows $(ROWS))
 
 # With glibc's defaults, page faults on the large values would take most of the time.
-sim-links: $(STAMP)  ## failed calls, bytes and time of a healthy simulated cluster on real links and slow disks: CELLS="put get", OTHERS=n
+sim-links: $(STAMP)  ## failed calls, bytes and time of a healthy simulated cluster on real links and slow disks: CELLS=put/8MB/regions/one/3, OTHERS=n
 	@MALLOC_MMAP_THRESHOLD_=33554432 MALLOC_TRIM_THRESHOLD_=2000000000 $(BIN)/python -m lab.links $(CELLS) $(if $(OTHERS),--others $(OTHERS))
 
 soak: $(STAMP)  ## the swarm's calls on real nodes, also through the blocking client and the Redis port: NODES=3 (0 for local mode), SECONDS=120, KEYS, SEED, FOLDER

@@ -43,7 +43,7 @@ def summary(results: list[Measurement]) -> str:
     failing = sum(bool(each.errors) for each in results)
     unexpected = sum(each.has_unexpected_errors for each in results)
     text = f"{failed} of {sum(each.calls for each in results)} calls failed, in {failing} of {len(results)} cells"
-    text += f" ({failing - unexpected} expected)"
+    text += f" (expected in {failing - unexpected} of those)"
     text += f"; geometric means: time x {statistics.geometric_mean(each.time_ratio for each in results):.2f}"
     # Headers outweigh a value of 100 bytes.
     if ratios := [each.bytes_ratio for each in results if each.cell.size != "100B"]:

@@ -120,7 +120,7 @@ class Cell(NamedTuple):
     def outlasts_default_timeout(self) -> bool:
         """The only expected failure: concurrent two-phase commits on the slowest disks (docs/transactions.md).
 
-        The floor counts one sync. These commits take three rounds, each of which may first wait for another's sync.
+        The floor counts one sync. These commits take three rounds, and each may first wait for an earlier sync.
         """
         is_concurrent = self.callers in ("shared16", "many32")
         has_two_phases = self.nodes > REPLICAS or self.size == "1MB"
