@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from agi.core.dht import system
 from agi.core.dht.cli.transfer import files
-from agi.core.dht.cli.transfer.files import DirectoryWriter, UnusablePath
+from agi.core.dht.cli.transfer.files import SYNCS_AT_ONCE, DirectoryWriter, UnusablePath
 from agi.core.dht.errors import InvalidRequest
 
 
@@ -191,7 +191,7 @@ def test_export_closes_directories_that_it_has_finished(tmp_path: Path) -> None:
     with contextlib.closing(DirectoryWriter(tmp_path / "out", overwrite=False)) as writer:
         for i in range(300):
             writer.write(f"d{i}/e/f", b"")
-        assert _open_files() <= before + 3
+        assert _open_files() <= before + 3 + SYNCS_AT_ONCE
         deep = "/".join("d" * 400)
         writer.write(deep, b"")
     assert _open_files() == before

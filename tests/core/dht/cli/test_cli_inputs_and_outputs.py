@@ -365,7 +365,8 @@ def test_the_file_of_another_identity_is_replaced_only_with_overwrite(command, r
 def test_concurrently_created_key_file_is_not_replaced(run_cli, monkeypatch):
     monkeypatch.setattr(system, "sync_file", lambda descriptor: Path("node.key").write_text("the other key"))
     assert run_cli("key-file", "node.key").code == 31
-    assert tree() == {Path("node.key"): b"the other key"}
+    assert tree().keys() == {Path(".gitignore"), Path("node.key")}
+    assert Path("node.key").read_bytes() == b"the other key"
 
 
 def test_a_new_ca_replaces_no_identity(run_cli):

@@ -25,9 +25,9 @@ def test_nodes_that_start_together_on_an_empty_directory_get_one_ca(tmp_path: Pa
         found = list(pool.map(lambda _: open_authority(folder, "dht"), range(16)))
     assert sum(made for _, made in found) == 1
     assert len({authority.trusted for authority, _ in found}) == 1
-    assert sorted(path.name for path in folder.iterdir()) == ["admin.pem", "ca.crt", "ca.key"]
+    assert sorted(path.name for path in folder.iterdir()) == [".gitignore", "admin.pem", "ca.crt", "ca.key"]
     if system.HAS_FILE_MODES:
-        assert {path.name for path in folder.iterdir() if path.stat().st_mode & 0o077} == {"ca.crt"}
+        assert {path.name for path in folder.iterdir() if path.stat().st_mode & 0o077} == {".gitignore", "ca.crt"}
     identity_of(folder / "admin.pem").check()
 
 

@@ -12,6 +12,7 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import BinaryIO
 
 import structlog
 
@@ -107,10 +108,15 @@ def limit_file(bytes_max: int, *, spares_others: bool = False) -> None:
         _writer.file.bytes_max = bytes_max
 
 
+def open_log(path: str | Path) -> BinaryIO:
+    """Opens a log file for appending. A new one is private, because log lines name keys. Raises OSError."""
+    return open(path, "ab", opener=lambda name, flags: os.open(name, flags, 0o600))
+
+
 def log_to(path: str | Path) -> None:
     """Appends stderr and all later log lines to another file, and closes the current one. Beyond LOG_BYTES_MAX,
     the file loses its oldest lines. Raises OSError."""
-    with Path(path).open("ab") as file:
+    with open_log(path) as file:
         if _writer is not None:
             _writer.redirect(file.fileno(), LOG_BYTES_MAX)
         os.dup2(file.fileno(), 2)

@@ -21,7 +21,8 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
     """Create or rotate the keys for encryption at rest.
 
     FILE is the path in `storage.key_file`. Without options, the command creates it with one key. Keep a copy elsewhere:
-    the data cannot be recovered without its keys. A new key may also be written to a pipe, or to /dev/stdout.
+    the data cannot be recovered without its keys. The file is listed in a .gitignore beside it. A new key may also be
+    written to a pipe, or to /dev/stdout.
 
     A running node reloads a changed file within 10 seconds, after which `agi-dht status --json` shows the new key under
     "sealed". Drop the old keys only once every node that uses the file shows the new one. A stopped node still needs
@@ -56,7 +57,7 @@ def key_file(file: Path, rotate: bool, drop_old: bool) -> None:
     else:
         keys = [new_key()]
     if is_stream:
-        with files.replacing(file) as stream:
+        with files.replacing(file, files.PRIVATE) as stream:
             stream.write(text_of(keys).encode())
         if files.is_stdout(file):
             return

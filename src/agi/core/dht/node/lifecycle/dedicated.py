@@ -9,6 +9,7 @@ from pathlib import Path
 from agi.core.dht import system
 from agi.core.dht.errors import FolderUnusable
 from agi.core.dht.local_mode.sharing import node_umask
+from agi.core.dht.storage.files import excess_permission_bits
 from agi.core.dht.storage.pinned import pin, unpin
 
 
@@ -21,7 +22,8 @@ class DedicatedProcess:
 
     def enter(self, directory: str) -> None:
         with contextlib.suppress(OSError, FolderUnusable):  # Opening the store reports it.
-            os.umask(node_umask(directory, self._umask))
+            excess = excess_permission_bits(Path(directory).stat().st_mode)  # The directory could not be closed.
+            os.umask(node_umask(directory, self._umask | excess))
             if system.DELETES_OPEN_FILES:  # Otherwise the directory of an open store cannot be moved.
                 pin(Path(directory))
 

@@ -129,14 +129,14 @@ class CheckpointDirectory(Checkpoints):
 
     async def copy_to(self, path: Path) -> None:
         """Copies the store into a new directory. Raises StorageError."""
-        await self._run(partial(path.mkdir, parents=True), f"cannot copy the store to {path}")
+        await self._run(partial(path.mkdir, 0o700, parents=True), f"cannot copy the store to {path}")
         async with self._pin(StoreImage(self._directory, path), None) as pinned:
             await in_thread(partial(pinned.image.save, pinned.unsynced))
         pinned.close()
 
     def _make_directory(self, path: Path) -> None:
         for each in (self._root, path):
-            each.mkdir(exist_ok=True)
+            each.mkdir(0o700, exist_ok=True)
             share(self._directory, each)
 
     async def create(self, name: str, barrier: Barrier) -> None:
