@@ -17,6 +17,7 @@ RELEASES = {
     "0.13.0": "858482a4",
     "0.14.0": "38db81e7",
     "0.15.0": "83c7038f",
+    "0.16.0": "1196721b",
 }
 """The commit of each release, oldest first."""
 ROOT = Path(__file__).parents[1]

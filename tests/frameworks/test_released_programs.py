@@ -6,11 +6,11 @@ import pytest
 import redis
 from integration_cases import CASES
 from released_programs import PREFIXES, SETTINGS, SKIPPED, read_by_redis
-from upgrades.unpacked import programs
+from upgrades.unpacked import unpack, versions_with
 
 from agi.core.dht.local import LocalCluster
 
-VERSIONS = ("0.6.1", "0.7.1")
+VERSIONS = versions_with("programs")
 NEWER = {"DHTVectorStore", "DHTNodeCache"}
 EXPIRED = {"DHTRendezvousBackend"}
 RUNS_AGAIN = "DHTMemoizer"
@@ -27,7 +27,7 @@ WRITTEN = [
 
 @pytest.fixture(scope="module")
 def cluster(request, tmp_path_factory):
-    with LocalCluster(1, programs(request.param, tmp_path_factory.mktemp("released")), settings=SETTINGS) as cluster:
+    with LocalCluster(1, unpack("programs", request.param, tmp_path_factory.mktemp("released")), settings=SETTINGS) as cluster:
         yield cluster
 
 

@@ -1,4 +1,4 @@
-"""A backup that version 0.8.0 took restores whole, and can be continued."""
+"""The backups of earlier versions restore whole, and can be continued."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import time
 
 import pytest
 from cluster import Cluster
-from upgrades.unpacked import backup
+from upgrades.unpacked import unpack, versions_with
 from upgrades.write_backup import contents
 from upgrades.write_features import MEMBERS
 
@@ -24,9 +24,10 @@ async def command(*words):
     assert await asyncio.to_thread(main, [str(word) for word in words]) == 0
 
 
-@pytest.mark.smoke
-async def test_released_backup_restores_into_a_directory_and_into_a_cluster(tmp_path):
-    folder = backup("0.8.0", tmp_path) / "backup"
+@pytest.mark.heavy
+@pytest.mark.parametrize("version", versions_with("backup"))
+async def test_released_backup_restores_into_a_directory_and_into_a_cluster(version, tmp_path):
+    folder = unpack("backup", version, tmp_path) / "backup"
     expected = json.loads((tmp_path / "expected.json").read_text())
     assert len(expected["keys"]) > 290
     expected["keys"]["large"][0] = hashlib.sha256(b"large" * 3_000_000).hexdigest()[:12]  # 0.8.0 hashed its manifest.

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 from upgrades import records
-from upgrades.unpacked import VERSIONS, data
+from upgrades.unpacked import unpack, versions_with
 from waiting import result_of
 
 from agi.core.dht import ConnectFailed, DHTClient, Fence, FenceRejected, NotReady, WrongFence
@@ -29,10 +29,10 @@ async def _connect(client: DHTClient, addresses: list[str]) -> None:
 pytestmark = pytest.mark.heavy
 
 
-@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("version", versions_with("data"))
 async def test_current_nodes_read_all_data_acknowledged_by_a_released_version(version: str, tmp_path: Path) -> None:
     """The nodes restart on other ports. One had missed writes, and another was killed. One now enables encryption."""
-    expected = json.loads((data(version, tmp_path) / "expected.json").read_text())
+    expected = json.loads((unpack("data", version, tmp_path) / "expected.json").read_text())
     write_keys(tmp_path / "node.key", [new_key()])
     cluster = LocalCluster(3, tmp_path, per_node={1: {"storage.key_file": str(tmp_path / "node.key")}})
     async with contextlib.AsyncExitStack() as stack:

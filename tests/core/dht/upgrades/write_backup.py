@@ -28,7 +28,7 @@ UNRESOLVED = ("committed:", "aborted:")
 """The versions of these keys are assigned when their write intents are resolved."""
 
 
-async def contents(client: DHTClient, after_ms: float) -> dict[str, list[object]]:
+async def contents(client: DHTClient, after_ms: float, prefix: str = "") -> dict[str, list[object]]:
     """Returns the hash, version and expiry time of each key that lives longer than `after_ms`."""
     return {
         entry.key: [
@@ -36,7 +36,7 @@ async def contents(client: DHTClient, after_ms: float) -> dict[str, list[object]
             None if entry.key.startswith(UNRESOLVED) else entry.version,
             entry.expires_at,
         ]
-        async for entry in client.iterate_entries(timeout=60)
+        async for entry in client.iterate_entries(prefix, timeout=60)
         if (entry.expires_at or after_ms) >= after_ms
     }
 
@@ -62,7 +62,9 @@ async def main(directory: Path) -> None:
         await asyncio.to_thread(write_redis, cluster.node(0).announced["redis_port"])
         await write(client, cluster.addresses[0])
         name = (await client.snapshot(directory / "backup", max_pause=5))["name"]
-        keys = await contents(client, (time.time() + 365 * 86_400) * 1000)
+        next_year_ms = (time.time() + 365 * 86_400) * 1000
+        queues = await contents(client, next_year_ms, "queue:")  # First, because the nodes soon sweep them.
+        keys = await contents(client, next_year_ms) | queues
     (directory / "expected.json").write_text(json.dumps({"latest": name, "keys": keys}))
 
 
