@@ -138,8 +138,8 @@ def job(clients: Clients, count: int) -> None:
 def large_value_mib(clients: Clients, count: int) -> None:
     value = random.Random(0).randbytes(count << 20)
     (key,) = fresh(1)
-    clients.blocking.put_large(key, value)
-    assert clients.blocking.get_large(key) == value
+    clients.blocking.put(key, value)
+    assert clients.blocking.get(key) == value
 
 
 @workload(200)

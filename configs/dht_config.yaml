@@ -168,14 +168,6 @@ dht:
     # reported in the startup message on stdout. (integer, 0 to 65535)
     port: 7000
 
-    # An extra port for Python clients up to version 0.6.1, which need one with TLS. auto: port + 1000 if it is free.
-    # 0: any free port with TLS, otherwise none. (auto or integer, 0 to 65535)
-    data_port: auto
-
-    # An extra port for scrapers and probes configured for versions up to 0.6.1. auto: port + 2000 if it is free. 0:
-    # none. (auto or integer, 0 to 65535)
-    http_port: auto
-
     # The Unix socket for the native protocol, used by local clients and by nodes that advertise the same host. With
     # one caller it is about 15 % faster. auto: a socket in a per-user temporary directory. Empty: no socket, unless
     # the Redis port needs one for its users. (auto, a path of at most 100 bytes, or empty)

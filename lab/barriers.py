@@ -90,7 +90,7 @@ async def requeued_jobs(sim: Simulation) -> None:
     async def check_keys(client: DHTClient) -> None:
         entries = [each async for each in client.iterate_entries("")]
         assert 0 < len(entries) <= 2 * 8, entries
-        assert all(each.expires_at for each in entries), entries
+        assert all(each.expires_ms for each in entries), entries
 
     await in_new_process(cluster, "checker", check_keys)
 

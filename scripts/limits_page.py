@@ -50,7 +50,7 @@ from agi.core.dht.storage import reserve
 from agi.core.dht.storage.rocksdb import key_filter
 from agi.core.dht.storage.rocksdb import options as rocksdb_options
 from agi.core.dht.transactions import attempt
-from agi.core.dht.transport import base, descriptors, grpc, keepalive, legacy_grpc_tunnel, native
+from agi.core.dht.transport import base, descriptors, grpc, keepalive, native
 from agi.core.dht.watch import feeds, inbox, subscriptions
 from agi.core.dht.watch.interfaces import WatchIntervals
 
@@ -117,7 +117,7 @@ they are tested, and for limits that only a failure can reach.
 | Chunked values that one `scan` returns | {size(client_scan.LARGE_VALUES_BYTES_MAX)}. **In practice** 100 MiB, or it times out | `InvalidRequest`; use `iterate` |
 | Frame of the native protocol | {size(types.FRAME_BYTES_MAX)} | `FrameTooLarge`, and the link is closed |
 | Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed. Tested with 50,000 | `InvalidRequest` |
-| gRPC message | {size(grpc.MESSAGE_BYTES_MAX)}; {size(legacy_grpc_tunnel.CHUNK_BYTES_MAX)} for a chunk of `Exchange` | RESOURCE_EXHAUSTED |
+| gRPC message | {size(grpc.MESSAGE_BYTES_MAX)} | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,}. With about 50 bytes more for each, a write must fit one frame of the native protocol | `InvalidRequest` |
 | Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.RECEIPT_TTL_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
 | Reply to a gRPC `BatchGet` | about {size(messages.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
@@ -268,7 +268,7 @@ fill its memory, with `Overloaded`.
 | Size of a key and its value in the shared-memory cache | an eighth of `shared.size_mb` | it is not cached |
 | Memory that the shared-memory cache must leave its node | {size(memory_limit.BASE_BYTES + memory_limit.SPARE_BYTES)} | the node runs without the cache |
 | Lifetime of the chunks of a large value that was overwritten or deleted | {chunk_gc.GRACE_S:g} s, plus two checks that are {chunk_gc.SWEEP_INTERVAL_S:g} s apart, or more if a node has very many values | they are deleted |
-| Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted `put_large` | they are deleted |
+| Lifetime of other orphaned parts, such as older turns left by an interrupted delete | two scans by a node, `expiry.parts_interval_ms` ({DEFAULTS.expiry.parts_interval_ms // HOUR_MS} hours) apart; twice that for an interrupted write of a large value | they are deleted |
 | Log lines for a slow or full stderr | {background_writer.TEXTS_MAX:,} lines of about {size(rendering.LINE_CHARACTERS_MAX)} | lost lines. `dht_log_lines_dropped_total` counts them, and so does the log once it is written again. |
 | Freed memory that the process keeps (glibc) | {size(2 * malloc.KEPT_BYTES)} at the end of the heap; no limit between objects in use | it is returned to the system |
 

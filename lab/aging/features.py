@@ -20,6 +20,7 @@ from agi.core.dht.cognitive import (
     Sessions,
     SkillRegistry,
 )
+from lab.chunked import delete_chunked, put_chunked
 
 Feature = Callable[[DHTClient, int], Awaitable[None]]
 FEATURES: dict[str, Feature] = {}
@@ -192,23 +193,23 @@ async def deleted_queues(client: DHTClient, n: int) -> None:
 @feature
 async def large_values(client: DHTClient, n: int) -> None:
     if n % 4 == 1:
-        await client.put_large(f"big:{n}", bytes(1_100_000))
-        await client.get_large(f"big:{n}")
+        await put_chunked(client, f"big:{n}", bytes(1_100_000))
+        await client.get(f"big:{n}", consistency="linearizable")
         async with client.open_writer(f"big:{n}") as writer:
             await writer.write(bytes(1_100_000))
         await client.open_writer(f"big:{n}").abort()
-        await client.delete_large(f"big:{n}")
+        await delete_chunked(client, f"big:{n}")
 
 
 @feature
 async def orphans(client: DHTClient, n: int) -> None:
     if n % 4 == 1:
-        await client.put_large(f"orphaned:{n}", bytes(1_100_000))
+        await put_chunked(client, f"orphaned:{n}", bytes(1_100_000))
         await client.delete(f"orphaned:{n}")  # This leaves the chunks to the nodes.
     if n == 1:  # Enough data that the collectors cannot read it in one reply.
         await client.open_writer("unfinished").write(bytes(17 << 20))
         for key in ("replaced:1", "replaced:2", "replaced:3"):
-            await client.put_large(key, bytes(1_100_000))
+            await put_chunked(client, key, bytes(1_100_000))
             await client.put(key, bytes(3 << 20), ttl_seconds=3 * 3600)
 
 

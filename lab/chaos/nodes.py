@@ -137,7 +137,7 @@ class ChaosNodes:
         settings = dict(SETTINGS)
         inside: list[str] = []
         if self._network is None:
-            settings |= {"network.reuse_port": "true", "network.data_port": "0", "network.http_port": "0"}
+            settings |= {"network.reuse_port": "true"}
         else:
             inside = self._network.inside(node.name)
         host, _, port = node.address.rpartition(":")

@@ -111,7 +111,7 @@ def _read_values(client: SyncDHTClient, keys: list[str]) -> Values:
     values: dict[str, bytes | None] = {}
     for key in keys:
         if key.startswith(CHUNKED_PREFIX):
-            values[key] = client.get_large(key)
+            values[key] = client.get(key, consistency="linearizable")
         elif not key.startswith(JOB_PREFIX):
             values[key] = client.get(key)
     if any(key.startswith(JOB_PREFIX) for key in keys):

@@ -15,6 +15,7 @@ from pathlib import Path
 import msgspec
 
 from agi.core.dht import SyncDHTClient, SyncTransaction
+from lab.chunked import delete_chunked, put_chunked
 from lab.crash_states.layout import BACKUP, COMMAND, INTERVAL, STORE, serve_arguments
 from lab.crash_states.marks import CHUNKED_PREFIX, MARKS_FILE, Event, Mark, Step, digest
 
@@ -121,14 +122,14 @@ class Driver:
         value = self.make_value(size)
         with self.step(f"put of {size} bytes", {key: value}) as step:
             if key.startswith(CHUNKED_PREFIX):
-                self.client.put_large(key, value)
+                put_chunked(self.client, key, value)
             else:
                 step.versions[key] = self.client.put(key, value)
 
     def delete(self, key: str) -> None:
         with self.step("delete", {key: None}):
             if key.startswith(CHUNKED_PREFIX):
-                self.client.delete_large(key)
+                delete_chunked(self.client, key)
             else:
                 self.client.delete(key)
 

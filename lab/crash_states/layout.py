@@ -19,7 +19,7 @@ COMMAND = [sys.executable, "-m", "agi.core.dht.cli"]
 
 def serve_arguments(store: Path, settings: Sequence[str]) -> list[str]:
     arguments = ["serve", "--path", str(store), "--host", "127.0.0.1", "--port", "0"]
-    for setting in ["network.data_port=0", "network.http_port=0", *settings]:
+    for setting in settings:
         arguments.append(f"--set={setting}")
     return arguments
 

@@ -30,6 +30,7 @@ from agi.core.dht.testing.cluster import SimCluster
 from agi.core.dht.testing.simulation import Simulation
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
 from agi.core.dht.transport.codec import encode
+from lab.chunked import delete_chunked, put_chunked
 from lab.healthy import client_on, healthy_scenario
 from lab.scale.costs import OPERATIONS
 
@@ -113,7 +114,7 @@ async def _write(o: Objects, *, commits: bool) -> None:
 async def _read(o: Objects) -> None:
     reader = await o.client.open_reader("large")
     assert reader is not None
-    await reader.read(0, 1)
+    await reader.read(offset=0, size=1)
     await reader.read_into(bytearray(1), len(LARGE) - 1)
     await reader.write_to(io.BytesIO())
 
@@ -200,9 +201,11 @@ CONSTANT_CALLS: dict[str, Call] = {
     "history": lambda o: o.client.history(),
     "transact Transaction.get_many Transaction.put": lambda o: OPERATIONS["transfer"](o.client),
     "Transaction.get Transaction.expect Transaction.delete": _transact,
-    "put_large": lambda o: o.client.put_large("large", LARGE),
-    "get_large": lambda o: o.client.get_large("large"),
-    "delete_large": _in_turn(lambda o: o.client.put_large("gone", LARGE), lambda o: o.client.delete_large("gone")),
+    "put, in chunks": lambda o: put_chunked(o.client, "large", LARGE),
+    "get, in chunks": lambda o: o.client.get("large", consistency="linearizable"),
+    "delete, with the chunks": _in_turn(
+        lambda o: put_chunked(o.client, "gone", LARGE), lambda o: delete_chunked(o.client, "gone")
+    ),
     "open_writer ValueWriter.write ValueWriter.write_from ValueWriter.commit": lambda o: _write(o, commits=True),
     "ValueWriter.abort": lambda o: _write(o, commits=False),
     "open_reader ValueReader.read ValueReader.read_into ValueReader.write_to": _read,
@@ -251,7 +254,7 @@ LINEAR_CALLS: dict[str, Call] = {
     "iterate_whole": lambda o: _drain(o.client.iterate_whole("many/1")),
     "delete_many, 1,000 keys": lambda o: o.client.delete_many(KEYS),
     "delete_prefix": lambda o: o.client.delete_prefix("none/"),
-    "delete_large, of an absent key": lambda o: o.client.delete_large("gone"),
+    "delete, with the chunks of an absent key": lambda o: delete_chunked(o.client, "gone"),
     "watch, of a prefix": lambda o: _enter(o.client.watch(prefix="none/")),
     "copy LiveCopy.changed LiveCopy.catch_up LiveCopy.close": _copy,
     "cache Cache.get Cache.get_many Cache.close": _cache,
@@ -391,7 +394,7 @@ async def _measure(sim: Simulation, size: int) -> dict[str, Cost]:
             await make_calls(client, CALLS, meter)
             await client.delete_prefix("queue:")  # The nodes' polls and the chunks would hide the later rows' growth.
             for key in ("large", "file"):
-                await client.delete_large(key)
+                await delete_chunked(client, key)
 
     async def operate() -> None:
         async with await client_on(cluster, host) as client:

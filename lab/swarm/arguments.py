@@ -129,7 +129,7 @@ async def count_privately(caller: Caller) -> None:
             caller.world.find("model", f"incr after {start!r} must return {expected}; got {got}")
     entry = await client.get_entry(key, timeout=timeout)
     value = start if number is None else b"%d" % number
-    if entry is None or (entry.value, entry.expires_at is not None) != (value, expires):
+    if entry is None or (entry.value, entry.expires_ms is not None) != (value, expires):
         caller.world.find("model", f"a counter must be {value!r}, {expires=}; got {entry}")
 
 

@@ -11,6 +11,7 @@ from functools import partial
 from agi.core.dht import errors
 from agi.core.dht.client import NewItem, Queue, Transaction
 from agi.core.dht.queues import admin
+from lab.chunked import delete_chunked, put_chunked
 from lab.swarm.caller import Caller
 from lab.swarm.model import label
 
@@ -116,17 +117,19 @@ async def large(caller: Caller) -> None:
     choice = caller.rng.random()
     if choice < 0.2:
         value = world.value(caller.rng.choice(world.large_sizes))
-        with caller.writing({key: value}, "put_large"):
-            await client.put_large(key, value, timeout=timeout)
+        with caller.writing({key: value}, "put in chunks"):
+            await put_chunked(client, key, value, timeout=timeout)
     elif choice < 0.35:
         await _write_stream(caller, key)
     elif choice < 0.42:
         await client.touch(key, caller.rng.choice((2 * 86_400, None)), timeout=timeout)
     elif choice < 0.5:
-        with caller.writing({key: None}, "delete_large"):
-            await client.delete_large(key, timeout=timeout)
+        with caller.writing({key: None}, "delete with chunks"):
+            await delete_chunked(client, key, timeout=timeout)
     elif choice < 0.65:
-        world.check_read("get_large", {key: await client.get_large(key, timeout=timeout)}, [key], began)
+        world.check_read(
+            "linearizable get", {key: await client.get(key, timeout=timeout, consistency="linearizable")}, [key], began
+        )
     elif choice < 0.75:
         world.check_read("get", {key: await client.get(key, timeout=timeout)}, [key], began)
     elif choice < 0.9:
@@ -158,7 +161,7 @@ async def _read_stream(caller: Caller, key: str) -> bytes | None:
     await reader.read_into(middle, third)
     rest = io.BytesIO()
     await reader.write_to(rest, 2 * third)
-    return await reader.read(0, third) + middle + rest.getvalue()
+    return await reader.read(offset=0, size=third) + middle + rest.getvalue()
 
 
 async def read_immutable(caller: Caller) -> None:

@@ -143,7 +143,7 @@ class QueueProgram:
         async for entry in client.iterate_entries("queue:"):
             record = record_of(entry.value) if ":~state:" in entry.key else None
             mapped += record is not None and record.keep_s == MAP_TTL_S
-            if not (entry.expires_at or entry.key.endswith(":head")):
+            if not (entry.expires_ms or entry.key.endswith(":head")):
                 self._report.findings.append(Finding("remains", f"{entry.key} is left in the drained queue"))
         if mapped != 6 - read:
             self._report.findings.append(Finding("remains", f"map must leave its {6 - read} unread jobs; got {mapped}"))

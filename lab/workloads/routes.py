@@ -139,7 +139,7 @@ class _Writer:
         if entry is not None:
             earliest, latest = self._expiries[entry.value]
             self._run.check(
-                earliest <= (entry.expires_at or 0) <= latest, "expiry", f"{entry}, not {earliest}..{latest}"
+                earliest <= (entry.expires_ms or 0) <= latest, "expiry", f"{entry}, not {earliest}..{latest}"
             )
 
     def _stored(self, key: _Key) -> list[bytes | None]:

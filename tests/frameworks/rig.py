@@ -129,7 +129,7 @@ class Rig:
         """Returns the instants at which any of the live keys expire, in order."""
 
         async def scan() -> set[float]:
-            return {entry.expires_at / 1000 async for entry in client.iterate_entries("") if entry.expires_at}
+            return {entry.expires_ms / 1000 async for entry in client.iterate_entries("") if entry.expires_ms}
 
         return sorted(self.run(scan()))
 

@@ -74,7 +74,7 @@ def test_an_active_conversation_does_not_expire(kind, client, prefix) -> None:
     talk.speak()
     for _ in range(2):
         for entry in client.iterate_entries(prefix):
-            left = entry.expires_at / 1000 - time.time()
+            left = entry.expires_ms / 1000 - time.time()
             assert DAY_S - 60 < left < 1.5 * DAY_S + 60 or entry.key.endswith(":l")
             client.touch(entry.key, 60)  # Nearly a day goes by.
         client.delete(f"{prefix}1:l")  # The renewal marker expires earlier.
@@ -86,4 +86,4 @@ def test_an_active_conversation_does_not_expire(kind, client, prefix) -> None:
 def test_conversation_without_a_ttl_never_expires(kind, client, prefix) -> None:
     talk = kind(client, prefix=prefix)
     talk.speak()
-    assert {entry.expires_at for entry in client.iterate_entries(prefix)} == {None}
+    assert {entry.expires_ms for entry in client.iterate_entries(prefix)} == {None}

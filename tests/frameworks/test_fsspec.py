@@ -803,8 +803,8 @@ def test_default_ttl_can_be_overridden_per_file(options, client, prefix):
         pass
     lives = {each["name"]: each["expires"] and round(each["expires"] - each["mtime"], -2) for each in fs.ls("d")}
     assert lives == {"d/large": 1000, "d/longer": 5000, "d/forever": None}
-    assert client.get_entry(f"{prefix}d/").expires_at
-    assert client.get_large(f"{prefix}d/large") == LARGE[: 2 * MIB]
+    assert client.get_entry(f"{prefix}d/").expires_ms
+    assert client.get(f"{prefix}d/large", consistency="linearizable") == LARGE[: 2 * MIB]
 
 
 @pytest.mark.parametrize("size", [1, 9 * MIB])
@@ -958,7 +958,7 @@ def test_directory_markers_get_the_ttl_of_their_call(fs, client, prefix, tmp_pat
     (tmp_path / "f").touch()
     fs.put(str(tmp_path), "a", recursive=True, ttl_seconds=100)
     fs.copy("a", "b", recursive=True, ttl_seconds=100)
-    expiring = {entry.key.removeprefix(prefix): bool(entry.expires_at) for entry in client.iterate_entries(prefix)}
+    expiring = {entry.key.removeprefix(prefix): bool(entry.expires_ms) for entry in client.iterate_entries(prefix)}
     assert expiring == {f"{top}/{name}": True for top in "ab" for name in ("", "empty/", "f")}
 
 

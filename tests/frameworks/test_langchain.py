@@ -138,7 +138,7 @@ def test_cached_response_cannot_execute_code(client, prefix, caplog) -> None:
 def test_values_expire(client, prefix) -> None:
     store = DHTByteStore(client, prefix=prefix, ttl_seconds=60)
     store.mset([("a", b"1")])
-    assert client.get_entry(f"{prefix}a").expires_at
+    assert client.get_entry(f"{prefix}a").expires_ms
 
 
 def test_a_parsed_model_is_cached_as_a_dict_and_an_unreadable_response_is_not_stored(client, prefix, caplog) -> None:

@@ -55,7 +55,7 @@ def test_a_node_runs_once_for_each_input(client, prefix) -> None:
     assert runs == [3, 4]
     entries = [*client.iterate_entries(prefix)]
     assert len(entries) == 2
-    assert all(0 < each.expires_at - each.updated_at < 61_000 for each in entries)
+    assert all(0 < each.expires_ms - each.updated_ms < 61_000 for each in entries)
     program.clear_cache(["square"])
     assert program.invoke({"number": 3}) == {"number": 9}
     assert runs == [3, 4, 3]

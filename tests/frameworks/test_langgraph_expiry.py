@@ -303,7 +303,7 @@ def test_a_script_finishes_its_renewals(nodes, client, prefix) -> None:
     subprocess.run([sys.executable, "-c", SCRIPT, nodes, prefix], check=True, timeout=110)
     steps = [entry for entry in client.iterate_entries(prefix) if ":s:" in entry.key]
     assert len(steps) == 6
-    assert all(entry.expires_at for entry in steps)
+    assert all(entry.expires_ms for entry in steps)
 
 
 @pytest.mark.parametrize("age", [1.36, 1.45])

@@ -76,7 +76,7 @@ def test_reading_renews_the_ttl(client, prefix) -> None:
     store.put(("a",), "never", {}, ttl=None)
 
     def ends() -> list[int | None]:
-        return [client.get_entry(f"{prefix}a:{key}").expires_at for key in ("default", "own", "never")]
+        return [client.get_entry(f"{prefix}a:{key}").expires_ms for key in ("default", "own", "never")]
 
     first = ends()
     assert 49 * 60_000 < first[1] - first[0] < 51 * 60_000
@@ -151,4 +151,4 @@ def test_a_read_refreshes_only_the_item_that_it_read(client, prefix, monkeypatch
     monkeypatch.setattr(store, "_renew", after_a_put)
     monkeypatch.delattr("agi.core.dht.integrations.keyspace.retry_until_known")  # A conflict must not delay the read.
     assert "draft" in store.get(("a",), "k").value
-    assert not client.get_entry(key).expires_at
+    assert not client.get_entry(key).expires_ms

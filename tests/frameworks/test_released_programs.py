@@ -27,7 +27,9 @@ WRITTEN = [
 
 @pytest.fixture(scope="module")
 def cluster(request, tmp_path_factory):
-    with LocalCluster(1, unpack("programs", request.param, tmp_path_factory.mktemp("released")), settings=SETTINGS) as cluster:
+    with LocalCluster(
+        1, unpack("programs", request.param, tmp_path_factory.mktemp("released")), settings=SETTINGS
+    ) as cluster:
         yield cluster
 
 

@@ -46,10 +46,9 @@ from agi.core.dht.security.identity import Identity
 from agi.core.dht.storage.base import RecordBatch, RecordStore, SyncDone
 from agi.core.dht.storage.memory import MemoryStore
 from agi.core.dht.transport.base import Link, Listener, Transport
-from agi.core.dht.transport.handshake import greet
+from agi.core.dht.transport.handshake import greet, new_hello
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import PROTOCOL_VERSION
 
 CLOCK = SystemClock()
 """The clock of nodes and clients in these tests (still_time.py)."""
@@ -447,8 +446,8 @@ class Cluster:
         """Opens a link to one node on the data wire, as a client of this name."""
         wire = Wire()
         transport = self._transport("client")
-        hello = hello or Hello(PROTOCOL_VERSION, "client", name)
-        wire.link, _ = await greet(transport, self.node(i).data_address, hello, wire)
+        hello = hello or new_hello("client", name)
+        wire.link, _ = await greet(transport, self.node(i).address, hello, wire)
         self._wires.append(wire)
         return wire
 

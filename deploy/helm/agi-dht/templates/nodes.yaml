@@ -20,7 +20,6 @@ spec:
   selector: {{ toJson $labels }}
   ports:
     - {name: grpc, port: 7000, appProtocol: tcp}  # a service mesh that treats it as gRPC only would break the other protocols
-    - {name: http, port: 9000, targetPort: 7000}  # for scrapers configured for version 0.6.1
 ---
 # The address for clients: any node that is ready.
 apiVersion: v1

@@ -57,8 +57,6 @@ class MemberInfo(TypedDict):
     """`normal`, or `joining` or `leaving` during the change that adds or removes it."""
     next_weight: float
     """Its weight after the current membership change, or 0 if the weight is not changing."""
-    data_address: str
-    """Its address for clients up to version 0.6.1. Empty if the reporting node has not connected to it."""
     http_address: str
     """The address of its console and metrics. Empty if the reporting node has not connected to it."""
     reachable: bool

@@ -143,7 +143,7 @@ def test_the_api_page_hides_internal_methods():
         ("DHTClient", ["DHTClient(config", "async get_many(self", "async snapshot(self"]),
         ("MappingView", ["self[key] = value", "Counts the keys with a full scan", "setdefault(self"]),
         ("Consistency", ["QUORUM = "]),
-        ("Entry", ["\n    expires_at\n"]),
+        ("Entry", ["\n    expires_ms\n"]),
         ("InvalidKey", ["class InvalidKey(InvalidRequest", "exit_code = 10"]),
     ],
 )

@@ -19,6 +19,7 @@ from agi.core.dht.cli.output import exact
 from agi.core.dht.cli.transfer import streams
 from agi.core.dht.cognitive import SyncPlanCache, SyncSessions
 from agi.core.dht.parts.large import chunk_prefix, work_under
+from lab.chunked import put_chunked
 
 
 def test_put_prints_the_version_and_get_the_bytes(dht: Any) -> None:
@@ -297,13 +298,13 @@ def test_get_never_mixes_versions_of_a_concurrently_replaced_value(
     def read_and_replace(reader: SyncValueReader, offset: int, size: int) -> bytes:
         block = read(reader, offset, size)
         if replacements:
-            client.put_large("d:big", replacements.pop())
+            put_chunked(client, "d:big", replacements.pop())
         return block
 
     monkeypatch.setattr(streams, "BLOCK_BYTES", 1 << 20)
     monkeypatch.setattr(SyncValueReader, "read", read_and_replace)
     with SyncDHTClient.open(cluster.connect) as client:
-        client.put_large("d:big", b"a" * 1_100_000)
+        put_chunked(client, "d:big", b"a" * 1_100_000)
         replacements.append(b"b" * 1_100_000)
         assert dht("get", "d:big", "--out", str(tmp_path / "out")).code == 0
         assert (tmp_path / "out").read_bytes() == b"b" * 1_100_000

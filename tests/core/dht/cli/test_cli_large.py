@@ -18,6 +18,7 @@ from agi.core.dht import SyncDHTClient, SyncValueWriter, cli
 from agi.core.dht.cli import output
 from agi.core.dht.cli.transfer import files
 from agi.core.dht.parts import large
+from lab.chunked import put_chunked
 
 
 @pytest.fixture
@@ -29,7 +30,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
 
 
 def test_a_dump_reports_an_expiring_value_that_lacks_a_chunk(dht: Any, client: SyncDHTClient) -> None:
-    client.put_large("big:damaged", bytes(2 << 20), ttl_seconds=1000)
+    put_chunked(client, "big:damaged", bytes(2 << 20), ttl_seconds=1000)
     client.delete(next(iter(client.iterate_keys(large.chunk_prefix("big:damaged")))))
     went = dht("dump", "big:")
     assert went.code == 26

@@ -17,6 +17,7 @@ from agi.core.dht.client.api import parts
 from agi.core.dht.client.sync.bridge import runner_of, unwrap
 from agi.core.dht.integrations.journal import Journal
 from agi.core.dht.parts import journals, large
+from lab.chunked import delete_chunked, put_chunked
 
 KEY = "spooled:k"
 
@@ -26,7 +27,7 @@ def client(cluster: Any) -> Iterator[SyncDHTClient]:
     with SyncDHTClient() as client:
         client.connect(cluster.connect)
         yield client
-        client.delete_large(KEY)
+        delete_chunked(client, KEY)
         client.delete_prefix(large.chunk_prefix(KEY))
 
 
@@ -36,12 +37,12 @@ def test_exports_stream_a_value_and_restart_if_it_is_replaced(
     value = random.Random(1).randbytes((8 << 20) + 1)
     sizes = list[int]()
     read = large.read_range
-    client.put_large(KEY, bytes(9 << 20))
+    put_chunked(client, KEY, bytes(9 << 20))
 
     async def read_range(*given: Any) -> bytes | None:
         sizes.append(given[-1])
         if len(sizes) == 2:
-            await asyncio.to_thread(client.put_large, KEY, value)
+            await asyncio.to_thread(put_chunked, client, KEY, value)
         return await read(*given)
 
     monkeypatch.setattr(large, "read_range", read_range)
@@ -83,7 +84,7 @@ def test_values_that_look_like_manifests_are_copied_exactly_or_refused(
         "inline": large.packed(large.LargeHead(2, 2, small=b"hi")),
     }
     for name, value in values.items():
-        client.put_large(f"marked:{name}", value)
+        put_chunked(client, f"marked:{name}", value)
     assert dht("load", "-", "--prefix", "marked:rows:", stdin=dht("dump", "marked:").out).code == 0
     assert {name: client.get(f"marked:rows:marked:{name}") for name in values} == values
     client.delete_prefix("marked:rows:")

@@ -35,6 +35,7 @@ from agi.core.dht.cli.commands.console import ClientBackend
 from agi.core.dht.client.api import restore, snapshots
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
+from agi.core.dht.errors import to_wire
 from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
@@ -54,6 +55,7 @@ from agi.core.dht.storage.key_file import new_key, write_keys
 from agi.core.dht.storage.rocksdb.meta import read_meta
 from agi.core.dht.storage.rocksdb.store import RocksStore
 from agi.core.dht.storage.rocksdb.supervisor import EngineSupervisor
+from lab.chunked import put_chunked
 
 DATA = {f"key:{number}": os.urandom(20_000 if number % 50 == 0 else 100) for number in range(300)}
 ACCOUNTS = [f"account:{number}" for number in range(6)]
@@ -127,7 +129,7 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
         client = await source.client(timeout=30)
         await client.put_many(DATA | {"deleted": b"1"})
         await client.put("expiring", b"1", 3600)
-        await client.put_large("large", b"x" * 100_000)
+        await put_chunked(client, "large", b"x" * 100_000)
         await client.queue("jobs").add_many([b"%d" % number for number in range(200)])
         await (await client.collection("items", dims=2)).put("near", [1, 0], b"item")
         async with client.lock("lock") as stale:
@@ -155,7 +157,7 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
         assert await client.get_many([*DATA, "deleted"]) == DATA | {"deleted": None}
         assert [key async for key in client.iterate_keys("key:")] == sorted(DATA)
         assert await client.get_entry("expiring") == expiring
-        assert await client.get_large("large") == b"x" * 100_000
+        assert await client.get("large", consistency="linearizable") == b"x" * 100_000
         balances = await client.get_many(ACCOUNTS)
         assert any(balances.values())
         assert sum(int(value or 0) for value in balances.values()) == 0
@@ -648,7 +650,7 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
         return await find(self, connection)
 
     async def as_released(self, session, request):
-        unknown = errors.InvalidRequest(f"unknown query {request.what!r}").to_wire()
+        unknown = to_wire(errors.InvalidRequest(f"unknown query {request.what!r}"))
         return (b"", unknown) if "@" in request.what else await answer(self, session, request)
 
     keys = [tmp_path / "key"] * 3

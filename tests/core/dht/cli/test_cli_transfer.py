@@ -30,6 +30,7 @@ from agi.core.dht.cognitive import SyncSessions
 from agi.core.dht.parts import journals
 from agi.core.dht.redis.model.values import Scores, name_of, prefix_of
 from agi.core.dht.redis.model.values import load as from_redis_value
+from lab.chunked import put_chunked
 
 
 def _tree(folder: Path) -> dict[str, bytes]:
@@ -565,7 +566,7 @@ def test_load_reports_missing_parts(dht: Any, cluster: Any, tmp_path: Path) -> N
     """Older dumps contain the raw stored keys, and omit the parts when made with a prefix."""
     with SyncDHTClient() as client:
         client.connect(cluster.connect)
-        client.put_large("t:o/weights", bytes(3_000_000))
+        put_chunked(client, "t:o/weights", bytes(3_000_000))
         client.put("t:o/name", b"v")
         stored = [key for key in client.iterate_keys() if "t%3Ao/" in key or key.startswith("t:o/")]
         rows = {key: {"key": key, "value_base64": base64.b64encode(value or b"").decode()}
@@ -580,7 +581,7 @@ def test_load_reports_missing_parts(dht: Any, cluster: Any, tmp_path: Path) -> N
         assert went.err.splitlines()[0] == "failed: -:2: 3 of its parts are neither in the file nor in the cluster"
         for order in (stored, stored[::-1], ["t:o/weights"]):  # The last one finds them in the cluster.
             assert load(order).code == 0
-            assert client.get_large("t:o/weights") == bytes(3_000_000)
+            assert client.get("t:o/weights", consistency="linearizable") == bytes(3_000_000)
         client.delete_prefix("t:o/")
 
 

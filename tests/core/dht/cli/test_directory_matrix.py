@@ -91,7 +91,7 @@ class Nodes(contextlib.AsyncExitStack):
         settings |= {"storage.path": str(path)} if path else {"storage.backend": "memory"}
         settings |= {"cluster.bootstrap_nodes": ",".join(peers)} if peers else {}
         settings |= {"network.port": (address or self.address()).partition(":")[2], "network.host": "127.0.0.1"}
-        quiet = {"network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
+        quiet = {"network.unix_socket": ""}
         config = load_config(None, {}, {"network.reuse_port": True, "network.drain_timeout_ms": 1, **quiet, **settings})
         shutdown = ShutdownRequests()
         task = asyncio.create_task(keep_running(config, shutdown, lambda facts, again: None))

@@ -21,6 +21,7 @@ from agi.core.dht.integrations import journal
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import OWN, declared, journals, large, memories, redis_lists, redis_trees, sessions
 from agi.core.dht.queues import backup
+from lab.chunked import put_chunked
 
 Step = Callable[[DHTClient, str], Awaitable[Any]]
 
@@ -75,7 +76,7 @@ async def read_queue(client: DHTClient, name: str) -> list[Any]:
 
 JOBS = [bytes([number]) * 20 for number in range(24)]
 CASES = {
-    "large": Case(large.CHUNKS, lambda client, name: client.put_large(name, bytes(range(250)) * 10), DHTClient.get),
+    "large": Case(large.CHUNKS, lambda client, name: put_chunked(client, name, bytes(range(250)) * 10), DHTClient.get),
     "session": Case(
         sessions.CHUNKS, write_session, lambda client, name: Sessions(client).turns(name, 300), *["session:{}"] * 2
     ),

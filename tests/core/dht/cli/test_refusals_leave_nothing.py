@@ -15,6 +15,7 @@ from agi.core.dht import AccessDenied, SyncDHTClient
 from agi.core.dht.cognitive import PlanCache, SkillRegistry
 from agi.core.dht.local_mode.new_store import NewStore
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
+from lab.chunked import delete_chunked, put_chunked
 
 SERVE = "--host 127.0.0.1 --port 0 --path new/store"
 COMMANDS = [
@@ -69,7 +70,7 @@ def test_failure_keeps_a_store_that_is_preexisting_non_empty_or_open(why, tmp_pa
 
 
 async def large(client):
-    await client.put_large("a:1", bytes(3 << 20))
+    await put_chunked(client, "a:1", bytes(3 << 20))
 
 
 async def skill(client):
@@ -78,10 +79,10 @@ async def skill(client):
 
 
 CALLS = {
-    "delete_large": ("large:", large, lambda client: client.delete_large("a:1")),
-    "put_large, small": ("large:", large, lambda client: client.put_large("a:1", b"small")),
-    "put_large": ("large:", large, lambda client: client.put_large("a:1", bytes(4 << 20))),
-    "put_large, no chunks": ("large:work:", large, lambda client: client.put_large("a:1", bytes(4 << 20))),
+    "delete --large": ("large:", large, lambda client: delete_chunked(client, "a:1")),
+    "put in chunks, small": ("large:", large, lambda client: put_chunked(client, "a:1", b"small")),
+    "put in chunks": ("large:", large, lambda client: put_chunked(client, "a:1", bytes(4 << 20))),
+    "put in chunks, no chunks": ("large:work:", large, lambda client: put_chunked(client, "a:1", bytes(4 << 20))),
     "plan": ("plan:", skill, lambda client: PlanCache(client).put({"plan_id": "p"}, request={"a": 1})),
     "register": ("skill:", skill, lambda client: SkillRegistry(client).register({"skill_id": "t"})),
     "retire": ("skill-versions:", skill, lambda client: SkillRegistry(client).retire("s")),
@@ -111,5 +112,5 @@ async def test_delete_large_of_a_plain_value_needs_no_permissions_on_chunks(tmp_
     async with Cluster(1, factor=1, certificates=Certificates(tmp_path)) as cluster:
         admin = await cluster.client()
         await admin.put("a:1", b"plain")
-        assert await (await user(cluster, admin, "a:")).delete_large("a:1")
+        assert await delete_chunked(await user(cluster, admin, "a:"), "a:1")
         assert await admin.get("a:1") is None

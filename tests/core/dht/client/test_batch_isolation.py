@@ -100,11 +100,11 @@ async def test_corruption_fails_only_the_affected_keys(nodes, coordinated):
 async def test_a_write_beside_a_damaged_key_keeps_its_creation_time():
     async with sick(1, coordinated=True) as (cluster, client):
         await client.put_many(dict.fromkeys(KEYS, b"1"))
-        created = (await client.get_entry("k0")).created_at
+        created = (await client.get_entry("k0")).created_ms
         cluster.clocks[0].ahead_ms = 50
         cluster.stores[0].rotten = {b"k1"}
         assert await failed({key: client.put(key, b"2") for key in KEYS}) == {"k1"}
-        assert (await client.get_entry("k0")).created_at == created
+        assert (await client.get_entry("k0")).created_ms == created
 
 
 @pytest.mark.parametrize(("nodes", "write"), [*itertools.product((1, 3), WRITES), (5, "put")])

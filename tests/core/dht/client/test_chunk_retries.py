@@ -9,6 +9,7 @@ from cluster import Cluster
 
 from agi.core.dht.client.api import large_values
 from agi.core.dht.errors import BatchError, Unavailable
+from lab.chunked import put_chunked
 
 
 async def test_writer_suspended_between_chunk_retries_stores_a_complete_value(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -27,6 +28,6 @@ async def test_writer_suspended_between_chunk_retries_stores_a_complete_value(mo
             raise BatchError({failed[0]: Unavailable("a node is restarting")})
 
         monkeypatch.setattr(client, "put_many", fail_once)
-        await client.put_large("k", bytes(3000), ttl_seconds=600)
+        await put_chunked(client, "k", bytes(3000), ttl_seconds=600)
         assert failed
         assert await client.get("k") == bytes(3000)

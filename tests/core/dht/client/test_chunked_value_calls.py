@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 import pytest
@@ -35,12 +36,13 @@ from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.types import VALUE_BYTES_MAX
+from lab.chunked import delete_chunked, put_chunked
 
 KEY = "v:k"
 OLD = random.Random(0).randbytes(VALUE_BYTES_MAX + 5)
 NEW = OLD[::-1]
 SHORT = OLD[:5000]
-"""A value that `put_large` splits once the fixture `small_chunks` is in use."""
+"""A value that `put_chunked` splits once the fixture `small_chunks` is in use."""
 
 FOR_OPERATORS = (".api.membership", ".api.repair", ".api.snapshots", ".api.status")
 WITHOUT_VALUES = {
@@ -65,10 +67,10 @@ def same(found: object, wanted: object) -> bool:
     return found == wanted
 
 
-@checks("get get_entry get_many get_entries get_large exists open_reader")
+@checks("get get_entry get_many get_entries exists open_reader")
 def _reads(client: SyncDHTClient) -> None:
     assert same(client.get(KEY), OLD)
-    assert same(client.get_large(KEY), OLD)
+    assert same(client.get(KEY, consistency="linearizable"), OLD)
     assert client.exists(KEY)
     assert same(client.get_many([KEY, "none"]), {KEY: OLD, "none": None})
     entry = client.get_entry(KEY)
@@ -94,7 +96,7 @@ def _scans(client: SyncDHTClient) -> None:
     assert list(client.iterate_keys("v:")) == ["v:a", KEY, "v:z"]
 
 
-@checks("put put_many put_large open_writer")
+@checks("put put_many open_writer")
 def _writes(client: SyncDHTClient) -> None:
     version = client.put(KEY, NEW, ttl_seconds=60)
     for refused in ({"if_absent": True}, {"if_version": version - 1}):
@@ -107,7 +109,7 @@ def _writes(client: SyncDHTClient) -> None:
     client.put(KEY, memoryview(OLD), if_version=version, keep_ttl=True)  # type: ignore[arg-type]
     after = client.get_entry(KEY)
     assert after
-    assert after.expires_at == before.expires_at
+    assert after.expires_ms == before.expires_ms
     assert same(after.value, OLD)
     with pytest.raises(InvalidValue):
         client.put_many({KEY: NEW, "v:a": "text"})  # type: ignore[dict-item]
@@ -118,7 +120,7 @@ def _writes(client: SyncDHTClient) -> None:
     assert same(client.get_many(versions), {KEY: NEW, "v:a": b"1"})
     with client.open_writer(KEY, if_version=versions[KEY]) as writer:
         writer.write(OLD[: 2 << 20])
-    client.put_large("v:a", OLD[: 2 << 20])
+    put_chunked(client, "v:a", OLD[: 2 << 20])
     assert same(client.get(KEY), OLD[: 2 << 20])
     assert same(client.get("v:a"), OLD[: 2 << 20])
     assert len(list(client.iterate_keys("large:"))) == 4
@@ -129,11 +131,11 @@ def _changes(client: SyncDHTClient) -> None:
     assert client.touch(KEY, 60)
     before = client.get_entry(KEY)
     assert before
-    assert before.expires_at
+    assert before.expires_ms
     assert same(client.update(KEY, lambda value: value and value[::-1], keep_ttl=True), NEW)
     after = client.get_entry(KEY)
     assert after
-    assert after.expires_at == before.expires_at
+    assert after.expires_ms == before.expires_ms
     assert same(after.value, NEW)
     with pytest.raises(NotACounter):
         client.incr(KEY)
@@ -150,12 +152,12 @@ def _changes(client: SyncDHTClient) -> None:
     assert not list(client.iterate_keys())
 
 
-@checks("delete delete_many delete_large delete_prefix")
+@checks("delete delete_many delete_prefix")
 def _deletes(client: SyncDHTClient) -> None:
     assert client.delete_prefix("v:") == 1
     assert not list(client.iterate_keys())
-    for delete in (client.delete, lambda key: client.delete_many([key])[key], client.delete_large):
-        client.put_large(KEY, OLD[: 2 << 20])
+    for delete in (client.delete, lambda key: client.delete_many([key])[key], partial(delete_chunked, client)):
+        put_chunked(client, KEY, OLD[: 2 << 20])
         assert delete(KEY)
         assert client.get(KEY) is None
 
@@ -247,7 +249,7 @@ def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
 async def expiries(client: DHTClient, key: str = KEY) -> list[float]:
     """Returns when a key expires, and then each chunk."""
     entries = [await core_of(client).read_entry(key, None, None), *[e async for e in client.iterate_entries("large:")]]
-    return [entry.expires_at or float("inf") for entry in entries if entry]
+    return [entry.expires_ms or float("inf") for entry in entries if entry]
 
 
 @pytest.mark.usefixtures("small_chunks")
@@ -257,7 +259,7 @@ async def test_chunks_outlive_their_value_whatever_touch_does(key: str) -> None:
         client = await cluster.client()
         other = await cluster.client(host="other")
         ids = set()
-        await client.put_large(key, SHORT, ttl_seconds=100)
+        await put_chunked(client, key, SHORT, ttl_seconds=100)
         for ttls in ((50,), (1000,), (5000, 2000, 3000), (None,), (10,)):
             assert all(await asyncio.gather(*((client, other)[n % 2].touch(key, ttl) for n, ttl in enumerate(ttls))))
             value, *chunks = await expiries(client, key)
@@ -279,7 +281,7 @@ async def test_a_value_does_not_expire_while_touch_copies_it(monkeypatch: pytest
     async with Cluster(1) as cluster:
         client = await cluster.client()
         read = large.read_range
-        await client.put_large(KEY, SHORT, ttl_seconds=20)
+        await put_chunked(client, KEY, SHORT, ttl_seconds=20)
 
         async def slowly(*given: Any) -> bytes | None:
             cluster.clocks[0].ahead_ms = 30_000
@@ -296,7 +298,7 @@ async def test_concurrent_updates_of_a_chunked_value_are_all_applied(monkeypatch
         monkeypatch.setattr(f"agi.core.dht.client.api.{module}.is_oversized", lambda value: len(value or b"") > 1000)
     async with Cluster(3) as cluster:
         clients = [await cluster.client(timeout=WAIT_S), await cluster.client(host="other", timeout=WAIT_S)]
-        await clients[0].put_large(KEY, SHORT)
+        await put_chunked(clients[0], KEY, SHORT)
         await asyncio.gather(*(clients[n % 2].update(KEY, lambda value, n=n: value + b"%d" % n) for n in range(6)))
         value = await clients[0].get(KEY)
         assert value
@@ -353,7 +355,7 @@ async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:
         assert await client.touch(KEY, 100)
         assert await client.get(KEY) == await client.get(KEY) == b"old"
         await client.compare_and_set(KEY, b"old", b"new")
-        assert await client.get_large(KEY) == b"new"
+        assert await client.get(KEY, consistency="linearizable") == b"new"
 
 
 @pytest.mark.usefixtures("small_chunks")
@@ -368,7 +370,7 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for n in range(8):
-            await client.put_large(f"v:{n}", SHORT)
+            await put_chunked(client, f"v:{n}", SHORT)
         async for key, value in client.iterate("v:"):
             assert value == SHORT
             assert len(reads) == int(key[2:]) + 1
@@ -388,7 +390,7 @@ async def test_scans_and_watches_hold_few_values_at_a_time(monkeypatch: pytest.M
 async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        await client.put_large(KEY, SHORT)
+        await put_chunked(client, KEY, SHORT)
         await client.delete((await client.scan("large:", 1))[0].key)
         async with client.watch(KEY) as watch:
             for read in (client.get(KEY), client.scan("v:"), client.update(KEY, lambda value: value), watch.next()):
@@ -396,7 +398,7 @@ async def test_value_with_missing_chunks_raises_but_can_be_overwritten() -> None
                     await read
         with pytest.raises(BatchError):
             await client.get_many([KEY])
-        await client.put_large(KEY, b"new")
+        await put_chunked(client, KEY, b"new")
         assert await client.scan() == [(KEY, b"new")]
 
 
@@ -408,7 +410,7 @@ async def test_grpc_and_the_console_show_the_value_or_mark_it_as_omitted() -> No
         stub = served.stub
         middle = b"ab" * 600_000
         await client.put(KEY, OLD, ttl_seconds=100)
-        await client.put_large("v:m", middle)
+        await put_chunked(client, "v:m", middle)
         assert same((await stub.Get(pb.GetRequest(key="v:m"))).record.value, middle)
         assert "is larger" in (await failure(stub.Get(pb.GetRequest(key=KEY))))[1].message
         first, second = (await stub.BatchGet(pb.BatchGetRequest(keys=[KEY, "v:m"]))).results
@@ -440,7 +442,7 @@ async def test_redis_commands_treat_a_chunked_string_like_a_plain_one(command: s
         client = await cluster.client()
         ask = Caller(await cluster.client())
         results = []
-        for put in (client.put, client.put_large):
+        for put in (client.put, partial(put_chunked, client)):
             await client.delete("j")
             await put("k", SHORT, ttl_seconds=100)
             try:
@@ -471,7 +473,7 @@ async def test_redis_commands_fetch_only_the_chunks_that_they_need(monkeypatch: 
         )
         for command, count in needed.items():
             results = []
-            for put in (client.put, client.put_large):
+            for put in (client.put, partial(put_chunked, client)):
                 await put("k", SHORT)
                 fetched.clear()
                 results.append((await ask(command), len(fetched), await client.get("k")))

@@ -32,7 +32,7 @@ from agi.core.dht import (
 from agi.core.dht.client.batching.versions import Versions
 from agi.core.dht.client.cluster.view import spread
 from agi.core.dht.coordinator.requests import ReplyTo
-from agi.core.dht.errors import Overloaded, from_wire
+from agi.core.dht.errors import Overloaded, from_wire, to_wire
 from agi.core.dht.node.handlers.queries import QUERIES_MAX
 from agi.core.dht.protocol.formats.record import TOMBSTONE
 from agi.core.dht.protocol.wire.messages import (
@@ -51,7 +51,7 @@ from agi.core.dht.protocol.wire.messages import (
     ReplicaWriteReply,
 )
 from agi.core.dht.ring import Ring
-from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, Node
+from agi.core.dht.types import BATCH_BYTES_MAX, KEY_BYTES_MAX, VALUE_BYTES_MAX, Node, replies_needed
 
 
 def test_public_exports() -> None:
@@ -111,8 +111,8 @@ async def test_an_overwrite_keeps_created_at_and_a_delete_resets_it() -> None:
         assert first.version == first_version
         assert first.key == "k"
         assert first.value == b"1"
-        assert first.expires_at is None
-        assert first.created_at == first.updated_at == first_version >> 16
+        assert first.expires_ms is None
+        assert first.created_ms == first.updated_ms == first_version >> 16
         for clock in cluster.clocks:
             clock.ahead_ms = 50
         await client.put("other", b"")  # The client learns the nodes' clocks from this.
@@ -120,14 +120,14 @@ async def test_an_overwrite_keeps_created_at_and_a_delete_resets_it() -> None:
         second = await client.get_entry("k")
         assert second is not None
         assert second.version == second_version > first_version
-        assert second.created_at == first.created_at
-        assert second.updated_at >= first.updated_at + 40
+        assert second.created_ms == first.created_ms
+        assert second.updated_ms >= first.updated_ms + 40
         assert await client.delete("k")
         await client.put("k", b"3")
         third = await client.get_entry("k")
         assert third is not None
         assert third.version > second_version
-        assert third.created_at >= first.created_at + 40
+        assert third.created_ms >= first.created_ms + 40
 
 
 async def test_versions_grow_whichever_node_coordinates() -> None:
@@ -176,8 +176,8 @@ async def test_ttl_expiry() -> None:
         await client.put_many({"m3": b"3"}, ttl_seconds=0)
         entry = await client.get_entry("k")
         assert entry is not None
-        assert entry.expires_at is not None
-        assert abs(entry.expires_at - entry.updated_at - 60_000) <= 1
+        assert entry.expires_ms is not None
+        assert abs(entry.expires_ms - entry.updated_ms - 60_000) <= 1
         cluster.pass_time(59_000)
         assert await client.get("k") == b"1"
         cluster.pass_time(1_500)
@@ -217,7 +217,7 @@ async def test_batch_entries_have_versions_and_timestamps() -> None:
         versions["c"] = await client.put("c", b"3", if_absent=True)
         entries = await client.get_entries(iter(["a", "c", "absent"]))
         assert entries == {"a": await client.get_entry("a"), "c": await client.get_entry("c"), "absent": None}
-        assert [entry and (entry.version, entry.expires_at is None) for entry in entries.values()] == [
+        assert [entry and (entry.version, entry.expires_ms is None) for entry in entries.values()] == [
             (versions["a"], False),
             (versions["c"], True),
             None,
@@ -557,7 +557,7 @@ async def test_consistency_levels(down: int, works: dict[str, bool]) -> None:
                 assert await client.get("k", consistency=level) == level.encode()
                 continue
             before = cluster.held("k")
-            needed = Consistency[level].needed(3)
+            needed = replies_needed(Consistency[level], 3)
             for call in (
                 client.put("k", b"lost", consistency=level),
                 client.delete("k", consistency=level),
@@ -795,7 +795,7 @@ async def test_retry_count_defaults_to_the_clusters_setting() -> None:
 
             def refuse(request: Put, reply: ReplyTo, *_: str, asked: list[Put] = asked, error=error) -> None:
                 asked.append(request)
-                reply(PutReply(request.id, [], None, error("full").to_wire()))
+                reply(PutReply(request.id, [], None, to_wire(error("full"))))
 
             coordinator.write = refuse  # type: ignore[method-assign]
             with pytest.raises(error):

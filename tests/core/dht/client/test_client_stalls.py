@@ -20,6 +20,7 @@ from agi.core.dht.errors import BatchError, OutcomeUnknown, Unavailable
 from agi.core.dht.protocol.replication.dedup import RequestTable
 from agi.core.dht.protocol.wire.messages import Delete, Hello, OpResult, Put, ReplicaPut, Update
 from agi.core.dht.runtime.clock import SystemClock
+from lab.chunked import delete_chunked, put_chunked
 
 WRITES: dict[str, Callable[[DHTClient, float | None], Any]] = {
     "put": lambda c, t: c.put("k", b"2", timeout=t),
@@ -30,8 +31,8 @@ WRITES: dict[str, Callable[[DHTClient, float | None], Any]] = {
     "incr": lambda c, t: c.incr("n", timeout=t),
     "update": lambda c, t: c.update("u", lambda value: b"2", timeout=t),
     "touch": lambda c, t: c.touch("k", 60, timeout=t),
-    "put_large": lambda c, t: c.put_large("large", b"2" * 200_000, timeout=t),
-    "delete_large": lambda c, t: c.delete_large("k", timeout=t),
+    "put in chunks": lambda c, t: put_chunked(c, "large", b"2" * 200_000, timeout=t),
+    "delete with chunks": lambda c, t: delete_chunked(c, "k", timeout=t),
     "if_absent": lambda c, t: c.put("m", b"2", if_absent=True, timeout=t),
 }
 

@@ -78,8 +78,8 @@ async def test_all_replicas_get_the_same_record_from_the_client() -> None:
         entry = await client.get_entry("k")
         assert entry is not None
         assert second > first
-        assert (entry.value, entry.version, entry.expires_at) == (b"2", second, None)
-        assert entry.created_at == created_ms_of(record)  # It is still the same key.
+        assert (entry.value, entry.version, entry.expires_ms) == (b"2", second, None)
+        assert entry.created_ms == created_ms_of(record)  # It is still the same key.
 
 
 @pytest.mark.parametrize("ahead_ms", [0, 2_400, -3_600_000])
@@ -276,7 +276,7 @@ async def test_puts_with_a_ttl_use_the_fast_path_on_a_machine_that_was_suspended
         await client.put("k", b"1", ttl_seconds=600)
         assert {type(message) for _, message in seen} == {ReplicaPut}
         entry = await client.get_entry("k")
-        assert entry.expires_at - cluster.clocks[0].wall_ms() == pytest.approx(550_000, abs=60_000)
+        assert entry.expires_ms - cluster.clocks[0].wall_ms() == pytest.approx(550_000, abs=60_000)
 
 
 async def test_large_batches_go_directly_to_nodes_of_this_machine() -> None:
@@ -369,5 +369,5 @@ async def test_a_ttl_counts_from_the_wall_clock_although_versions_are_ahead(conn
         for key in ("k", "large"):
             entry = await client.get_entry(key)
             assert entry is not None
-            assert entry.expires_at is not None
-            assert 500_000 < entry.expires_at - cluster.clocks[0].wall_ms() < 610_000
+            assert entry.expires_ms is not None
+            assert 500_000 < entry.expires_ms - cluster.clocks[0].wall_ms() < 610_000

@@ -23,6 +23,7 @@ from agi.core.dht.protocol.formats.record import HEADER, pack
 from agi.core.dht.protocol.wire.messages import Get, Message, ReplicaRead, ReplicaReadReply
 from agi.core.dht.ring import Ring
 from agi.core.dht.types import Consistency, Node
+from lab.chunked import put_chunked
 
 NAMES = [f"k{i}" for i in range(40)]
 ITEMS = {name: name.encode() * 3 for name in NAMES}
@@ -259,7 +260,7 @@ async def test_large_reads_wait_for_busy_nodes_but_not_for_a_hung_one(kind: str)
     now = asyncio.get_running_loop().time
     async with Cluster(3) as cluster:
         client = await cluster.client(timeout=20.0)
-        await (client.put_large("k", value * 2) if kind == "chunks" else client.put_many({"k": value, "l": value}))
+        await (put_chunked(client, "k", value * 2) if kind == "chunks" else client.put_many({"k": value, "l": value}))
         reader = await client.open_reader("k") if kind == "chunks" else None
         read = reader.read if reader else lambda: client.get_many(["k", "l"])
         expected = value * 2 if reader else await read()

@@ -33,12 +33,12 @@ async def test_the_new_value_expires_when_the_old_one_would_have(write: Callable
         before = await entry(client)
         await write(client, version)
         after = await entry(client)
-        assert (after.value, after.expires_at) == (b"2", before.expires_at)
+        assert (after.value, after.expires_ms) == (b"2", before.expires_ms)
         assert after.version > before.version
         await client.touch("k", None)
         await client.compare_and_set("k", b"2", b"1")
         await write(client, (await entry(client)).version)
-        assert (await entry(client)).expires_at is None
+        assert (await entry(client)).expires_ms is None
 
 
 async def test_combined_updates_leave_the_same_ttl_as_sequential_ones() -> None:
@@ -56,12 +56,12 @@ async def test_combined_updates_leave_the_same_ttl_as_sequential_ones() -> None:
             return await entry(client)
 
         first = await together((b"2", None), (b"3", None))
-        assert first.expires_at is not None
-        assert first.expires_at - first.updated_at < 101_000
+        assert first.expires_ms is not None
+        assert first.expires_ms - first.updated_ms < 101_000
         longer = await together((b"2", 5000), (b"3", None))
-        assert longer.expires_at is not None
-        assert longer.expires_at - longer.updated_at > 1_000_000
-        assert (await together((None, None), (b"3", None))).expires_at is None
+        assert longer.expires_ms is not None
+        assert longer.expires_ms - longer.updated_ms > 1_000_000
+        assert (await together((None, None), (b"3", None))).expires_ms is None
 
 
 async def test_keep_ttl_cannot_be_combined_with_ttl_seconds() -> None:

@@ -7,6 +7,7 @@ import contextlib
 import mmap
 import random
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.wire.messages import Message, Op, Put, ReplicaPut, ReplicaReadReply
 from agi.core.dht.runtime import transfer_window
 from agi.core.dht.types import VALUE_BYTES_MAX
+from lab.chunked import delete_chunked, put_chunked
 
 
 @pytest.fixture(autouse=True)
@@ -48,14 +50,14 @@ async def keys(client: DHTClient) -> list[str]:
 async def test_a_large_value_round_trips_and_leaks_no_chunks(size: int) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        assert await client.get_large("k") is None
-        assert await client.delete_large("k") is False
+        assert await client.get("k", consistency="linearizable") is None
+        assert await delete_chunked(client, "k") is False
         for seed in range(2):
-            await client.put_large("k", some(size, seed))
-            assert await client.get_large("k") == some(size, seed)
+            await put_chunked(client, "k", some(size, seed))
+            assert await client.get("k", consistency="linearizable") == some(size, seed)
             assert len(await keys(client)) == 1 + (-(-size // 1000) if size > 1000 else 0)
-        assert await client.delete_large("k") is True
-        assert await client.get_large("k") is None
+        assert await delete_chunked(client, "k") is True
+        assert await client.get("k", consistency="linearizable") is None
         assert await keys(client) == []
 
 
@@ -66,24 +68,24 @@ async def test_put_large_accepts_a_value_above_the_put_limit(monkeypatch: pytest
     async with Cluster(3) as cluster:
         client = await cluster.client()
         with (tmp_path / "file").open("rb") as file, mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
-            await client.put_large("k", mapped)  # type: ignore[arg-type]  # a buffer will do
-        assert await client.get_large("k") == value
+            await put_chunked(client, "k", mapped)  # type: ignore[arg-type]  # a buffer will do
+        assert await client.get("k", consistency="linearizable") == value
 
 
 async def test_plain_and_large_values_replace_each_other() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await client.put("k", b"plain")
-        assert await client.get_large("k") == b"plain"
+        assert await client.get("k", consistency="linearizable") == b"plain"
         for value in (some(5000), b"small", some(3000), b""):
-            await client.put_large("k", value)
-            assert await client.get_large("k") == value
+            await put_chunked(client, "k", value)
+            assert await client.get("k", consistency="linearizable") == value
         assert await keys(client) == ["k"]
         for undone in (client.put("k", b"plain"), client.delete("k")):
-            await client.put_large("k", some(3000))
+            await put_chunked(client, "k", some(3000))
             await undone
             assert len(await keys(client)) >= 3
-            await client.delete_large("k")
+            await delete_chunked(client, "k")
             assert await keys(client) == []
 
 
@@ -91,16 +93,16 @@ async def test_chunks_expire_with_their_manifest(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(chunk_store, "OUTLIVE_S", 0.2)
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        await client.put_large("k", some(5000), ttl_seconds=0.6)
-        assert await client.get_large("k") == some(5000)
+        await put_chunked(client, "k", some(5000), ttl_seconds=0.6)
+        assert await client.get("k", consistency="linearizable") == some(5000)
         assert len(await keys(client)) == 6
         await asyncio.sleep(0.65)
-        assert await client.get_large("k") is None
+        assert await client.get("k", consistency="linearizable") is None
         await asyncio.sleep(0.3)
         assert await keys(client) == []
         cluster.rule(lambda src, dst, message: (0.05,) if isinstance(message, ReplicaPut) else None)
         with pytest.raises(Unavailable, match="TTL expired"):
-            await client.put_large("k", some(5000), ttl_seconds=0.1)
+            await put_chunked(client, "k", some(5000), ttl_seconds=0.1)
         assert await keys(client) == []
 
 
@@ -108,44 +110,44 @@ async def test_readers_and_writers_that_race_see_whole_values() -> None:
     async with Cluster(3) as cluster:
         clients = [await cluster.client(), await cluster.client(host="other")]
         values = {some(2000 + 500 * seed, seed) for seed in range(10)}
-        await clients[0].put_large("k", some(2000))
+        await put_chunked(clients[0], "k", some(2000))
         reading = True
 
         async def read(client: DHTClient) -> int:
             count = 0
             while reading:
-                assert await client.get_large("k") in values
+                assert await client.get("k", consistency="linearizable") in values
                 count += 1
             return count
 
         readers = [asyncio.create_task(read(client)) for client in clients]
         for _ in range(3):
-            await asyncio.gather(*(clients[i % 2].put_large("k", value) for i, value in enumerate(values)))
+            await asyncio.gather(*(put_chunked(clients[i % 2], "k", value) for i, value in enumerate(values)))
         reading = False
         assert min(await asyncio.gather(*readers)) > 0
-        kept = await clients[0].get_large("k")
+        kept = await clients[0].get("k", consistency="linearizable")
         assert kept in values
         assert len(await keys(clients[0])) == 1 + -(-len(kept) // 1000)
-        assert await clients[1].delete_large("k")
+        assert await delete_chunked(clients[1], "k")
         assert await keys(clients[0]) == []
 
 
 async def test_a_large_put_survives_a_node_crash() -> None:
     async with Cluster(3, hasty=True) as cluster:
         client = await cluster.client()
-        await client.put_large("k", some(50_000, 1))
-        stored = asyncio.create_task(client.put_large("k", some(80_000, 2)))
+        await put_chunked(client, "k", some(50_000, 1))
+        stored = asyncio.create_task(put_chunked(client, "k", some(80_000, 2)))
         await asyncio.sleep(0.005)
         await cluster.down(1)
         await stored
-        assert await client.get_large("k") == some(80_000, 2)
+        assert await client.get("k", consistency="linearizable") == some(80_000, 2)
         assert len(await keys(client)) == 81
 
 
 async def test_a_call_that_fails_keeps_the_old_value_and_cleans_up() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client(retry_count=0)
-        await client.put_large("k", some(3000, 1))
+        await put_chunked(client, "k", some(3000, 1))
         before = await keys(client)
         sent = 0
 
@@ -159,9 +161,9 @@ async def test_a_call_that_fails_keeps_the_old_value_and_cleans_up() -> None:
 
         heal = cluster.rule(rule)
         with pytest.raises(Unavailable, match="the old value is unchanged"):
-            await client.put_large("k", some(9000, 2), timeout=0.3)
+            await put_chunked(client, "k", some(9000, 2), timeout=0.3)
         heal()
-        assert await client.get_large("k") == some(3000, 1)
+        assert await client.get("k", consistency="linearizable") == some(3000, 1)
         assert await keys(client) == before
 
 
@@ -173,7 +175,7 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
         client = await cluster.client()
         other = await cluster.client(host="other")
         if broken != "first put":
-            await client.put_large("k", some(5000, 1))
+            await put_chunked(client, "k", some(5000, 1))
 
         reached = asyncio.Event()
 
@@ -183,7 +185,7 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
 
         with monkeypatch.context() as patched:
             patched.setattr(ChunkStore, "replace" if broken == "first put" else "_remove", killed)
-            work = client.delete_large("k") if broken == "deletion" else client.put_large("k", some(4000, 2))
+            work = delete_chunked(client, "k") if broken == "deletion" else put_chunked(client, "k", some(4000, 2))
             call = asyncio.create_task(work)
             await asyncio.wait_for(reached.wait(), WAIT_S)
             call.cancel()
@@ -197,7 +199,7 @@ async def test_the_chunks_of_a_killed_caller_are_orphans_once_its_lease_ends(
         await asyncio.sleep(0.02)
         monkeypatch.setattr(chunk_store, "ABANDONED_MS", 10)
         await ChunkStore(other).delete_orphans("k")
-        value = await other.get_large("k")
+        value = await other.get("k", consistency="linearizable")
         assert value == {"first put": None, "replacement": some(4000, 2), "deletion": None}[broken]
         assert len(await keys(other)) == (5 if value else 0)
 
@@ -218,44 +220,44 @@ async def test_a_large_cluster_sends_each_chunk_once_and_passes_over_a_replica_w
 
     async with Cluster(6) as cluster:
         client = await cluster.client()
-        await client.put_large("k", value)
+        await put_chunked(client, "k", value)
         await asyncio.sleep(1)
         cluster.rule(count)
-        for get in (client.get, client.get_large):
+        for get in (client.get, partial(client.get, consistency="linearizable")):
             copies.clear()
             assert await get("k") == value
             assert 0 < len(copies) <= 20
         for number in range(6):
             lacking[:] = [f"n{number}"]
-            assert await client.get_large("k") == value
+            assert await client.get("k", consistency="linearizable") == value
 
 
 async def test_missing_chunks_are_an_error_and_not_a_shorter_value() -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
-        await client.put_large("k", some(5000))
+        await put_chunked(client, "k", some(5000))
         await client.delete((await keys(client))[-1])
         with pytest.raises(StorageCorrupt, match="are missing"):
-            await client.get_large("k")
+            await client.get("k", consistency="linearizable")
 
 
 async def test_bad_arguments_change_nothing() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         with pytest.raises(InvalidKey):
-            await client.put_large("", b"1")
+            await put_chunked(client, "", b"1")
         with pytest.raises(InvalidTTL):
-            await client.put_large("k", b"1", ttl_seconds=-1)
+            await put_chunked(client, "k", b"1", ttl_seconds=-1)
         for value in ("text", None, [1], memoryview(bytes(10))[::2]):
             with pytest.raises(InvalidValue):
-                await client.put_large("k", value)  # type: ignore[arg-type]
+                await put_chunked(client, "k", value)  # type: ignore[arg-type]
         assert await keys(client) == []
 
 
 async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_value(monkeypatch) -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        await client.put_large("k", b"old")
+        await put_chunked(client, "k", b"old")
         store = ChunkStore._store
 
         async def stalling(self, items, *rest):
@@ -268,15 +270,15 @@ async def test_a_put_whose_chunks_were_collected_during_a_stall_keeps_the_old_va
         monkeypatch.setattr(large_values, "CHUNK_BYTES", 100)
         monkeypatch.setattr(ChunkStore, "_store", stalling)
         with pytest.raises(Unavailable, match="garbage-collected"):
-            await client.put_large("k", bytes(300))
-        assert await client.get_large("k") == b"old"
+            await put_chunked(client, "k", bytes(300))
+        assert await client.get("k", consistency="linearizable") == b"old"
 
 
 async def learn_the_time(cluster, *clients) -> None:
     await until(lambda: all(core_of(each).time.version_ms() > cluster.clocks[0].wall_ms() - 60_000 for each in clients))
 
 
-@pytest.mark.parametrize("cleaner", ["delete_large", "during the commit"])
+@pytest.mark.parametrize("cleaner", ["delete with chunks", "during the commit"])
 async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
@@ -297,7 +299,7 @@ async def test_paused_writers_commit_a_whole_value_or_fail(cleaner: str, monkeyp
             monkeypatch.setattr(writers[0]._store, "commit", late)
             await writers.pop(0).commit()
         else:
-            await other.delete_large("k")
+            await delete_chunked(other, "k")
         for writer in writers:
             with pytest.raises(Unavailable, match="garbage-collected"):
                 await writer.commit()
@@ -326,7 +328,7 @@ async def test_a_writer_may_pause_just_before_it_sends_its_manifest(
 
         monkeypatch.setattr(core_of(client), "execute", paused)
         with pytest.raises(Unavailable, match="garbage-collected") if collected else contextlib.nullcontext():
-            await client.put_large("k", some(5000))
+            await put_chunked(client, "k", some(5000))
         assert await client.get("k") == (old if collected else some(5000))
         assert len(await keys(client)) == (bool(old) if collected else 6)
 
@@ -341,8 +343,8 @@ async def test_a_pause_does_not_let_a_manifest_outlive_its_chunks(monkeypatch: p
             return await execute(*given)
 
         monkeypatch.setattr(core_of(client), "execute", paused)
-        await client.put_large("k", some(5000), ttl_seconds=3600)
-        manifest, *chunks = [entry.expires_at or 0 async for entry in client.iterate_entries()]
+        await put_chunked(client, "k", some(5000), ttl_seconds=3600)
+        manifest, *chunks = [entry.expires_ms or 0 async for entry in client.iterate_entries()]
         assert len(chunks) == 5
         assert 0 < min(chunks) - manifest < 2000 * chunk_store.OUTLIVE_S
 
@@ -383,7 +385,7 @@ async def test_concurrent_uploads_share_a_window(fails: bool, monkeypatch: pytes
     monkeypatch.setattr(ChunkStore, "_store", counting)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        puts = (client.put_large(f"k{n}", some(8000), timeout=0.25 if fails else None) for n in range(6))
+        puts = (put_chunked(client, f"k{n}", some(8000), timeout=0.25 if fails else None) for n in range(6))
         results = await asyncio.gather(*puts, return_exceptions=True)
         assert [type(each) for each in results] == [Unavailable if fails else type(None)] * 6
         assert max(most) == 8
@@ -411,10 +413,10 @@ async def test_delete_large_frees_all_chunks_of_a_long_key() -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         key = "k" * 1000
-        await client.put_large(key, some(2000))
+        await put_chunked(client, key, some(2000))
         await client.put(key, b"small")
-        await client.put_large(key, some(2000))
-        assert await client.delete_large(key)
+        await put_chunked(client, key, some(2000))
+        assert await delete_chunked(client, key)
         assert await keys(client) == []
 
 
@@ -430,11 +432,11 @@ async def test_a_full_store_accepts_deletes_of_large_values(monkeypatch: pytest.
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         for key in "abcd":
-            await client.put_large(key, some(3000))
+            await put_chunked(client, key, some(3000))
         await client.put("d", b"small")
         refuse_puts(client, monkeypatch)
-        assert await client.delete_large("a")
-        assert await client.delete_large("d")
+        assert await delete_chunked(client, "a")
+        assert await delete_chunked(client, "d")
         await client.update("b", lambda _: None)
         await client.compare_and_set("c", some(3000), None)
         assert await keys(client) == []
@@ -445,7 +447,7 @@ async def test_a_touch_that_fails_halfway_does_not_claim_to_have_written_nothing
 ) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        await client.put_large("k", some(3000), ttl_seconds=86_400)
+        await put_chunked(client, "k", some(3000), ttl_seconds=86_400)
         refuse_puts(client, monkeypatch)
         with pytest.raises(OutcomeUnknown, match="only in part: the store is full"):
             await client.touch("k", None)
@@ -467,10 +469,10 @@ async def test_chunks_are_retried_until_the_timeout(kind: type[Unavailable], mon
             return await put_many(items, **options)
 
         monkeypatch.setattr(client, "put_many", busy)
-        await client.put_large("k", some(3000), timeout=WAIT_S)
+        await put_chunked(client, "k", some(3000), timeout=WAIT_S)
         refusals = 10**9
         with pytest.raises(kind, match="the link is full"):
-            await client.put_large("k", some(3000, seed=1), timeout=0.1)
+            await put_chunked(client, "k", some(3000, seed=1), timeout=0.1)
         assert await client.get("k") == some(3000)
 
 
@@ -484,8 +486,8 @@ async def test_the_timeout_applies_to_every_request(monkeypatch: pytest.MonkeyPa
         monkeypatch.setattr(core, "admit", lambda *given, **named: timeouts.add(given[1]) or admit(*given, **named))
         monkeypatch.setattr(scan, "scan_page", lambda *given: timeouts.add(given[2]) or page(*given))
         for value in (some(3000), some(3000), b"small"):
-            await client.put_large("k", value, timeout=77)
-        await client.delete_large("k", timeout=77)
+            await put_chunked(client, "k", value, timeout=77)
+        await delete_chunked(client, "k", timeout=77)
         assert timeouts == {77}
 
 
@@ -504,7 +506,7 @@ async def test_a_write_at_all_can_be_read_from_one_replica(monkeypatch: pytest.M
         await cluster.down(1)
         reader = await client.open_reader("k", consistency="ONE")
         assert reader is not None
-        assert await reader.read(0, 5) == value[:5]
+        assert await reader.read(offset=0, size=5) == value[:5]
         assert await client.get("k", "ONE") == value
         assert await client.get_many(["k"], consistency="ONE") == {"k": value}
         assert await client.scan("k", consistency="ONE") == [("k", value)]
@@ -514,7 +516,7 @@ async def test_a_small_stream_frees_the_chunks_that_the_nodes_cannot_collect() -
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         key = "%" * 400
-        await client.put_large(key, some(3000))
+        await put_chunked(client, key, some(3000))
         async with client.open_writer(key) as writer:
             await writer.write(b"small")
         assert await keys(client) == [key]
@@ -525,7 +527,7 @@ async def test_data_that_looks_like_any_manifest_is_escaped(mark: bytes) -> None
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         value = mark + b"data"
-        await client.put_large("a", value)
+        await put_chunked(client, "a", value)
         await client.update("b", lambda _: value)
         assert await client.get_many(["a", "b"]) == {"a": value, "b": value}
         await client.put("raw", value)

@@ -13,8 +13,9 @@ from agi.core.dht import ConnectFailed, DHTClient, InvalidRequest, Overloaded
 from agi.core.dht.client.cluster.local_mode import LocalModeConnector
 from agi.core.dht.protocol.wire.messages import Hello, Query, QueryReply
 from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
-from agi.core.dht.types import BULK_VALUE_BYTES, PROTOCOL_VERSION, MemberStatus
+from agi.core.dht.types import BULK_VALUE_BYTES, MemberStatus
 
 
 async def test_a_second_link_opens_only_for_large_values():
@@ -65,7 +66,7 @@ async def test_peers_and_operators_get_into_a_full_node():
         for node in cluster.living():
             node.descriptors.most = node.descriptors.used
         await cluster.up(0)
-        operator = await cluster.wire(1, hello=Hello(PROTOCOL_VERSION, "client", "status", is_operator=True))
+        operator = await cluster.wire(1, hello=new_hello("client", "status", is_operator=True))
         assert (await operator.ask(Query(0, "status", 1000))).error is None
         with pytest.raises(Overloaded, match="ulimit -Hn"):
             await cluster.client(1)

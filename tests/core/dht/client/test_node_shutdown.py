@@ -9,9 +9,9 @@ from cluster import Cluster
 from waiting import until
 
 from agi.core.dht.errors import DHTError, NotReady
-from agi.core.dht.protocol.wire.messages import Get, Goodbye, Hello
-from agi.core.dht.transport.handshake import greet
-from agi.core.dht.types import PROTOCOL_VERSION, Consistency
+from agi.core.dht.protocol.wire.messages import Get, Goodbye
+from agi.core.dht.transport.handshake import greet, new_hello
+from agi.core.dht.types import Consistency
 
 
 @pytest.mark.real_time
@@ -57,7 +57,7 @@ async def test_requests_after_the_goodbye_are_refused_and_lingering_clients_are_
         await until(lambda: any(isinstance(message, Goodbye) for message in wire.heard))
         wire.heard.clear()
         with pytest.raises(NotReady, match="n0 is not ready: stopping"):
-            hello = Hello(PROTOCOL_VERSION, "client", "late")
+            hello = new_hello("client", "late")
             await greet(cluster._transport("client"), cluster.addresses[0], hello, wire)
         reply = await wire.ask(Get(7, Consistency.ONE, 1000, [b"k"]))
         assert "n0 is not ready: stopping" in reply.error[1]

@@ -20,6 +20,7 @@ from agi.core.dht.client.api.rescue import RescuingPartsStore
 from agi.core.dht.client.api.scan import ScanCursor
 from agi.core.dht.cognitive import Sessions
 from agi.core.dht.parts.large import CHUNKS, MARK, chunk_prefix, new_id
+from lab.chunked import put_chunked
 
 PACKAGE = """
 import json
@@ -73,7 +74,7 @@ async def talk(client: DHTClient, name: str, count: int) -> None:
 async def test_each_value_is_yielded_with_its_parts(client: DHTClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(large_values, "CHUNK_BYTES", 1000)
     await client.put_many({f"{letter}{i}": b"plain" for letter in "amz" for i in range(40)})
-    await client.put_large("model:w", bytes(5500), ttl_seconds=500)
+    await put_chunked(client, "model:w", bytes(5500), ttl_seconds=500)
     await talk(client, "s1", 100)
     found = await wholes(client)
     assert len(found) == 122
@@ -83,7 +84,7 @@ async def test_each_value_is_yielded_with_its_parts(client: DHTClient, monkeypat
     session = found["session:s1"]
     assert weights.entry.value == bytes(5500)
     assert weights.parts == []
-    assert weights.entry.expires_at
+    assert weights.entry.expires_ms
     assert [part.key.startswith("session-part:s1:") for part in session.parts] == [True, True]
     assert list(await wholes(client, "session")) == ["session:s1"]
     assert list(await wholes(client, "session-part:s1:")) == [part.key for part in session.parts], (
@@ -136,7 +137,7 @@ async def test_the_dump_of_a_single_node_has_whole_parts(
     async with Cluster(1) as cluster:
         client = await cluster.client()
         damaged = dict[str, str]()
-        await client.put_large("photo:1:a", photo)
+        await put_chunked(client, "photo:1:a", photo)
         await client.put("album:1", b'["a"]')
         store = RescuingPartsStore(client, damaged.__setitem__, damaged.__setitem__)
         (album,) = await store.next_values(store.start_scan())
@@ -176,7 +177,7 @@ async def test_delete_prefix_deletes_parts_too(
     await client.put_many(
         {"photo:1:a": b"1", "photo:2:a": b"1", "album:1": b'["a"]', "album:2": b'["a"]', "album": b""}
     )
-    await client.put_large("album:1:cover", b"[" + bytes(5000))
+    await put_chunked(client, "album:1:cover", b"[" + bytes(5000))
     await talk(client, "s1", 100)
     assert await client.delete_prefix("album:1") == 2
     assert await client.delete_prefix("session:") == 1
@@ -271,7 +272,7 @@ async def test_a_chunked_manifest_is_read_with_its_parts(package) -> None:
 async def test_a_chunked_manifest_that_lacks_a_part_keeps_its_content(client: DHTClient, package: Path) -> None:
     album = b'["a", "b"]' + b" " * (1 << 20)
     await client.put("photo:1:a", b"1")
-    await client.put_large("album:1", album)
+    await put_chunked(client, "album:1", album)
     whole = (await wholes(client))["album:1"]
     assert len(whole.entry.value) == len(album)
     assert [part.key for part in whole.parts] == ["photo:1:a"]

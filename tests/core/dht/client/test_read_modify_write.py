@@ -93,7 +93,7 @@ async def test_combined_updates_handle_a_deletion_and_keep_the_last_ttl() -> Non
         entry = await client.get_entry("log")
         assert entry is not None
         assert entry.value == b"2.3."
-        assert entry.expires_at is not None
+        assert entry.expires_ms is not None
         assert await asyncio.gather(*(client.update("log", lambda value: None) for _ in range(3))) == [None] * 3
         assert await client.get_entry("log") is None
 

@@ -18,6 +18,7 @@ from agi.core.dht.errors import (
     Unavailable,
     from_wire,
     reason_of,
+    to_wire,
     with_reason,
 )
 from agi.core.dht.protocol.registers import consensus
@@ -83,7 +84,7 @@ def test_backoff_grows():
 
 
 @pytest.mark.parametrize(
-    "wire", [consensus.STARTED_TOO_LATE, consensus.OUTCOME_FORGOTTEN, consensus.past_deadline_error().to_wire()]
+    "wire", [consensus.STARTED_TOO_LATE, consensus.OUTCOME_FORGOTTEN, to_wire(consensus.past_deadline_error())]
 )
 def test_a_reason_is_read_from_its_code_or_from_an_older_nodes_text(wire):
     code, text, needed, reason = wire

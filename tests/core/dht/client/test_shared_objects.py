@@ -14,6 +14,7 @@ from waiting import HANG_S, blocking_until
 
 from agi.core.dht import InvalidRequest
 from agi.core.dht.client.api import large_values, transactions
+from lab.chunked import put_chunked
 
 STEP_BYTES = 300
 SIZES = [0, 1, STEP_BYTES, STEP_BYTES + 1, 1234]
@@ -52,7 +53,7 @@ COPIES = {
 @pytest.mark.parametrize("copy", COPIES)
 def test_a_blocking_copy_between_keys_is_complete(client, size, copy):
     value = random.Random(size).randbytes(size)
-    client.put_large("source", value)
+    put_chunked(client, "source", value)
 
     with client.open_writer("target") as writer:
         assert COPIES[copy](client.open_reader("source"), writer) == size
@@ -66,7 +67,7 @@ async def test_an_asyncio_copy_between_keys_is_complete(size, copy):
     value = random.Random(size).randbytes(size)
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
-        await client.put_large("source", value)
+        await put_chunked(client, "source", value)
 
         async with client.open_writer("target") as writer:
             assert await COPIES[copy](await client.open_reader("source"), writer) == size
@@ -76,7 +77,7 @@ async def test_an_asyncio_copy_between_keys_is_complete(size, copy):
 
 @pytest.mark.real_time
 async def test_a_copy_between_the_two_kinds_of_client_is_complete_or_refused(client):
-    client.put_large("source", bytes(1234))
+    put_chunked(client, "source", bytes(1234))
     async with Cluster(1, factor=1) as cluster:
         other = await cluster.client()
         async with other.open_writer("target") as writer:

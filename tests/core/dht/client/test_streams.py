@@ -28,6 +28,7 @@ from agi.core.dht.client.api import large_values
 from agi.core.dht.client.api.base import core_of
 from agi.core.dht.parts import large
 from agi.core.dht.protocol.wire.messages import Message, RegisterAccept
+from lab.chunked import delete_chunked, put_chunked
 
 
 @pytest.fixture(autouse=True)
@@ -60,14 +61,14 @@ async def test_any_writes_and_ranges_behave_like_bytes() -> None:
             reader = await client.open_reader("k")
             assert reader is not None
             assert (reader.size, reader.version) == (len(value), writer.version)
-            assert await reader.read() == await client.get_large("k") == value
+            assert await reader.read() == await client.get("k", consistency="linearizable") == value
             for _ in range(15):
                 offset = rng.randrange(len(value) + 20)
                 size = rng.choice((0, 1, 100, 350, 2000))
                 wanted = value[offset : offset + size]
                 buffer = bytearray(size)
                 file = io.BytesIO()
-                assert await reader.read(offset, size) == wanted
+                assert await reader.read(offset=offset, size=size) == wanted
                 assert (
                     await reader.read_into(buffer, offset) == await reader.write_to(file, offset, size) == len(wanted)
                 )
@@ -79,7 +80,7 @@ async def test_any_writes_and_ranges_behave_like_bytes() -> None:
 async def test_a_range_fetches_only_its_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
-        await client.put_large("k", some(2000))
+        await put_chunked(client, "k", some(2000))
         reader = await client.open_reader("k")
         core = core_of(client)
         asked = []
@@ -88,7 +89,7 @@ async def test_a_range_fetches_only_its_chunks(monkeypatch: pytest.MonkeyPatch) 
             core, "read_quorum_many", lambda keys, timeout: asked.append(len(keys)) or read(keys, timeout)
         )
         assert reader is not None
-        assert await reader.read(1050, 100) == some(2000)[1050:1150]
+        assert await reader.read(offset=1050, size=100) == some(2000)[1050:1150]
         assert asked == [2]
         assert await reader.read() == some(2000)
         assert max(asked) == 3
@@ -104,7 +105,7 @@ async def test_a_small_value_is_one_plain_put() -> None:
         entry = await core_of(client).read_entry("k", None, None)
         assert entry is not None
         assert entry.value == array.array("I", range(25)).tobytes()
-        assert entry.expires_at
+        assert entry.expires_ms
         assert not any(isinstance(message, RegisterAccept) and b"k" in message.keys for message in sent)
 
 
@@ -120,7 +121,7 @@ async def test_only_a_clean_exit_commits(size: int) -> None:
         with pytest.raises(ZeroDivisionError):
             async with client.open_writer("k") as writer:
                 await writer.write(some(size))
-                assert await client.get_large("k") == b"old"
+                assert await client.get("k", consistency="linearizable") == b"old"
                 raise ZeroDivisionError
         async with client.open_writer("k") as writer:
             await writer.write(some(size))
@@ -140,7 +141,7 @@ async def test_only_a_clean_exit_commits(size: int) -> None:
         await writer.abort()
         with pytest.raises(InvalidRequest, match="aborted"):
             await writing
-        assert await client.get_large("k") == b"old"
+        assert await client.get("k", consistency="linearizable") == b"old"
         assert await keys(client) == ["k"]
 
 
@@ -155,7 +156,7 @@ async def test_a_condition_has_one_winner_and_the_losers_leave_nothing(size: int
                 await writer.write(some(size, seed))
             ends = await asyncio.gather(*(writer.commit() for writer in writers), return_exceptions=True)
             (won,) = [seed for seed, end in enumerate(ends) if not isinstance(end, VersionConflict)]
-            assert await client.get_large("k") == some(size, won)
+            assert await client.get("k", consistency="linearizable") == some(size, won)
             assert len(await keys(client)) == 1 + size // 100
             condition = {"if_version": ends[won]}
         with pytest.raises(VersionConflict, match="the key exists"):
@@ -166,17 +167,17 @@ async def test_a_reader_never_mixes_versions() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client()
         for change, what in (
-            (lambda: client.put_large("k", some(900, 1)), "replaced"),
-            (lambda: client.delete_large("k"), "deleted"),
+            (lambda: put_chunked(client, "k", some(900, 1)), "replaced"),
+            (lambda: delete_chunked(client, "k"), "deleted"),
         ):
-            await client.put_large("k", some(900))
+            await put_chunked(client, "k", some(900))
             reader = await client.open_reader("k")
             assert reader is not None
-            assert await reader.read(0, 10) == some(900)[:10]
+            assert await reader.read(offset=0, size=10) == some(900)[:10]
             await change()
             with pytest.raises(VersionConflict, match=what):
                 await reader.read(offset=10)
-        await client.put_large("k", some(900))
+        await put_chunked(client, "k", some(900))
         await client.put((await keys(client))[-1], b"short")
         reader = await client.open_reader("k")
         with pytest.raises(StorageCorrupt, match="are missing"):
@@ -199,7 +200,7 @@ async def test_an_idle_writer_renews_its_work_record_until_it_is_dropped(monkeyp
         gc.collect()
         await asyncio.sleep(0.05)
         assert len(renewals) == count
-        assert await client.get_large("k") is None
+        assert await client.get("k", consistency="linearizable") is None
 
 
 async def test_a_cancelled_writer_does_not_wait_for_an_unreachable_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -234,7 +235,12 @@ async def test_bad_arguments_are_refused() -> None:
         await client.put("k", b"value")
         reader = await client.open_reader("k")
         assert reader is not None
-        for call in (reader.read(offset=-1), reader.read(0, -1), reader.read(offset=0.5), reader.read_into(b"12")):  # type: ignore[arg-type]
+        for call in (
+            reader.read(offset=-1),
+            reader.read(offset=0, size=-1),
+            reader.read(offset=0.5),
+            reader.read_into(b"12"),
+        ):  # type: ignore[arg-type]
             with pytest.raises(InvalidRequest):
                 await call
 

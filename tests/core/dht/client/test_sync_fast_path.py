@@ -91,8 +91,8 @@ def test_single_thread_needs_no_event_loop(client: SyncDHTClient, monkeypatch: p
     assert (entry.value, entry.version) == (b"1", version)
     short = client.get_entry("short")
     assert short is not None
-    assert short.expires_at is not None
-    assert 55_000 < short.expires_at - short.updated_at < 65_000
+    assert short.expires_ms is not None
+    assert 55_000 < short.expires_ms - short.updated_ms < 65_000
 
 
 def test_both_paths_see_each_others_writes(client: SyncDHTClient) -> None:

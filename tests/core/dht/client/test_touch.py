@@ -12,6 +12,7 @@ from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTT
 from agi.core.dht.errors import OlderNode
 from agi.core.dht.protocol.wire.messages import Message, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
+from lab.chunked import put_chunked
 
 
 async def entry(client: DHTClient, key: str) -> Entry:
@@ -31,16 +32,16 @@ async def test_the_expiry_changes_and_the_value_stays(conditional: bool) -> None
         assert await client.touch("k", 60) is True
         after = await entry(client, "k")
         assert after.value == b"1"
-        assert after.created_at == before.created_at
+        assert after.created_ms == before.created_ms
         assert after.version > before.version
-        assert after.expires_at is not None
-        assert before.expires_at is not None
-        assert 59_000 < after.expires_at - before.expires_at < 61_000
+        assert after.expires_ms is not None
+        assert before.expires_ms is not None
+        assert 59_000 < after.expires_ms - before.expires_ms < 61_000
         await asyncio.sleep(0.35)
         for never in (None, 0):
             assert await client.touch("k", 60)
             assert await client.touch("k", never)
-            assert (await entry(client, "k")).expires_at is None
+            assert (await entry(client, "k")).expires_ms is None
         assert await client.touch("k", 0.05)
         await asyncio.sleep(0.1)
         assert await client.get("k") is None
@@ -71,7 +72,7 @@ async def test_bad_arguments_change_nothing() -> None:
                 await client.touch("k", ttl)  # type: ignore[arg-type]  # that is the test
         with pytest.raises(InvalidKey):
             await client.touch("", 60)
-        assert (await entry(client, "k")).expires_at is None
+        assert (await entry(client, "k")).expires_ms is None
 
 
 async def test_touch_survives_a_node_failure_and_is_applied_once() -> None:
@@ -96,7 +97,7 @@ async def test_touch_survives_a_node_failure_and_is_applied_once() -> None:
         assert await touching is True
         after = await entry(client, "k")
         assert after.value == b"1"
-        assert after.expires_at is not None
+        assert after.expires_ms is not None
         assert after.version == written > before
 
 
@@ -114,18 +115,18 @@ async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_cou
     async with Cluster(3) as cluster:
         client = await cluster.client()
         counts = await asyncio.gather(*(client.incr("n", initial_ttl=60) for _ in range(20)))
-        expires_at = (await entry(client, "n")).expires_at
+        expires_at = (await entry(client, "n")).expires_ms
         assert sorted(counts) == [*range(1, 21)]
         assert expires_at is not None
         cluster.pass_time(30_000)
         assert await client.incr("n", initial_ttl=60) == 21
-        assert (await entry(client, "n")).expires_at == expires_at
+        assert (await entry(client, "n")).expires_ms == expires_at
         cluster.pass_time(31_000)
         assert await client.incr("n", initial_ttl=60) == 1
-        assert (await entry(client, "n")).expires_at > expires_at
+        assert (await entry(client, "n")).expires_ms > expires_at
         await client.incr("lasting")
         assert await client.incr("lasting", initial_ttl=60) == 2
-        assert (await entry(client, "lasting")).expires_at is None
+        assert (await entry(client, "lasting")).expires_ms is None
         with pytest.raises(InvalidRequest, match="cannot be combined"):
             await client.incr("n", ttl_seconds=1, initial_ttl=1)
 
@@ -151,7 +152,7 @@ async def test_every_ttl_may_be_a_timedelta() -> None:
         await client.put("put", b"1", hour)
         await client.put("if_absent", b"1", hour, if_absent=True)
         await client.put_many({"put_many": b"1"}, ttl_seconds=hour)
-        await client.put_large("put_large", b"1", ttl_seconds=hour)
+        await put_chunked(client, "in chunks", b"1", ttl_seconds=hour)
         await client.compare_and_set("compare_and_set", None, b"1", ttl_seconds=hour)
         await client.update("update", lambda old: b"1", ttl_seconds=hour)
         await client.incr("incr", ttl_seconds=hour)
@@ -161,7 +162,7 @@ async def test_every_ttl_may_be_a_timedelta() -> None:
         await client.transact(in_transaction)
         entries = [each async for each in client.iterate_entries("")]
         assert len(entries) == 10
-        assert all(abs(each.expires_at - each.updated_at - 3_600_000) < 60_000 for each in entries)
+        assert all(abs(each.expires_ms - each.updated_ms - 3_600_000) < 60_000 for each in entries)
         async with client.lock("lock", ttl=timedelta(seconds=30)) as lock:
             assert lock.held
         with pytest.raises(InvalidTTL, match="must not be negative"):

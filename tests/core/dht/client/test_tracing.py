@@ -18,7 +18,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 from waiting import blocking_until, until
 
 from agi.core.dht import DHTClient
-from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailable, VersionConflict
+from agi.core.dht.errors import BatchError, DHTError, StorageCorrupt, Unavailable, VersionConflict, to_wire
 from agi.core.dht.observability.tracing import Parent
 from agi.core.dht.protocol.wire.messages import ReplicaRead
 from agi.core.dht.ring import token_bytes
@@ -197,7 +197,7 @@ async def test_tracing_does_not_bypass_the_write_once_cache(program: Program) ->
 async def test_no_key_reaches_a_collector(program: Program) -> None:
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client(tracing=program.provider)
-        wrong = StorageCorrupt("the record of key b'secret' fails its checksum").to_wire()
+        wrong = to_wire(StorageCorrupt("the record of key b'secret' fails its checksum"))
         cluster.node(0).replica.read_batch = lambda keys, done: done([], wrong)  # type: ignore[method-assign]
         with program.tracer.start_as_current_span("work"), pytest.raises(DHTError, match="secret"):
             await client.get("secret", timeout=0.3)

@@ -16,7 +16,16 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.client.cluster.health import HealthEvent
 from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.client.timing import SILENT_S
-from agi.core.dht.errors import DHTError, OutcomeUnknown, Overloaded, TimedOut, Unavailable, VersionConflict, from_wire
+from agi.core.dht.errors import (
+    DHTError,
+    OutcomeUnknown,
+    Overloaded,
+    TimedOut,
+    Unavailable,
+    VersionConflict,
+    from_wire,
+    to_wire,
+)
 from agi.core.dht.protocol.registers.consensus import HISTORY_OPS, MOVE_AFTER_S, READ_VALUE, state_of
 from agi.core.dht.protocol.registers.lineage import Lineage
 from agi.core.dht.protocol.wire.messages import (
@@ -325,7 +334,7 @@ async def test_unknown_outcome_is_resolved_at_another_node() -> None:
         client = await connected(cluster)
         key = "k"
         version = await client.put(key, b"1", if_absent=True)
-        unknown = OutcomeUnknown("some replica may have accepted it").to_wire()
+        unknown = to_wire(OutcomeUnknown("some replica may have accepted it"))
 
         def rule(src: str, dst: str, message: object) -> tuple[float, ...] | None:
             if isinstance(message, UpdateReply) and src == "n0":
@@ -406,13 +415,13 @@ async def test_chunk_reads_that_busy_nodes_refuse_are_retried_until_the_deadline
         def refuse(src: str, dst: str, message: Message) -> None:
             if isinstance(message, ReplicaReadReply | GetReply) and dst == "client" and CLOCK.monotonic() < began + 10:
                 message.records = []
-                message.error = Overloaded("busy").to_wire()
+                message.error = to_wire(Overloaded("busy"))
 
         cluster.rule(refuse)
         if timeout > 10:
-            assert await reader.read(0, 10) == value[:10]
+            assert await reader.read(offset=0, size=10) == value[:10]
             assert CLOCK.monotonic() - began >= 10
         else:
             with pytest.raises(Overloaded):
-                await reader.read(0, 10)
+                await reader.read(offset=0, size=10)
             assert timeout - 1 < CLOCK.monotonic() - began <= timeout

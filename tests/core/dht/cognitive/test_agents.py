@@ -138,7 +138,7 @@ async def test_update_stores_a_returned_record(client: DHTClient) -> None:
 
     assert (await sessions.update("s", changed_copy)).data["step"] == 2
     assert (await agents.update("a", changed_copy, keep_ttl=True)).data["step"] == 2
-    assert (await client.get_entry("agent:a")).expires_at is not None
+    assert (await client.get_entry("agent:a")).expires_ms is not None
     assert (await agents.update("a", lambda _: AgentState(metadata={"k": "v"}))).metadata == {"k": "v"}
     assert (await agents.update("a", lambda state: state.metadata.pop("k"))).metadata == {}
 

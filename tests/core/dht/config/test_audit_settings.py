@@ -39,7 +39,7 @@ async def test_the_level_decides_what_is_logged(tmp_path: Path) -> None:
     ):
         async with (
             node(tmp_path, "--set", f"audit.level={level}", name=level) as running,
-            asking(running.data_address) as asker,
+            asking(running.address) as asker,
         ):
             await asker.until_status(lambda status: status["ready"])
             assert failure(await asker.ask(put(1, "native"))) is None

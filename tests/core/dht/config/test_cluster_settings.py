@@ -32,7 +32,7 @@ from agi.core.dht.types import Consistency
 async def test_the_node_id_names_the_node_and_belongs_to_its_directory(tmp_path: Path) -> None:
     async with (
         node(tmp_path, "--set", "node.id=alpha", storage="rocksdb") as named,
-        asking(named.data_address) as asker,
+        asking(named.address) as asker,
     ):
         assert named.announced["node_id"] == asker.hello.name == "alpha"
         await asker.until_status(lambda status: status["ready"])

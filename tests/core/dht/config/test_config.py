@@ -21,8 +21,8 @@ from agi.core.dht.config import ENVIRONMENT, KNOBS, Config, NodeConfig, RingConf
 from agi.core.dht.config import __main__ as reference
 from agi.core.dht.config.tuning import CASES, COMMON
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.ring import Ring
+from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.types import Consistency
 
 REPOSITORY = Path(__file__).parents[4]
@@ -629,7 +629,7 @@ def test_shared_settings_are_fields_of_hello() -> None:
     config = load_config(None, {}, {"cluster.name": "c", "replication.factor": 5, "ring.hash_algorithm": "xxh3"})
     shared = config.shared_settings()
     assert shared == {"cluster": "c", "factor": 5, "virtual_nodes": 150, "hash_algorithm": "xxh3"}
-    hello = Hello(1, "node", "n1", **shared)  # type: ignore[arg-type]
+    hello = new_hello("node", "n1", **shared)  # type: ignore[arg-type]
     assert (hello.cluster, hello.factor, hello.virtual_nodes, hello.hash_algorithm) == tuple(shared.values())
 
 

@@ -23,7 +23,7 @@ async def _log(folder: Path, *settings: str) -> NodeProcess:
     """The log of a node that formed a cluster and exited."""
     name = "-".join(settings).replace("=", "-")
     arguments = [part for setting in settings for part in ("--set", setting)]
-    async with node(folder, *arguments, name=name) as running, asking(running.data_address) as asker:
+    async with node(folder, *arguments, name=name) as running, asking(running.address) as asker:
         await asker.until_status(lambda status: status["ready"])
         await asker.ask(get(1))
     return running

@@ -215,7 +215,7 @@ async def test_sweep_interval_sets_how_often_expired_records_are_swept() -> None
 @effect_of("expiry.parts_interval_ms")
 async def test_parts_interval_sets_how_often_orphaned_parts_are_collected() -> None:
     part = "session-part:gone:0123456789abcdef:0000000000-0000000040"
-    given = {"storage.backend": "memory", "network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
+    given = {"storage.backend": "memory", "network.unix_socket": ""}
     given["expiry.parts_interval_ms"] = 1000
     server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, settings=given))
     await server.start()

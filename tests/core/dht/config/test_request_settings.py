@@ -19,13 +19,12 @@ from waiting import HANG_S, until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.coordinator.reads import HEDGE_CREDIT_MAX
 from agi.core.dht.coordinator.requests import KEYS_LEAST, ReplyTo
-from agi.core.dht.errors import ClockSkew, ConnectFailed, NotReady, OutcomeUnknown, Overloaded, Unavailable
+from agi.core.dht.errors import ClockSkew, ConnectFailed, NotReady, OutcomeUnknown, Overloaded, Unavailable, to_wire
 from agi.core.dht.local import LocalCluster
-from agi.core.dht.protocol.wire.messages import Hello, Put, PutReply, ReplicaPutReply, ReplicaWriteReply
+from agi.core.dht.protocol.wire.messages import Put, PutReply, ReplicaPutReply, ReplicaWriteReply
 from agi.core.dht.transport.factory import create_transport
-from agi.core.dht.transport.handshake import greet
+from agi.core.dht.transport.handshake import greet, new_hello
 from agi.core.dht.transport.ucx_links import UcxTransport
-from agi.core.dht.types import PROTOCOL_VERSION
 
 # --- network
 
@@ -73,8 +72,8 @@ async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) ->
     with held_ports(1) as (port,):
         arguments = ["--set", "network.reuse_port=true", "--set", f"network.data_port={port}"]
         async with node(tmp_path, *arguments) as running, asking(f"127.0.0.1:{port}") as asker:
-            assert running.data_address == f"127.0.0.1:{port}"
-            assert asker.hello.data_address == running.data_address
+            assert running.address == f"127.0.0.1:{port}"
+            assert asker.hello.address == running.address
             assert asker.hello.address == running.address
 
 
@@ -84,7 +83,7 @@ async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         async with node(tmp_path, "--set", "network.reuse_port=true", "--set", f"network.http_port={port}") as running:
             assert running.announced["http_address"] == f"127.0.0.1:{port}"
-            async with asking(running.data_address) as asker:
+            async with asking(running.address) as asker:
                 assert asker.hello.http_address == f"127.0.0.1:{port}"
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
@@ -105,7 +104,7 @@ async def test_native_protocol_listens_on_the_configured_unix_socket(tmp_path: P
             assert asker.hello.unix_path == str(path)
     assert not path.exists()
     stored = "--storage", "rocksdb", "--path", tmp_path / "data"  # The socket in its directory is not announced.
-    async with node(tmp_path, *stored) as running, asking(running.data_address) as asker:
+    async with node(tmp_path, *stored) as running, asking(running.address) as asker:
         assert running.announced["unix_socket"] == asker.hello.unix_path == ""
 
 
@@ -133,7 +132,7 @@ async def test_retry_count_limits_the_retries() -> None:
 
             def refuse(request: Put, reply: ReplyTo, *_: str, asked: list[Put] = asked) -> None:
                 asked.append(request)
-                reply(PutReply(request.id, [], None, Unavailable("no quorum").to_wire()))
+                reply(PutReply(request.id, [], None, to_wire(Unavailable("no quorum"))))
 
             coordinator.write = refuse  # type: ignore[method-assign]
             with pytest.raises(Unavailable):
@@ -158,7 +157,7 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
         pytest.skip("libucp.so.0 is not installed (make system-packages installs it)")
     async with node(folder, *settings) as running:
         asker = Asker()
-        link, hello = await greet(data, running.data_address, Hello(PROTOCOL_VERSION, "client", "c"), asker)
+        link, hello = await greet(data, running.address, new_hello("client", "c"), asker)
         asker.link = link
         for number, size in enumerate((10_000, 100_000, 300_000), 1):
             await asker.ask(Put(number, 1, 5000, [b"k"], [bytes(size)]))
@@ -197,7 +196,7 @@ async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path:
         assert f"127.0.0.1:{data_port}" in refusal.error
         async with node(tmp_path, *arguments, "--set", "network.reuse_port=true") as running:
             assert answers("127.0.0.1", port)
-            assert running.data_address == f"127.0.0.1:{data_port}"
+            assert running.address == f"127.0.0.1:{data_port}"
 
 
 @asynccontextmanager
@@ -208,7 +207,7 @@ async def stopping_node(folder: Path, drain_timeout_ms: int) -> AsyncIterator[tu
     async with LocalCluster(3, folder, storage="memory", settings=settings) as cluster:
         stopping = cluster.node(0)
         frozen = cluster.node(2)
-        async with asking(stopping.announced["data_address"]) as asker:
+        async with asking(stopping.announced["address"]) as asker:
             await asker.until_status(is_whole)
             frozen.process.send_signal(signal.SIGSTOP)
             try:

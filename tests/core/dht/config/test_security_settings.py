@@ -18,7 +18,7 @@ pytestmark = pytest.mark.real_time
 
 @asynccontextmanager
 async def _node(**settings: str) -> AsyncIterator[str]:
-    given = {"storage.backend": "memory", "network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
+    given = {"storage.backend": "memory", "network.unix_socket": ""}
     given |= {f"security.{name}": value for name, value in settings.items()}
     server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, settings=given))
     await server.start()

@@ -33,7 +33,7 @@ async def test_backend_selects_the_store(tmp_path: Path) -> None:
         name = f"{backend}-node"
         arguments = ["--set", f"node.id={name}", "--set", f"storage.backend={backend}"]
         for put_first in (True, False):
-            async with node(tmp_path, *arguments, name=name) as running, asking(running.data_address) as asker:
+            async with node(tmp_path, *arguments, name=name) as running, asking(running.address) as asker:
                 assert (await asker.until_status(lambda status: status["ready"]))["storage"] == backend
                 if put_first:
                     assert failure(await asker.ask(put(1))) is None
@@ -47,7 +47,7 @@ async def test_backend_selects_the_store(tmp_path: Path) -> None:
 @effect_of("storage.path")
 async def test_the_data_is_stored_at_the_path(tmp_path: Path) -> None:
     arguments = ["--node-id", "a/b", "--path", tmp_path / "deep" / "{node_id}" / "data"]
-    async with node(tmp_path, *arguments, storage="rocksdb") as running, asking(running.data_address) as asker:
+    async with node(tmp_path, *arguments, storage="rocksdb") as running, asking(running.address) as asker:
         await asker.until_status(lambda status: status["ready"])
         assert (tmp_path / "deep" / "a_b" / "data" / "CURRENT").is_file()
         assert not (tmp_path / "n").exists()
@@ -190,7 +190,7 @@ async def test_key_file_provides_the_encryption_keys(tmp_path: Path) -> None:
     [key] = read_keys(tmp_path / "node.key")
     arguments = ["--node-id", "n", "--set", f"storage.key_file={tmp_path / 'node.key'}"]
     for _ in range(2):
-        async with node(tmp_path, *arguments, storage="rocksdb") as running, asking(running.data_address) as asker:
+        async with node(tmp_path, *arguments, storage="rocksdb") as running, asking(running.address) as asker:
             status = await asker.until_status(lambda status: status["ready"] and status["sealed"]["whole"])
             assert status["sealed"] == {"key": key.id, "whole": True}
             assert failure(await asker.ask(put(1, value=b"a secret"))) is None
@@ -206,7 +206,7 @@ async def test_key_file_provides_the_encryption_keys(tmp_path: Path) -> None:
 async def test_redis_url_selects_the_server(tmp_path: Path) -> None:
     with redis_server(tmp_path) as server:
         arguments = ["--set", f"storage.redis_url={server.url}/0", "--node-id", "r"]
-        async with node(tmp_path, *arguments, storage="redis") as running, asking(running.data_address) as asker:
+        async with node(tmp_path, *arguments, storage="redis") as running, asking(running.address) as asker:
             assert (await asker.until_status(lambda status: status["ready"]))["storage"] == "redis"
             assert failure(await asker.ask(put(1, "on redis"))) is None
             client = Redis.from_url(server.url)
@@ -240,6 +240,6 @@ async def test_node_waits_for_its_data_directory_to_be_unlocked(tmp_path: Path) 
 async def _served(tmp_path: Path, *arguments: object) -> None:
     async with (
         node(tmp_path, *arguments, name="after", storage="rocksdb") as running,
-        asking(running.data_address) as asker,
+        asking(running.address) as asker,
     ):
         await asker.until_status(lambda status: status["ready"])

@@ -92,7 +92,7 @@ async def test_opentelemetry_can_be_switched_off_for_all_programs(
 ) -> None:
     monkeypatch.setenv("OTEL_SDK_DISABLED", value)
     settings = {"observability.export_spans": True, "storage.backend": "memory"}
-    settings |= {"network.data_port": 0, "network.http_port": 0, "network.unix_socket": ""}
+    settings |= {"network.unix_socket": ""}
     server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, str(tmp_path), settings=settings))
     await server.start()
     try:

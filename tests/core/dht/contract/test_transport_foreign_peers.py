@@ -15,18 +15,17 @@ import pytest
 from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question
 from waiting import until
 
-from agi.core.dht.errors import DHTError, HelloRefused, OlderNode, Overloaded, ProtocolMismatch
+from agi.core.dht.errors import DHTError, HelloRefused, OlderNode, Overloaded, ProtocolMismatch, to_wire
 from agi.core.dht.protocol.wire.messages import Hello, Ping, Refused
 from agi.core.dht.transport import base, native
 from agi.core.dht.transport import listener as accepting
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.codec import encode
-from agi.core.dht.transport.handshake import NullLinkHandler, greet
-from agi.core.dht.types import PROTOCOL_VERSION
+from agi.core.dht.transport.handshake import NullLinkHandler, greet, new_hello
 
 pytestmark = pytest.mark.real_time
 HTTP = b"GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"
-HELLO = Hello(PROTOCOL_VERSION, "client", "c")
+HELLO = new_hello("client", "c")
 WATCHFUL = {"ping_interval_s": 0.05, "idle_timeout_s": 60.0}
 on_sockets = pytest.mark.parametrize("wire", ["native-tcp", "native-unix"], indirect=True)
 
@@ -48,7 +47,7 @@ class Doorkeeper:
     def message(self, link: Link, message: msgspec.Struct) -> None:
         if not isinstance(message, Hello):
             raise ProtocolMismatch("the first message on a connection must be the Hello handshake")
-        link.send(Refused(HelloRefused("not you").to_wire()))
+        link.send(Refused(to_wire(HelloRefused("not you"))))
         link.close()
 
     def link_closed(self, link: Link, error: DHTError | None) -> None:

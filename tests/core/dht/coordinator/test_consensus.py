@@ -406,7 +406,7 @@ async def test_ttl_expiry_is_permanent() -> None:
         await client.put("k", b"1", if_absent=True, ttl_seconds=100)
         entry = await client.get_entry("k")
         assert entry is not None
-        assert entry.expires_at is not None
+        assert entry.expires_ms is not None
         cluster.pass_time(101_000)
         assert await client.get("k") is None
         cluster.pass_time(-101_000)
@@ -437,12 +437,12 @@ async def test_a_counter_keeps_its_ttl_until_it_gets_another() -> None:
         second = await client.get_entry("n")
         assert first is not None
         assert second is not None
-        assert first.expires_at == second.expires_at is not None
+        assert first.expires_ms == second.expires_ms is not None
         await client.incr("n", ttl_seconds=0)
         cluster.pass_time(101_000)
         last = await client.get_entry("n")
         assert last is not None
-        assert (last.value, last.expires_at) == (b"3", None)
+        assert (last.value, last.expires_ms) == (b"3", None)
         assert await client.compare_and_set("n", b"3", None, ttl_seconds=0)
 
 

@@ -19,7 +19,7 @@ from agi.core.dht.coordinator.transactions import (
     IntentResolver,
     _IntentWaiters,
 )
-from agi.core.dht.errors import TimedOut
+from agi.core.dht.errors import TimedOut, to_wire
 from agi.core.dht.protocol.registers.consensus import (
     CLEANUP_NAME,
     FORGET,
@@ -77,7 +77,7 @@ async def test_a_wide_commit_record_is_removed_once_each_key_is_resolved(failure
         assert op.kind == RESOLVE
         tries[op.key] += 1
         fails = op.key.endswith(b"00") and tries[op.key] <= failures
-        answer(OpResult(error=TimedOut("other replicas compete for the key").to_wire() if fails else None))
+        answer(OpResult(error=to_wire(TimedOut("other replicas compete for the key")) if fails else None))
     assert tries == {key: RESOLVE_ATTEMPTS if key.endswith(b"00") else 1 for key in keys}
     last = [in_flight.get_nowait()[0].kind for _ in range(in_flight.qsize())]
     assert last == ([FORGET] if failures < RESOLVE_ATTEMPTS else [])

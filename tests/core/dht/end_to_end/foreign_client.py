@@ -112,7 +112,7 @@ def cluster(stub: DHTStub, addresses: list[str]) -> None:
     assert topology.epoch == 1
     assert topology.replication_factor == 3
     assert topology.cluster
-    assert all(node.data_address for node in topology.nodes)
+    assert all(node.address for node in topology.nodes)
     status = stub.Status(pb.StatusRequest(), timeout=WAIT_S)
     assert status.ready
     assert status.failures_tolerated == 1

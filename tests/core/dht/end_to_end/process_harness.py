@@ -27,15 +27,14 @@ from waiting import until as until  # The tests of earlier releases import it fr
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Hello, Query
 from agi.core.dht.transport.base import Link
-from agi.core.dht.transport.handshake import greet
+from agi.core.dht.transport.handshake import greet, new_hello
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import PROTOCOL_VERSION
 
 WAIT_S = HANG_S
 """The longest wait for any condition, far above the usual time."""
 ONE_CLOCK = {"versions.max_clock_skew_ms": "200", "repair.interval_ms": "2000"}
 """Settings for nodes that share one machine's clock, and so can confirm sooner that replicas are in sync."""
-ANY_PORTS = ("--set", "network.data_port=0", "--set", "network.http_port=0", "--set", "network.unix_socket=")
+ANY_PORTS = ("--set", "network.unix_socket=")
 
 
 @dataclass
@@ -49,10 +48,6 @@ class NodeProcess:
     @property
     def address(self) -> str:
         return str(self.announced["address"])
-
-    @property
-    def data_address(self) -> str:
-        return str(self.announced["data_address"])
 
     def said(self) -> str:
         return self.log.read_text(encoding="utf-8")
@@ -240,7 +235,7 @@ class Asker:
 async def asking(address: str) -> AsyncIterator[Asker]:
     """A link to an address of the native wire, or to `unix:/path`."""
     asker = Asker()
-    asker.link, asker.hello = await greet(NativeTransport(), address, Hello(PROTOCOL_VERSION, "client", "asker"), asker)
+    asker.link, asker.hello = await greet(NativeTransport(), address, new_hello("client", "asker"), asker)
     try:
         yield asker
     finally:

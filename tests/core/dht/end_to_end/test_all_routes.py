@@ -213,15 +213,15 @@ def compare(entry, old, value, ttl, version, began, ended, knows_creation):
     if entry:
         expect("version", entry.version, version or entry.version)
         assert not old or entry.version > old.version, "the version did not grow"
-        assert began - SLACK_MS < entry.updated_at < ended + SLACK_MS, "the time of the write is wrong"
+        assert began - SLACK_MS < entry.updated_ms < ended + SLACK_MS, "the time of the write is wrong"
         if ttl in (KEEP, None):
-            expect("expiry", entry.expires_at, old.expires_at if old and ttl else None)
+            expect("expiry", entry.expires_ms, old.expires_ms if old and ttl else None)
         else:
-            assert began - SLACK_MS < (entry.expires_at or 0) - 1000 * ttl < ended + SLACK_MS, (
-                f"a TTL of {ttl} s became {entry.expires_at}"
+            assert began - SLACK_MS < (entry.expires_ms or 0) - 1000 * ttl < ended + SLACK_MS, (
+                f"a TTL of {ttl} s became {entry.expires_ms}"
             )
-        is_new = began - SLACK_MS < entry.created_at < ended + SLACK_MS
-        assert entry.created_at == old.created_at or (is_new and not knows_creation) if old else is_new, (
+        is_new = began - SLACK_MS < entry.created_ms < ended + SLACK_MS
+        assert entry.created_ms == old.created_ms or (is_new and not knows_creation) if old else is_new, (
             "the creation time is wrong"
         )
 

@@ -26,7 +26,7 @@ async def test_every_acknowledged_write_is_in_the_audit_log_after_a_kill(tmp_pat
     for turn in range(3):
         running = await start(tmp_path, *arguments)
         try:
-            async with asking(running.data_address) as asker:
+            async with asking(running.address) as asker:
                 await asker.until_status(lambda status: status["ready"])
                 known = len(asker.heard)
                 for number in range(1, 150):
@@ -65,7 +65,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 async def test_a_full_disk_refuses_what_would_be_logged(small_disk: Path, tmp_path: Path) -> None:
     disk = small_disk
     arguments = [*AUDITED, "--set", f"audit.path={disk / 'log'}"]
-    async with node(tmp_path, *arguments) as running, asking(running.data_address) as asker:
+    async with node(tmp_path, *arguments) as running, asking(running.address) as asker:
         await asker.until_status(lambda status: status["ready"])
         with pytest.raises(OSError, match="No space"):
             (disk / "ballast").write_bytes(bytes(1 << 20))

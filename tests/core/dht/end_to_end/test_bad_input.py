@@ -32,7 +32,7 @@ from agi.core.dht.server import DHTServer, DHTServerConfig
 from agi.core.dht.transport import listener, native
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S
 from agi.core.dht.transport.codec import MAGIC, encode
-from agi.core.dht.transport.handshake import greet
+from agi.core.dht.transport.handshake import greet, new_hello
 from agi.core.dht.transport.keepalive import Keepalive, KeepaliveAction
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, Consistency, parse_address
@@ -41,7 +41,7 @@ from agi.core.dht.types import FRAME_BYTES_MAX, PROTOCOL_VERSION, Consistency, p
 async def serves(running: NodeProcess, keys: int = 0) -> None:
     """Checks that the node writes and reads, and holds `keys` keys beside the one written here."""
     assert running.process.returncode is None
-    async with asking(running.data_address) as asker:
+    async with asking(running.address) as asker:
         await asker.until_status(lambda status: status["ready"])
         written = await asker.ask(Put(1, Consistency.QUORUM, 5000, [b"probe"], [b"1"]))
         assert written.error is None
@@ -126,7 +126,7 @@ async def test_directory_of_another_node_or_cluster_is_refused(tmp_path: Path) -
     async with node(tmp_path, *mine, "--peers", known, storage="rocksdb") as running:
         await serves(running)
     async with node(tmp_path, *mine, storage="rocksdb") as running:  # None of them harmed the node.
-        async with asking(running.data_address) as asker:
+        async with asking(running.address) as asker:
             assert (await asker.until_status(lambda status: status["ready"]))["keys"] == 1
         await serves(running)
 
@@ -184,7 +184,7 @@ async def test_invalid_settings_are_refused(tmp_path: Path, arguments: list[str]
 
 async def test_port_0_with_peers_waits_for_them_under_its_real_address(tmp_path: Path) -> None:
     """A launcher may start nodes like this. If the peers do not list the node, it says why it waits."""
-    async with node(tmp_path, "--peers", "127.0.0.1:1,127.0.0.1:2") as lone, asking(lone.data_address) as asker:
+    async with node(tmp_path, "--peers", "127.0.0.1:1,127.0.0.1:2") as lone, asking(lone.address) as asker:
         assert lone.announced["port"] > 0
         assert lone.announced["node_id"] == f"127.0.0.1:{lone.announced['port']}"
         status = await asker.until_status(lambda status: "waiting for 2 of 2" in status["waiting_for"])
@@ -237,7 +237,7 @@ async def test_nodes_with_different_settings_refuse_each_other_and_log_the_diffe
                 await until(lambda: says(nodes["fits"]), f"the node itself names: {said}")  # awaited here
                 await until(lambda: says(nodes[name]), f"{name} names: {said}")  # noqa: B023
             for running in nodes.values():
-                async with asking(running.data_address) as asker:
+                async with asking(running.address) as asker:
                     status = await asker.query("status")
                     assert status["epoch"] == 0
                     assert not status["ready"]
@@ -248,7 +248,7 @@ async def test_nodes_with_different_settings_refuse_each_other_and_log_the_diffe
 
 @asynccontextmanager
 async def raw(running: NodeProcess) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
-    host, _, port = running.data_address.rpartition(":")
+    host, _, port = running.address.rpartition(":")
     reader, writer = await asyncio.open_connection(host, int(port))
     try:
         yield reader, writer
@@ -263,14 +263,14 @@ async def hung_up(reader: asyncio.StreamReader) -> bytes:
         return await reader.read()
 
 
-HELLO = encode(Hello(PROTOCOL_VERSION, "client", "stranger"))
+HELLO = encode(new_hello("client", "stranger"))
 GARBAGE = {
     "noise": (bytes(range(256)) * 4, "not a frame of this protocol"),
     "tls": (bytes.fromhex("16030100c8010000c40303") + bytes(200), "not TLS"),
     "an oversized frame": (struct.pack("<IBB", FRAME_BYTES_MAX + 1, MAGIC, 1), f"the limit is {FRAME_BYTES_MAX}"),
     "a wrong body": (struct.pack("<IBB", 6, MAGIC, 1) + b"\xc1\xc1\xc1\xc1", "a malformed message of type"),
     "a request before the hello": (encode(Get(1, 2, 1000, [b"k"])), "the first message on a link must be a Hello"),
-    "a reply": (HELLO + encode(Hello(PROTOCOL_VERSION, "client", "again")), "is not a valid request"),
+    "a reply": (HELLO + encode(new_hello("client", "again")), "is not a valid request"),
     "garbage after the hello": (HELLO + b"\xff" * 64, "not a frame of this protocol"),
 }
 
@@ -341,7 +341,7 @@ async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: py
             f"future speaks protocol {PROTOCOL_VERSION + 1}, {running.announced['node_id']} speaks {PROTOCOL_VERSION}"
         )
         with pytest.raises(ProtocolMismatch) as caught:
-            await greet(NativeTransport(), running.data_address, future, Nobody())
+            await greet(NativeTransport(), running.address, future, Nobody())
         assert str(caught.value) == said
         await until(lambda: running.events("hello_refused"), "it is logged")
         assert [line["error"] for line in running.events("hello_refused")] == [said]

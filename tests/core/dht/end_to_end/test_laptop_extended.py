@@ -18,8 +18,8 @@ from agi.core.dht import NewItem, SyncDHTClient, system
 from agi.core.dht.cli.transfer.files import walk
 from agi.core.dht.errors import ConfigError
 from agi.core.dht.local_mode.lock_files import SOCKET
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import encode
+from agi.core.dht.transport.handshake import new_hello
 
 pytestmark = pytest.mark.skipif(system.NAME == "Linux", reason="needs macOS or Windows")
 on_windows = pytest.mark.skipif(system.NAME != "Windows", reason="needs Windows")
@@ -116,7 +116,7 @@ def test_a_process_without_the_secret_gets_nothing_from_a_local_node(client: Syn
         return int(subprocess.check_output(command, timeout=PATIENCE_S))
 
     endpoint, _ = _read_endpoint(str(state / SOCKET))
-    hello = encode(Hello(1, "client", "c"))
+    hello = encode(new_hello("client", "c"))
     nearly = endpoint.client_secret[:-1] + bytes([endpoint.client_secret[-1] ^ 1])
     assert [answered(start + hello) for start in (b"", nearly, endpoint.node_secret)] == [0, 0, 0]
     assert answered(endpoint.client_secret + hello) > 0

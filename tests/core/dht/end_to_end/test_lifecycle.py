@@ -52,7 +52,7 @@ async def test_nodes_wait_for_their_last_peer_and_report_it(tmp_path: Path, last
                 arguments = ["--port", ports[i], "--peers", peers, "--set", "network.reuse_port=true"]
                 arguments += ["--set", "observability.log_format=json"]
                 running = await stack.enter_async_context(node(tmp_path, *arguments, name=f"n{i}"))
-                return running, await stack.enter_async_context(asking(running.data_address))
+                return running, await stack.enter_async_context(asking(running.address))
 
             missing = f"127.0.0.1:{ports[last]}"
             early = [await up(i) for i in range(3) if i != last]
@@ -94,7 +94,7 @@ async def test_a_restarted_node_resumes_its_topology_while_the_others_are_down(t
             await client.put("k", b"v", consistency="ALL")
         assert [await cluster.stop_node(i) for i in range(3)] == [0, 0, 0]
         alone = await cluster.start_node(0)
-        async with asking(alone.announced["data_address"]) as asker:
+        async with asking(alone.announced["address"]) as asker:
             status = await asker.query("status")
             assert status["epoch"] == 1
             assert status["boot"] == 2
@@ -173,7 +173,7 @@ async def test_node_logs_its_data_directory_and_whether_it_has_data(tmp_path: Pa
             lines = [json.loads(line) for line in running.said().splitlines()]
             first = next(line for line in reversed(lines) if line["event"] == "starting")
             assert (first["data_folder"], first["holds"]) == (str(tmp_path / "data"), holds)
-            async with asking(running.data_address) as asker:
+            async with asking(running.address) as asker:
                 assert (await asker.query("status"))["data_folder"] == str(tmp_path / "data")
             assert lines[0]["event"] == "starting"
             others = [line["such_as"] for line in lines if line["event"] == "folder_has_other_files"]

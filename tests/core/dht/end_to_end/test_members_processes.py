@@ -84,7 +84,7 @@ async def test_redis_backed_node_rejoins_as_a_new_member_after_leaving(tmp_path:
             again = ("--peers", a.address, "--node-id", "b", "--set", f"storage.redis_url={server.url}", *alone)
             for life in range(2):
                 async with node(tmp_path, *again, "--leave", name=f"b{life}", storage="redis") as b:
-                    async with asking(b.data_address) as asker:
+                    async with asking(b.address) as asker:
                         await asker.until_status(lambda status: status["ready"])
                     b.send(signal.SIGTERM)
                     assert await b.ended() == 0
@@ -116,7 +116,7 @@ async def test_a_node_removed_while_down_rejoins_as_a_new_member(tmp_path: Path)
 
 async def test_node_that_cannot_leave_reports_it_and_stops(tmp_path: Path) -> None:
     async with node(tmp_path, "--leave", *JSON_LOG, storage="rocksdb") as alone:
-        async with asking(alone.data_address) as asker:
+        async with asking(alone.address) as asker:
             await asker.until_status(lambda status: status["ready"])
         alone.send(signal.SIGTERM)
         assert await alone.ended() == 0
@@ -156,7 +156,7 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
         assert "n2, which is not known to be dead" in said
         arguments = ["--peers", connect, "--replace", "n2", *JSON_LOG, *options(QUICK)]
         async with node(tmp_path, *arguments, "--node-id", "n3", name="n3", storage="rocksdb") as joiner:
-            async with asking(joiner.data_address) as asker:
+            async with asking(joiner.address) as asker:
                 await asker.until_status(lambda s: "n3 cannot replace n2, which is not known" in s["waiting_for"])
                 assert (await topology(connect))["epoch"] == 1
                 await cluster.kill(2)
@@ -172,7 +172,7 @@ async def test_a_dead_node_is_replaced_and_a_wiped_one_replaces_itself(tmp_path:
         # Its disk is replaced, too. First it is started as if nothing had happened.
         shutil.rmtree(tmp_path / "n3")
         async with node(tmp_path, "--peers", connect, "--node-id", "n3", name="n3", storage="rocksdb") as wiped:
-            async with asking(wiped.data_address) as asker:
+            async with asking(wiped.address) as asker:
                 status = await asker.until_status(lambda s: "a disk that the cluster does not know" in s["waiting_for"])
                 assert "start the node with `--replace n3`" in status["waiting_for"]
                 assert status["epoch"] == 0
@@ -270,7 +270,7 @@ async def test_node_on_a_copied_directory_is_refused(tmp_path: Path) -> None:
                 shutil.copytree(tmp_path / "n2", tmp_path / name, ignore=shutil.ignore_patterns("*.sock"))
             async with node(tmp_path, "--node-id", "n2", *peers, name=name, storage="rocksdb") as clone:
                 await until(lambda clone=clone, why=why: why in clone.said(), "")
-                async with asking(clone.data_address) as asker:
+                async with asking(clone.address) as asker:
                     status = await asker.until_status(partial(is_waiting, "ClonedNode: n2 "))
                     assert not status["ready"]
         found = await topology(connect)
@@ -332,11 +332,11 @@ async def test_a_node_whose_peers_belong_to_two_clusters_changes_neither(tmp_pat
         peers = f"{first.address},{second.address}"
         async with (
             node(tmp_path, "--node-id", "n", "--peers", peers, name="n") as bridge,
-            asking(bridge.data_address) as asker,
+            asking(bridge.address) as asker,
         ):
             await asker.until_status(partial(is_waiting, "these peers belong to two clusters"))
             async with node(tmp_path, "--node-id", "c", "--peers", second.address, name="c") as right:
-                async with asking(right.data_address) as joined:
+                async with asking(right.address) as joined:
                     await joined.until_status(lambda status: status["ready"])
                 assert (await topology(first.address))["epoch"] == 1
                 members = (await topology(second.address))["members"]

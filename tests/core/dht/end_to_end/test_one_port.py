@@ -21,15 +21,14 @@ from agi.core.dht.errors import ConnectFailed, IdentityRefused
 from agi.core.dht.node.http.server import HTTPS_ONLY
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.proto.dht_pb2_grpc import DHTStub
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.transport.base import HELLO_TIMEOUT_S
 from agi.core.dht.transport.codec import encode
-from agi.core.dht.transport.handshake import NullLinkHandler, greet
+from agi.core.dht.transport.handshake import NullLinkHandler, greet, new_hello
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import PROTOCOL_VERSION, format_address, parse_address
+from agi.core.dht.types import format_address, parse_address
 
-HELLO = Hello(PROTOCOL_VERSION, "client", "stranger")
+HELLO = new_hello("client", "stranger")
 
 
 async def page(address: str, path: str) -> bytes:
@@ -58,7 +57,7 @@ async def serves_everything(running: NodeProcess, address: str) -> None:
 async def test_one_port_detects_and_serves_every_protocol(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", "audit.level=writes") as running:
         announced = running.announced
-        assert announced["address"] == announced["data_address"] == announced["http_address"]
+        assert announced["address"] == announced["address"] == announced["http_address"]
         await serves_everything(running, running.address)
 
         def logged() -> list[str]:
@@ -73,7 +72,7 @@ async def test_with_tls_alpn_selects_the_protocol(tmp_path: Path) -> None:
     """Each client offers its usual ALPN protocols. The ClientHello arrives in fragments, as on a slow network."""
     async with node(tmp_path, "--certs", tmp_path / "certs") as running:
         admin = identity_of(tmp_path / "certs/admin.pem")
-        link, hello = await greet(NativeTransport(identity=admin), running.data_address, HELLO, NullLinkHandler())
+        link, hello = await greet(NativeTransport(identity=admin), running.address, HELLO, NullLinkHandler())
         assert hello.name == running.announced["node_id"]
         link.close()
         credentials = grpc.ssl_channel_credentials(admin.parts.trusted, admin.parts.key, admin.parts.certificate)

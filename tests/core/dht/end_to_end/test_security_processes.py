@@ -120,7 +120,7 @@ async def _check_renewal(secured: LocalCluster) -> None:
     newcomer = identity_of(other.make("eve", "reader"))
     newcomer.client.load_verify_locations(cadata=trusted.read_text())
     data = NativeTransport(identity=newcomer)
-    link = await data.connect(secured.node(0).announced["data_address"], _Silent())
+    link = await data.connect(secured.node(0).announced["address"], _Silent())
     assert link.principal is not None
     assert link.principal.name == "n0"
     link.close()

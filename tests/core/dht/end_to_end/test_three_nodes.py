@@ -37,7 +37,7 @@ async def _start(port: int, peers: list[int], folder: Path) -> asyncio.subproces
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", "agi.core.dht.server", "--port", str(port),
         "--peers", ",".join(f"127.0.0.1:{peer}" for peer in peers), "--path", str(folder / str(port)),
-        "--set", "network.reuse_port=true", "--set", "network.data_port=0", "--set", "network.http_port=0",
+        "--set", "network.reuse_port=true",
         "--set", f"network.unix_socket={folder / str(port)}.sock",
         stdout=asyncio.subprocess.PIPE, stderr=log,
     )  # fmt: skip

@@ -36,7 +36,7 @@ def test_features(client, turn):
     jobs.add(b"left over")
     assert client.try_lock("held", ttl=600) is not None
     assert client.incr("count") == 1
-    client.put_large("large", bytes(9 << 20))
+    client.put("large", bytes(9 << 20))
     documents = client.collection("docs:", dims=turn + 1)
     documents.put(f"d{turn}", vector=[1.0] * (turn + 1))
     assert [hit.key for hit in documents.search([1.0] * (turn + 1))] == [f"d{turn}"]

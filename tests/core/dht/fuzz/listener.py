@@ -20,7 +20,6 @@ from agi.core.dht.protocol.registers.consensus import State, ballot, register_of
 from agi.core.dht.protocol.wire.messages import (
     REPAIR,
     Get,
-    Hello,
     Message,
     Query,
     QueryReply,
@@ -56,7 +55,8 @@ from agi.core.dht.protocol.wire.node_messages import (
     TreeRootReply,
 )
 from agi.core.dht.transport.base import Link
-from agi.core.dht.types import PROTOCOL_VERSION, Consistency
+from agi.core.dht.transport.handshake import new_hello
+from agi.core.dht.types import Consistency
 
 
 class Ear(Link):
@@ -96,7 +96,7 @@ def greeted(cluster: Cluster, kind: str) -> Ear:
     node = cluster.node(0)
     link = Ear()
     peer = cluster.node(1)
-    hello = peer.hello() if kind == "node" else Hello(PROTOCOL_VERSION, "client", "c")
+    hello = peer.hello() if kind == "node" else new_hello("client", "c")
     node.message(link, msgspec.structs.replace(hello, join=False))
     assert not link.closed
     return link

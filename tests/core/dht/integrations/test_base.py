@@ -254,7 +254,7 @@ async def test_values_of_any_size(monkeypatch: pytest.MonkeyPatch) -> None:
         await notes.put_many({"a": b"small", "b": b"more than ten bytes"}, ttl_seconds=60)
         assert await notes.get_many("ab") == {"a": b"small", "b": b"more than ten bytes"}
         assert [(entry.key, entry.value) async for entry in notes.iterate_entries()][1] == ("b", await notes.get("b"))
-        assert all(entry and entry.expires_at for entry in (await notes.get_entries("ab")).values())
+        assert all(entry and entry.expires_ms for entry in (await notes.get_entries("ab")).values())
 
 
 def test_a_copy_opens_only_the_original_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

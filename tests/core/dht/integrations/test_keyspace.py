@@ -17,6 +17,7 @@ from agi.core.dht.parts.journals import chunk_key
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES
 from agi.core.dht.redis.model.values import prefix_of
 from agi.core.dht.types import VALUE_BYTES_MAX
+from lab.chunked import put_chunked
 
 PREFIXES = ["prod", "prod-docs", "prod-docs:", "prod:", "user1", "user10", "user:", "user:1", "user:1:", "user:1:2:"]
 NAMES = ["a", "1:a", "0", "1:2:a", "-docs:a", "notes:a", "~", ":"]
@@ -179,7 +180,7 @@ async def test_untagged_data_under_a_reserved_word_is_distinguished_from_interna
         await client.collection("notes:", dims=1)
         await client.queue("mail").add(b"x" * 1000, key="once")
         await client.queue("mail").add(b"x", delay=100)
-        await client.put_large("book", bytes(VALUE_BYTES_MAX + 1))
+        await put_chunked(client, "book", bytes(VALUE_BYTES_MAX + 1))
         await client.put_many({chunk_key("thread", "0" * 16): b"", f"{prefix_of(1)}a": b""})
         async with client.lock("job"):
             pass

@@ -37,6 +37,7 @@ from agi.core.dht.testing.clock import SimClock
 from agi.core.dht.testing.trace import Trace
 from agi.core.dht.transport.memory import MemoryNetwork, MemoryTransport
 from agi.core.dht.types import NOWHERE
+from lab.chunked import put_chunked
 
 LARGE = bytes(range(256)) * 100
 
@@ -140,7 +141,7 @@ def test_read_only_refuses_every_write(store: Path) -> None:
             lambda: client.put("a", b"1"),
             lambda: client.put("a", b"1", ttl_seconds=1, consistency="LINEARIZABLE"),
             lambda: client.put_many({"a": b"1"}),
-            lambda: client.put_large("a", bytes(9 << 20)),
+            lambda: put_chunked(client, "a", bytes(9 << 20)),
             lambda: client.delete("k:plain"),
             lambda: client.delete_prefix("k:"),
             lambda: client.incr("a"),

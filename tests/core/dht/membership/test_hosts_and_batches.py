@@ -27,10 +27,10 @@ from agi.core.dht.node import components
 from agi.core.dht.node.lifecycle.leave import leave_on_request
 from agi.core.dht.observability.cluster_state import remedies, summarize, verdict_of
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreVote
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring.topology import Member, Topology
-from agi.core.dht.types import PROTOCOL_VERSION, Consistency
+from agi.core.dht.transport.handshake import new_hello
+from agi.core.dht.types import Consistency
 
 pytestmark = pytest.mark.usefixtures("hurried", "two_per_host")
 EVICTS = {**HASTY, "dht.migration.eviction_timeout_ms": 1000}
@@ -79,7 +79,7 @@ def first_vote(per_host: int, restored: Topology | None = None) -> list[str]:
         expected=4, restored=restored,
     )  # fmt: skip
     for member in members[1:]:
-        hello = Hello(PROTOCOL_VERSION, "node", member.node_id, disk_id=member.disk_id, address=member.address)
+        hello = new_hello("node", member.node_id, disk_id=member.disk_id, address=member.address)
         hello.settled = True
         hello.members_seen = [(m.node_id, m.disk_id) for m in members]
         hello.per_host = per_host if member.node_id == "n3" else 1

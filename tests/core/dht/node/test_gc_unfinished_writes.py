@@ -24,6 +24,7 @@ from agi.core.dht.parts.large import LargeHead, new_id, packed
 from agi.core.dht.protocol.wire.messages import RegisterAccept
 from agi.core.dht.queues import admin
 from agi.core.dht.queues.operations import QueueSteps
+from lab.chunked import put_chunked
 
 OUTAGE_MS = 2 * 3_600_000
 
@@ -73,8 +74,8 @@ def test_unfinished_large_value_never_takes_effect_after_gc(collector: str) -> N
     @in_virtual_time(3)
     async def run(cluster: Cluster) -> None:
         client = await cluster.client()
-        await client.put_large("k", b"old")
-        node, other = await crash_during(cluster, "k", client.put_large("k", bytes(3000)))
+        await put_chunked(client, "k", b"old")
+        node, other = await crash_during(cluster, "k", put_chunked(client, "k", bytes(3000)))
         chunks = await parts(other)
         await (sweep(cluster) if collector == "nodes" else ChunkStore(other).delete_orphans("k"))
         assert len(chunks) == 3
@@ -91,7 +92,7 @@ def test_unfinished_large_value_without_a_work_record_never_takes_effect_after_g
         head = LargeHead(3, 1, new_id("k", "0" * 16))
         await client.put_many(dict.fromkeys(head.chunk_names("k"), b"x"))
         await asyncio.sleep(0.1)
-        version = await client.put_large("k", b"old")
+        version = await put_chunked(client, "k", b"old")
         node, other = await crash_during(cluster, "k", core_of(client).write("k", packed(head), None, version, None))
         for each in cluster.living():
             await each.chores.run_now(chunk_gc.NAME)

@@ -458,7 +458,7 @@ async def test_topology_locate_and_status_describe_the_cluster() -> None:
         assert topology.hash_algorithm == "xxh3"
         assert [(node.node_id, node.address) for node in topology.nodes] == [(f"n{i}", f"n{i}:7000") for i in range(4)]
         assert all(node.weight == 1 and node.virtual_nodes == 8 for node in topology.nodes)
-        assert [node.data_address for node in topology.nodes] == [cluster.node(i).data_address for i in range(4)]
+        assert [node.address for node in topology.nodes] == [cluster.node(i).address for i in range(4)]
 
         located = await served.stub.Locate(pb.LocateRequest(key="k"), timeout=PATIENT_S)
         ring = cluster.node(0).ring

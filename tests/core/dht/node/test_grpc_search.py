@@ -20,6 +20,7 @@ from agi.core.dht.errors import InvalidRequest, NotFound
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.search.definitions import DefinitionStore
 from agi.core.dht.search.manager import Indexes
+from lab.chunked import put_chunked
 
 pytestmark = pytest.mark.real_time
 Item = pb.PutItemsRequest.Item
@@ -144,7 +145,7 @@ async def test_a_page_of_large_items_fits_in_a_response() -> None:
         client = await cluster.client()
         notes = await client.collection("n:", dims=1)
         await notes.put_many({key: NewItem([1], bytes(2 << 20)) for key in "ab"})
-        await client.put_large("n:c", notes.packed([1], bytes(5 << 20), {"n": 1}))
+        await put_chunked(client, "n:c", notes.packed([1], bytes(5 << 20), {"n": 1}))
         first = await served.stub.ListItems(pb.ListItemsRequest(collection="n:"))
         assert ([item.key for item in first.items], first.more) == (["a"], True)
         rest = (await served.stub.ListItems(pb.ListItemsRequest(collection="n:", after="a"))).items

@@ -24,6 +24,7 @@ from agi.core.dht.node.grpc.receipts import Claim
 from agi.core.dht.node.queue_store import NodeQueueStore
 from agi.core.dht.parts import large
 from agi.core.dht.proto import dht_pb2 as pb
+from lab.chunked import put_chunked
 
 pytestmark = pytest.mark.real_time
 Part = pb.PutStreamRequest
@@ -76,7 +77,7 @@ async def test_streams_and_python_read_each_others_values() -> None:
         assert await download(served) == (pb.GetStreamResponse(), b"")
         manifest = large.packed(large.LargeHead(5, 1, "none"))
         for value in (manifest, b"", *(VALUE[:size] for size in (CHUNK, CHUNK + 1, 4 * CHUNK, 8 * CHUNK + 1)), VALUE):
-            await client.put_large("k", value[::-1])
+            await put_chunked(client, "k", value[::-1])
             assert (await download(served))[1] == value[::-1]
             version = await upload(served, value, step=rng.choice([333, CHUNK, 20 * CHUNK]))
             entry = await client.get_entry("k")
@@ -192,7 +193,7 @@ async def test_conditions_fences_and_ttls_apply() -> None:
         first, _ = await download(served, fence=pb.Fence(lock="l", token=2))
         assert 3_500_000 < first.record.expires_at_ms - first.record.updated_at_ms < 3_700_000
         async for chunk in client.iterate_entries(large.CHUNK_PREFIX):
-            assert first.record.expires_at_ms < (chunk.expires_at or 0) < first.record.expires_at_ms + 120_000
+            assert first.record.expires_at_ms < (chunk.expires_ms or 0) < first.record.expires_at_ms + 120_000
         for fields in ({"if_absent": True}, {"if_version": version + 1}):
             status, detail = await failure(upload(served, VALUE[1:], **fields))
             assert (status, detail.current_version) == (FAILED, version)
@@ -221,7 +222,7 @@ async def test_a_retry_at_another_node_takes_effect_once(reply_lost: str) -> Non
         assert (await failure(upload(second, VALUE[:-1], **fields)))[0] == INVALID
         await left(client, 11)
         assert await client.get("k") == VALUE
-        await client.put_large("k", b"later")
+        await put_chunked(client, "k", b"later")
         assert await upload(first, VALUE, **fields) == version
         assert await client.get("k") == b"later"
         await left(client, 0)
@@ -244,7 +245,7 @@ async def test_a_read_never_mixes_versions() -> None:
 
         async def replaced_meanwhile(read: Any, key: str, head: Any, offset: int, size: int) -> bytes | None:
             if offset:
-                await client.put_large("k", VALUE[::-1])
+                await put_chunked(client, "k", VALUE[::-1])
             return await read_range(read, key, head, offset, size)
 
         with mock.patch.object(large, "read_range", replaced_meanwhile):

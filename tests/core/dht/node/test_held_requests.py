@@ -13,7 +13,7 @@ from cluster import Cluster, KeptStore
 from waiting import until
 
 from agi.core.dht import Consistency
-from agi.core.dht.errors import Overloaded, Unavailable
+from agi.core.dht.errors import Overloaded, Unavailable, to_wire
 from agi.core.dht.node import held_requests
 from agi.core.dht.node.grpc.gateway import Gateway, OperationState
 from agi.core.dht.node.http.prometheus import NodeSamples
@@ -198,7 +198,7 @@ async def test_nothing_is_read_for_a_request_that_is_not_permitted(cluster):
     node = cluster.node(0)
     [session] = [session for session in node.sessions if session.kind == "client"]
     session.permissions = mock.Mock()
-    denial = GetReply(1, [], None, Unavailable("denied").to_wire())
+    denial = GetReply(1, [], None, to_wire(Unavailable("denied")))
 
     with mock.patch.object(node, "guard"), mock.patch("agi.core.dht.node.node.refusal", return_value=denial):
         await replies(wire, get(1, b"cold"))

@@ -15,7 +15,6 @@ from waiting import until
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import Overloaded
 from agi.core.dht.node.lifecycle import process
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.runtime import memory_limit
 from agi.core.dht.runtime.memory_limit import (
     MIB,
@@ -26,6 +25,7 @@ from agi.core.dht.runtime.memory_limit import (
     shareable_bytes,
     within_memory,
 )
+from agi.core.dht.transport.handshake import new_hello
 
 
 def allow(monkeypatch: pytest.MonkeyPatch, mib: int) -> None:
@@ -122,12 +122,12 @@ async def test_memory_and_open_files_limit_the_links_of_a_node(
     startup = process._Startup(config, mock.Mock(), None, contextlib.ExitStack())  # It binds no port until it runs.
     budget = startup._create_node("n0", config.advertised_address(), startup._create_store()).descriptors
     link = mock.Mock()
-    hello = Hello(1, "client", "c")
+    hello = new_hello("client", "c")
     for _ in range(links):
         budget.check_link("n0", hello, 0)
         budget.add_link(link, hello)
     with pytest.raises(Overloaded, match=f"limit of {links} links.*memory limit"):
         budget.check_link("n0", hello, 0)
-    budget.check_link("n0", Hello(1, "node", "n1"), 0)  # Peers have a reserve.
+    budget.check_link("n0", new_hello("node", "n1"), 0)  # Peers have a reserve.
     budget.release_link(link)
     budget.check_link("n0", hello, 0)

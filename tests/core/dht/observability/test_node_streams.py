@@ -32,7 +32,7 @@ async def test_an_unread_log_does_not_stop_the_node(tmp_path: Path) -> None:
     try:
         assert process.stdout is not None
         announced = json.loads(await process.stdout.readline())
-        async with asking(announced["data_address"]) as asker:
+        async with asking(announced["address"]) as asker:
             await asker.until_status(lambda status: status["ready"])
             for i in range(1, 200):  # Each of these causes a line, and about thirty lines fill the pipe.
                 await asker.ask(Get(i, Consistency.QUORUM, 5000, [b"k"]))

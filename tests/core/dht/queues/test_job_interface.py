@@ -39,7 +39,7 @@ from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
-from agi.core.dht.queues.schedules import Schedule
+from agi.core.dht.queues.schedules import Schedule, tick_after
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.tickets import Tickets
 from agi.core.dht.runtime.retry import TIMEOUT_S
@@ -412,7 +412,7 @@ def test_time_zones_need_no_database_on_the_host() -> None:
     zoneinfo.reset_tzpath([])
     try:
         assert (
-            new_schedule("name", b"", None, "0 1 * * *", "Europe/Paris", "normal", True, 1).tick_after(1) == 86_400_000
+            tick_after(new_schedule("name", b"", None, "0 1 * * *", "Europe/Paris", "normal", True, 1), 1) == 86_400_000
         )
     finally:
         zoneinfo.reset_tzpath()

@@ -313,8 +313,8 @@ async def test_a_job_is_done_if_and_only_if_its_transaction_commits(cluster: Clu
     assert await client.get("orders") == b"x"
     assert (await queue.status()).done == 1
     [mark] = [entry async for entry in client.iterate_entries("queue:jobs:job-done:")]
-    assert mark.expires_at is not None
-    assert mark.expires_at - mark.updated_at < 86_500_000
+    assert mark.expires_ms is not None
+    assert mark.expires_ms - mark.updated_ms < 86_500_000
 
 
 @in_virtual_time()

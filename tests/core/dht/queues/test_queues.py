@@ -301,7 +301,7 @@ async def test_operators_inspect_and_repair_a_queue(client: DHTClient) -> None:
 
 async def test_invalid_calls_explain_what_to_do(client: DHTClient) -> None:
     queue = client.queue("jobs")
-    with pytest.raises(InvalidValue, match="put_large"):
+    with pytest.raises(InvalidValue, match="store it with `put`"):
         await queue.add(bytes(BODY_BYTES_MAX + 1))
     with pytest.raises(InvalidValue, match=r"json\.dumps"):
         await queue.add("text")  # type: ignore[arg-type]

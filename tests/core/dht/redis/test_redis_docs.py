@@ -114,7 +114,7 @@ async def test_scan_cursors_last_ten_minutes_and_pages_are_large() -> None:
         await ask.client.put_many({f"k{number}": b"" for number in range(1001)})
         cursor, _ = await ask("SCAN 0")
         entry = await ask.client.get_entry(f"resp:scan:{cursor.decode()}")
-        assert entry.expires_at - (await ask.session.store()).now_ms() == pytest.approx(600_000, abs=2000)
+        assert entry.expires_ms - (await ask.session.store()).now_ms() == pytest.approx(600_000, abs=2000)
         await ask(f"SADD s {pairs(range(2500))}")
         cursor, members = await ask("SSCAN s 0 COUNT 1")
         assert cursor != b"0"

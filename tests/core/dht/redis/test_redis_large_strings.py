@@ -22,7 +22,7 @@ CHUNKS = 9
 async def parts(client: DHTClient) -> dict[str, int | None]:
     """Returns the expiry time of each chunk and work record."""
     names = [name for prefix in (CHUNK_PREFIX, WORK_PREFIX) async for name in client.iterate_keys(prefix)]
-    return {name: entry.expires_at for name, entry in (await client.get_entries(names)).items() if entry}
+    return {name: entry.expires_ms for name, entry in (await client.get_entries(names)).items() if entry}
 
 
 async def transact(ask: Caller, *requests: list[bytes]) -> Any:

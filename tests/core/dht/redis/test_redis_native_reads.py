@@ -20,6 +20,7 @@ from agi.core.dht.redis.engine import trees
 from agi.core.dht.redis.model import tree
 from agi.core.dht.redis.resp.replies import RedisError
 from agi.core.dht.watch import reassembly
+from lab.chunked import delete_chunked, put_chunked
 
 WORDS = [b"%d" % number for number in range(200)]
 EXPECTED = {
@@ -97,8 +98,8 @@ async def test_large_value_calls_replace_a_collection_without_reading_it(monkeyp
     async with Cluster(1, factor=1) as cluster:
         ask, client = await filled(cluster)
         monkeypatch.delattr(values, "_read")
-        await client.put_large("c:hash", b"text")
-        assert await client.delete_large("c:list")
+        await put_chunked(client, "c:hash", b"text")
+        assert await delete_chunked(client, "c:list")
         assert await ask("MGET c:hash c:list") == [b"text", None]
 
 

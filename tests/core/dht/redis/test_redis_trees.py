@@ -538,8 +538,11 @@ async def test_native_clients_read_collections_of_any_size() -> None:
         await run(ask.session, "HSET", [b"HSET", b"h", b"a", half, b"b", half])
         with pytest.raises(InvalidRequest, match="manifest of a collection of 3001 members"):
             read(await ask.client.get("h"))
-        assert await client.get("h") == await client.get_large("h")
-        assert read(await client.get_large("h")) == {word: word for word in words} | {b"a": half, b"b": half}
+        assert await client.get("h") == await client.get("h", consistency="linearizable")
+        assert read(await client.get("h", consistency="linearizable")) == {word: word for word in words} | {
+            b"a": half,
+            b"b": half,
+        }
 
 
 def test_a_role_may_read_the_chunks_of_its_own_lists_only() -> None:

@@ -14,7 +14,7 @@ from cluster import CLOCK, LOST, Cluster, KeptStore, Wire
 from contract.storage_harness import Site
 from waiting import until
 
-from agi.core.dht.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable, from_wire
+from agi.core.dht.errors import OutcomeUnknown, Overloaded, StorageFull, Unavailable, from_wire, to_wire
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.protocol.formats.record import FLAGS, TOMBSTONE, expires_ms_of
 from agi.core.dht.protocol.replication.hints import Hint
@@ -287,7 +287,7 @@ async def test_a_replica_that_refuses_retryably_gets_a_hint(monkeypatch: pytest.
         write = replica.write
 
         def overloaded(mode: int, keys: Any, records: Any, live: bool, done: Any, headers: Any = None) -> None:
-            done(None, None, Overloaded("enough").to_wire())
+            done(None, None, to_wire(Overloaded("enough")))
 
         monkeypatch.setattr(replica, "write", overloaded)
         await _missed_then_delivered(

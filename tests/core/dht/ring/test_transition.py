@@ -13,7 +13,7 @@ from cluster import CLOCK, LOST, Cluster, Wire
 from waiting import until
 
 from agi.core.dht.coordinator.requests import BatchOperation, Requests
-from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull, Unavailable, from_wire
+from agi.core.dht.errors import DHTError, OutcomeUnknown, StorageFull, Unavailable, from_wire, to_wire
 from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.wire.messages import (
     Delete,
@@ -457,7 +457,7 @@ async def test_a_write_that_all_refuse_after_a_restart_may_be_stored_anyway() ->
         cluster._rules.clear()
 
         def refuse(*arguments: Any, **_: Any) -> None:
-            full = StorageFull("no space").to_wire()
+            full = to_wire(StorageFull("no space"))
             done = arguments[4]
             asyncio.get_running_loop().call_soon(lambda: done(None, None, full))
 

@@ -123,7 +123,7 @@ async def test_ttls_stay_correct_after_all_clocks_are_set_back(restarts: bool, m
                 node.peers.clocks.record(f"n{number}", other.clock.own.wall_ms(), other.clock.wall_ms())
         await client.put("after", b"v", ttl_seconds=60)
         await client.put("under consensus", b"v", ttl_seconds=60, if_absent=True)
-        ends = [entry.expires_at async for entry in client.iterate_entries()]
+        ends = [entry.expires_ms async for entry in client.iterate_entries()]
         assert len(ends) == 3
         for node in cluster.living():
             assert all(50_000 < end - node.clock.wall_ms() <= 63_000 for end in ends if end is not None)

@@ -255,7 +255,7 @@ async def test_a_collection_gains_a_language_and_indexes_its_items(cluster: Clus
     assert await notes.index_texts(progress=seen.append) == seen[-1] == 100
     assert await notes.index_texts() == 0
     (hit,) = await notes.search(text="7")
-    assert hit.entry.expires_at
+    assert hit.entry.expires_ms
     assert (hit.value, hit.fields) == (b"tea 7", {"title": "green"})
     await old.put("binary", [1], b"\xff")
     await old.put("later", [1], b"oolong")

@@ -44,7 +44,7 @@ from agi.core.dht.testing import (
 )
 from agi.core.dht.testing.scenario import WIDE_KEYS, Turn, is_churn_seed
 from agi.core.dht.transport.base import Link
-from agi.core.dht.types import PROTOCOL_VERSION
+from agi.core.dht.transport.handshake import new_hello
 from lab import run as command
 from lab.report import MUST_HAPPEN, RARE
 from lab.seed import has_node_versions, run_seed
@@ -282,7 +282,7 @@ def _in_cluster(body: Callable[[SimCluster], Coroutine[Any, Any, None]]) -> None
 
 
 def _hello(**told: object) -> Hello:
-    return Hello(PROTOCOL_VERSION, "node", "n1", **told)  # type: ignore[arg-type]
+    return new_hello("node", "n1", **told)  # type: ignore[arg-type]
 
 
 def test_a_hello_with_non_durable_state_is_detected() -> None:

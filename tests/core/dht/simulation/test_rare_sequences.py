@@ -18,6 +18,7 @@ from agi.core.dht.ring import HashRing, Node
 from agi.core.dht.storage import MemoryBackend
 from agi.core.dht.testing import SimCluster, quiet_logs, run_simulation
 from agi.core.dht.transport.base import IDLE_TIMEOUT_S, PING_INTERVAL_S
+from lab.chunked import put_chunked
 from lab.healthy import SMALL, healthy_scenario, in_new_process
 
 pytestmark = pytest.mark.heavy
@@ -129,7 +130,7 @@ def test_a_whole_transcript_can_be_appended_again():
 def test_the_migrator_keeps_chunked_values_whole():
     async def program(cluster, client):
         for key in "abcdef":
-            await client.put_large(key, key.encode() * (3 << 20))
+            await put_chunked(client, key, key.encode() * (3 << 20))
         stores = {"a": ClusterBackend(client), "b": MemoryBackend()}
         migrator = DataMigrator(HashRing([Node("a", "127.0.0.1", 1)]), stores["a"], stores=stores)
         assert 0 < await migrator.on_node_join(Node("b", "127.0.0.1", 2)) < 6

@@ -324,10 +324,10 @@ async def test_keep_ttl_preserves_the_expiry_in_a_transaction(nodes: int) -> Non
 
         await asyncio.gather(*(client.transact(change) for _ in range(4)))
         a, b, deleted, own = (await client.get_entries(["a", "b", "deleted", "own"])).values()
-        assert (a.value, a.expires_at) == (b"4", before.expires_at)
-        assert not b.expires_at
-        assert not deleted.expires_at
-        assert own.expires_at > a.expires_at
+        assert (a.value, a.expires_ms) == (b"4", before.expires_ms)
+        assert not b.expires_ms
+        assert not deleted.expires_ms
+        assert own.expires_ms > a.expires_ms
 
 
 @pytest.mark.parametrize("expiring", ["a", "b"])

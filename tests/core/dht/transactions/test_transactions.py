@@ -21,6 +21,7 @@ from agi.core.dht.errors import (
     OutcomeUnknown,
     TimedOut,
     VersionConflict,
+    to_wire,
 )
 from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.registers.consensus import HISTORY_OPS
@@ -28,6 +29,7 @@ from agi.core.dht.protocol.wire.messages import Message, Op, OpResult, Update
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 from agi.core.dht.transactions.steps import Conflict
 from agi.core.dht.types import Fence
+from lab.chunked import put_chunked
 
 
 async def test_transaction_writes_all_keys_or_none() -> None:
@@ -49,7 +51,7 @@ async def test_transaction_writes_all_keys_or_none() -> None:
         assert await client.get_many(["a", "b", "new", "gone"]) == {"a": b"4", "b": b"1", "new": b"", "gone": None}
         entry = await client.get_entry("b")
         assert entry is not None
-        assert entry.expires_at
+        assert entry.expires_ms
 
         async def fail(tx: Transaction) -> None:
             tx.put("a", b"3")
@@ -203,8 +205,8 @@ async def test_invalid_transactions_are_refused() -> None:
             await client.transact(lambda tx: asyncio.sleep(0, tx.put("k0", 5)))  # type: ignore[arg-type]
         with pytest.raises(TimedOut, match="nothing was written"):
             await client.transact(endless, timeout=0.2)
-        await client.put_large("large", bytes(9 << 20))
-        with pytest.raises(InvalidRequest, match="put_large"):
+        await put_chunked(client, "large", bytes(9 << 20))
+        with pytest.raises(InvalidRequest, match="stored in chunks"):
             await client.transact(lambda tx: tx.get("large"))
         assert await client.get("k0") is None
 
@@ -259,7 +261,7 @@ async def test_an_unknown_outcome_before_commit_is_not_raised_to_the_caller() ->
         await client.put("a", b"1")
 
         async def operate(op: Op, seconds: float) -> OpResult:
-            return OpResult(error=OutcomeUnknown("16 later operations came since").to_wire())
+            return OpResult(error=to_wire(OutcomeUnknown("16 later operations came since")))
 
         steps = SimpleNamespace(operate=operate, monotonic=client._steps.monotonic, later=client._steps.later)
         attempt = Attempt(steps, 0, steps.monotonic() + 5, 0.1, None)

@@ -31,7 +31,7 @@ from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.ring import TOKENS
 from agi.core.dht.ring.topology import Topology
 from agi.core.dht.transport import peers
-from agi.core.dht.transport.handshake import more_links
+from agi.core.dht.transport.handshake import more_links, new_hello
 from agi.core.dht.types import BULK_VALUE_BYTES
 
 
@@ -80,7 +80,7 @@ async def test_a_unix_socket_is_used_only_if_it_reaches_the_same_process(
     path = tmp_path / "socket"
     if there != "no socket":
         system.bind_local(path).close()
-    hello = Hello(1, "node", "n1", run_id="its process", unix_path=str(path))
+    hello = new_hello("node", "n1", run_id="its process", unix_path=str(path))
     made: list[mock.Mock] = []
 
     async def connect(address: str) -> tuple[mock.Mock, Hello]:
@@ -107,7 +107,7 @@ async def test_a_unix_socket_is_used_only_if_it_reaches_the_same_process(
 
 async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
     async with Cluster(3) as cluster:
-        before = cluster.node(1).data_address
+        before = cluster.node(1).address
         await cluster.down(1)
         assert "n1" in cluster.node(0).peers.all
         assert "n1" not in cluster.node(0).peers.connected
@@ -115,7 +115,7 @@ async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
         await cluster.up(1)
         hello = cluster.node(0).peers.all["n1"].hello
         assert hello is not None
-        assert hello.data_address == cluster.node(1).data_address != before
+        assert hello.address == cluster.node(1).address != before
 
 
 async def test_a_silent_peer_is_disconnected() -> None:
@@ -302,7 +302,7 @@ async def test_first_message_must_be_a_hello_and_replies_are_not_treated_as_requ
         await until(lambda: wire.closed)
         from_start = await cluster.wire(0)
         transport = cluster._transport("client")
-        raw = await transport.connect(cluster.node(0).data_address, from_start)
+        raw = await transport.connect(cluster.node(0).address, from_start)
         raw.send(Put(1, 2, 1000, [b"k"], [b"1"]))
         await until(lambda: raw.closed)
         assert cluster.held("k") == [None]

@@ -11,12 +11,11 @@ from unittest.mock import Mock, patch
 import pytest
 from waiting import HANG_S, NEVER_S, until
 
-from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport.codec import MAGIC, encode
+from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.transport.listener import SniffingListener
 from agi.core.dht.transport.port_mux import PortMux
 from agi.core.dht.transport.sniff import CLIENT_HELLO_BYTES_MAX, START_BYTES, alpn_protocols, detect_protocol
-from agi.core.dht.types import PROTOCOL_VERSION
 
 
 def greeting(*names: str) -> bytes:
@@ -94,7 +93,7 @@ def test_alpn_selects_the_handler(names: tuple[str, ...], handler: str) -> None:
 @pytest.mark.real_time
 @pytest.mark.parametrize("length", [0x0216, 0x0316, 0x010316], ids=hex)
 async def test_a_frame_whose_length_resembles_tls_is_plaintext(length: int) -> None:
-    frame = length.to_bytes(4, "little") + encode(Hello(PROTOCOL_VERSION, "client", "c"))[4:]
+    frame = length.to_bytes(4, "little") + encode(new_hello("client", "c"))[4:]
     handler = Mock(**{"plain.return_value": b"plaintext"})
     listening = socket.create_server(("127.0.0.1", 0))
     door = SniffingListener([listening], lambda start: handler)

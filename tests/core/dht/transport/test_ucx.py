@@ -19,13 +19,14 @@ from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.transport import base, ucx, ucx_links
 from agi.core.dht.transport.base import Link
 from agi.core.dht.transport.factory import create_transport
+from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.ucx import Sent, UcxUnusable
 from agi.core.dht.transport.ucx_links import UcxTransport
 
 pytestmark = pytest.mark.linux
 
-HELLO = Hello(1, "client", "x")
+HELLO = new_hello("client", "x")
 
 
 @pytest.fixture

@@ -10,6 +10,7 @@ from typing import Any
 
 from agi.core.dht import DHTClient
 from agi.core.dht.cognitive import AgentStates, MemoryIndex, PlanCache, Sessions, SkillRegistry, as_dict
+from lab.chunked import put_chunked
 
 KEYS = ("a film", "large:piece:", "large:work:", "session", "plan", "agent:", "skill", "mem")
 """All keys of this data begin with one of these."""
@@ -24,8 +25,8 @@ def _shown(record: Any) -> dict[str, Any]:
 
 async def write(client: DHTClient) -> None:
     """Writes records of every kind."""
-    await client.put_large("a film", b"an earlier cut" * 100_000)
-    await client.put_large("a film", b"frame " * 500_000)
+    await put_chunked(client, "a film", b"an earlier cut" * 100_000)
+    await put_chunked(client, "a film", b"frame " * 500_000)
     sessions = Sessions(client)
     for name, count in SESSIONS.items():
         await sessions.create(name, user_id="ada", data={"mood": "calm"})
@@ -53,7 +54,7 @@ async def read(client: DHTClient) -> dict[str, Any]:
     sessions = Sessions(client)
     skills = SkillRegistry(client)
     plans = PlanCache(client, ttl_seconds=None)
-    film = await client.get_large("a film")
+    film = await client.get("a film", consistency="linearizable")
     plan = await plans.find({"task": "make tea"})
     grasp = await skills.current("grasp")
     state = await AgentStates(client).get("a1")

@@ -34,7 +34,7 @@ async def test_released_backup_restores_into_a_directory_and_into_a_cluster(vers
 
     async def check(client):
         assert await contents(client, time.time() * 1000) == expected["keys"]
-        assert await client.get_large("large") == b"large" * 3_000_000
+        assert await client.get("large", consistency="linearizable") == b"large" * 3_000_000
         assert await client.incr("counter") == 43
         assert (await client.queue("jobs").status()).waiting == MEMBERS + 2
 

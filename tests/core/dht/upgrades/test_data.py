@@ -46,7 +46,7 @@ async def test_current_nodes_read_all_data_acknowledged_by_a_released_version(ve
                 "sha256": hashlib.sha256(entry.value).hexdigest(),
                 "bytes": len(entry.value),
                 "version": entry.version,
-                "expires_at": entry.expires_at,
+                "expires_at": entry.expires_ms,
             }
             async for entry in client.iterate_entries()
             if "records" not in expected or not entry.key.startswith(records.KEYS)

@@ -6,7 +6,7 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from upgrades.unpacked import ROLLING, VERSIONS, package
+from upgrades.unpacked import package
 from upgrades.upgrade_support import Mixed, run_python
 
 from agi.core.dht import DHTClient, Transaction

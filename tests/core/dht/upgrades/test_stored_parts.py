@@ -9,6 +9,7 @@ from upgrades.write_parts import LARGE, SETTINGS, TURNS
 from agi.core.dht import AlreadyExists, DHTClient
 from agi.core.dht.cognitive import Sessions
 from agi.core.dht.local import LocalCluster
+from lab.chunked import delete_chunked
 
 pytestmark = pytest.mark.heavy
 
@@ -28,5 +29,5 @@ async def test_large_values_and_conversations_are_whole_and_leave_nothing_behind
         assert [whole.lacks async for whole in client.iterate_whole()] == [""] * 3
         await sessions.end("s")
         for key in ("large", "replaced"):
-            await client.delete_large(key)
+            await delete_chunked(client, key)
         assert await client.scan() == []

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from upgrades import calls
-from upgrades.unpacked import ROLLING, VERSIONS, package
+from upgrades.unpacked import package
 from upgrades.upgrade_support import Mixed, _with, run_python
 from waiting import HANG_S, until
 

@@ -34,10 +34,10 @@ async def contents(client: DHTClient, after_ms: float, prefix: str = "") -> dict
         entry.key: [
             hashlib.sha256(entry.value).hexdigest()[:12],
             None if entry.key.startswith(UNRESOLVED) else entry.version,
-            entry.expires_at,
+            entry.expires_ms,
         ]
         async for entry in client.iterate_entries(prefix, timeout=60)
-        if (entry.expires_at or after_ms) >= after_ms
+        if (entry.expires_ms or after_ms) >= after_ms
     }
 
 
@@ -55,7 +55,7 @@ async def main(directory: Path) -> None:
         await client.put_many({f"key:{number}": b"%d" % number * (number % 7) for number in range(300)})
         await client.put("value file", b"0123456789" * 2000)
         await client.put("expiring", b"1", CENTURY_S)
-        await client.put_large("large", b"large" * 3_000_000)
+        await client.put("large", b"large" * 3_000_000)
         await client.incr("counter", 42)
         await client.snapshot(directory / "backup", max_pause=5)
         await client.delete_many([f"key:{number}" for number in range(0, 300, 10)])

@@ -97,7 +97,7 @@ async def acknowledged(client: DHTClient) -> dict[str, Any]:
             "sha256": hashlib.sha256(entry.value).hexdigest(),
             "bytes": len(entry.value),
             "version": entry.version,
-            "expires_at": entry.expires_at,
+            "expires_at": entry.expires_ms,
         }
     locks = {}
     for name in ("released", "held"):

@@ -28,9 +28,8 @@ CENTURY_S = 100 * 365 * 86_400
 async def main(directory: Path) -> None:
     async with LocalCluster(1, directory, settings=SETTINGS) as cluster, DHTClient(timeout=30) as client:
         await client.connect(cluster.addresses)
-        await client.put_large("large", LARGE)
-        await client.put_large("replaced", LARGE)
-        await client.put_large("replaced", LARGE[::-1])
+        for key, value in ("large", LARGE), ("replaced", LARGE), ("replaced", LARGE[::-1]):
+            await client.put_large(key, value)  # Only versions that had this call stored the chunks' early format.
         sessions = Sessions(client, ttl_seconds=CENTURY_S)
         await sessions.create("s")
         for first in range(0, len(TURNS), 25):

@@ -22,6 +22,7 @@ from agi.core.dht.watch.interfaces import WatchIntervals
 from agi.core.dht.watch.ranges import of_prefix
 from agi.core.dht.watch.reader import CopiedValues
 from agi.core.dht.watch.reconcile import READ_KEYS
+from lab.chunked import put_chunked
 
 DATA = {f"k{number}": b"v" for number in range(50)}
 
@@ -208,7 +209,7 @@ async def test_unreadable_chunks_end_a_copy_only_while_it_opens() -> None:
         value = bytes(UNCHUNKED_BYTES_MAX + 1)
         async with client.copy("k") as running:
             heal = cluster.rule(lose_chunks)
-            await client.put_large("k", value)
+            await put_chunked(client, "k", value)
             await _assert_copy_fails(client, "k", "could not read its initial state", 3)
             await asyncio.sleep(1)
             heal()

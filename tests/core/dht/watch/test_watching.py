@@ -26,6 +26,7 @@ from agi.core.dht import (
     Unavailable,
     WatchEvent,
 )
+from agi.core.dht.errors import to_wire
 from agi.core.dht.protocol.formats import record
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
 from agi.core.dht.protocol.wire.messages import (
@@ -683,7 +684,7 @@ async def test_watches_do_not_judge_expiry_by_versions_that_are_ahead(cluster: C
         cluster.see_ahead(i, 60_000)
     client = await cluster.client()
     await client.put("k", b"1", ttl_seconds=30)
-    expires_at = (await client.get_entry("k")).expires_at
+    expires_at = (await client.get_entry("k")).expires_ms
     assert client._core.time.version_ms() > expires_at > client._core.subscriptions().view.now_ms() + 25_000
 
 
@@ -839,7 +840,7 @@ async def test_nested_helper_tasks_get_a_change_once(cluster: Cluster) -> None:
 
 def test_regular_stalls_delay_the_timeout_of_an_unreadable_key_but_do_not_restart_it() -> None:
     timeout = StartTimeout(2, now=0)
-    error = Unavailable("no quorum").to_wire()
+    error = to_wire(Unavailable("no quorum"))
     with pytest.raises(Unavailable, match="could not read its initial state"):
         for tick in range(100):
             now = tick / 10 + tick // 10 * 5  # After each second of work, the process stalls for five.

@@ -24,6 +24,7 @@ from agi.core.dht.protocol.formats.record import FLAGS, REGISTER, is_live
 from agi.core.dht.protocol.registers.consensus import as_plain
 from agi.core.dht.ring import HashRing
 from agi.core.dht.ring import Node as Member
+from agi.core.dht.ring.consistent import match_ring
 from agi.core.dht.types import parse_address
 
 
@@ -75,7 +76,7 @@ class DHTServer:
         if running is None or running.topology is None:
             return HashRing([self.node])
         ring = HashRing()
-        ring._follow(running.topology.ring_before())
+        match_ring(ring, running.topology.ring_before())
         return ring
 
     @property

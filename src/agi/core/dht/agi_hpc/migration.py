@@ -83,8 +83,8 @@ class ClusterBackend(StorageBackend):
         found = await self._client.get_entry(key)
         if found is None:
             return None
-        ttl_seconds = (found.expires_at - found.updated_at) / 1000 if found.expires_at else 0
-        times = found.created_at / 1000, found.updated_at / 1000
+        ttl_seconds = (found.expires_ms - found.updated_ms) / 1000 if found.expires_ms else 0
+        times = found.created_ms / 1000, found.updated_ms / 1000
         return NewEntry(key, found.value, found.version, ttl_seconds, *times)
 
     async def put(self, entry: DHTEntry) -> bool:

@@ -23,7 +23,15 @@ from agi.core.dht.errors import AccessDenied, InvalidRequest, InvalidValue, NotF
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
 from agi.core.dht.proto.dht_cognitive_pb2 import MemoryRef
-from agi.core.dht.protocol.formats.vectors import Definition, Vector, dims_of, pack_item, vectors_of
+from agi.core.dht.protocol.formats.vectors import (
+    Definition,
+    Vector,
+    check_definition,
+    dims_of,
+    pack_definition,
+    pack_item,
+    vectors_of,
+)
 from agi.core.dht.search.definitions import check_current
 from agi.core.dht.search.filters import FlatFilter
 from agi.core.dht.types import SCAN_LIMIT_MAX, check_value, whole_number
@@ -94,7 +102,7 @@ class MemoryIndex:
         async def store(tx: Transaction) -> None:
             if new is not None:  # Part of the transaction, so that a refused reference does not fix the dimensions.
                 if (stored := await tx.get(definition_key(prefix))) is None:
-                    tx.put(definition_key(prefix), new._packed)
+                    tx.put(definition_key(prefix), pack_definition(new))
                 else:
                     check_current(prefix, stored, new)
             await _delete(tx, key)
@@ -245,7 +253,7 @@ def _collection_definition(vector: Vector) -> Definition:
     """Returns the definition of a collection whose vectors have the dimensions of this one. Raises InvalidRequest if
     the vector is invalid."""
     definition = Definition(dims_of(vector))
-    definition._check()
+    check_definition(definition)
     vectors_of(vector, definition.dims)
     return definition
 

@@ -149,7 +149,6 @@ def _consistency(given: str) -> Consistency:
 ADDRESS = Kind("host:port, [ipv6]:port or empty", _address)
 ADDRESSES = Kind("list of host:port or [ipv6]:port; comma-separated outside YAML", _addresses)
 PREFIXES = Kind("list of prefixes; comma-separated outside YAML", _prefixes)
-PORT_OR_AUTO = integer_or_auto(0, PORT_MAX)
 PORT_OR_OFF = Kind(f"`off` or integer, 0 to {PORT_MAX}", _port_or_off)
 BOOLEAN = Kind("`true` or `false`", _boolean)
 LEVEL = Kind("`ONE`, `QUORUM`, `ALL` or `LINEARIZABLE`", _consistency)

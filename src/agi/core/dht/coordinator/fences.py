@@ -13,7 +13,7 @@ from functools import partial
 from typing import NamedTuple
 
 from agi.core.dht.coordinator.pending_ops import Answer, PendingOp
-from agi.core.dht.errors import DHTError, Unavailable, from_wire
+from agi.core.dht.errors import DHTError, Unavailable, from_wire, to_wire
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.protocol.registers.consensus import READ_NAME, READ_VALUE, State
 from agi.core.dht.protocol.registers.fences import TOKEN_RETENTION_MS, ReadFence, may_be_forgotten
@@ -21,7 +21,7 @@ from agi.core.dht.protocol.registers.locks import fence_refusal, refusal_if_supe
 from agi.core.dht.protocol.wire.messages import Op, OpResult
 from agi.core.dht.replica.node_state import NodeBase
 
-UNVERIFIED = OpResult(error=Unavailable("the fencing token has not been verified")._to_wire())
+UNVERIFIED = OpResult(error=to_wire(Unavailable("the fencing token has not been verified")))
 """Stands in for the result of an operation that must run again after `TokenChecks.verify`."""
 LOCK_READ_TIMEOUT_S = 2.0
 VERDICT_TTL_S = 60.0
@@ -104,7 +104,7 @@ class TokenChecks:
         if result.error is None:
             error = self._refusal(fence, result.record)
             self._verdicts.pop(fence, None)
-            refusal = None if error is None else OpResult(error=error._to_wire())
+            refusal = None if error is None else OpResult(error=to_wire(error))
             self._verdicts[fence] = _Verdict(refusal, at_ms, at)
             if len(self._verdicts) > VERDICTS_MAX:
                 self._verdicts.popitem(last=False)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Protocol, TypeAlias
 
-from agi.core.dht.errors import DHTError, OutcomeUnknown
+from agi.core.dht.errors import DHTError, OutcomeUnknown, to_wire
 from agi.core.dht.protocol.registers.consensus import READ_VALUE, State
 from agi.core.dht.protocol.registers.exactly_once import Attempt
 from agi.core.dht.protocol.registers.fair_queue import LONG_QUEUE, WaitQueue
@@ -68,7 +68,7 @@ class PendingOp(Attempt):
         if may_be_accepted and not is_read_only:
             message = f"{error.message}; some replica may have accepted it"
             error = OutcomeUnknown(message, needed=error.needed, answered=error.answered)
-        return OpResult(error=error._to_wire())
+        return OpResult(error=to_wire(error))
 
 
 class PendingOps:

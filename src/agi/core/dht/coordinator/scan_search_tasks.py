@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple
 
-from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, to_wire
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.wire.messages import Message, Scan
 from agi.core.dht.protocol.wire.search_messages import Nearest
@@ -61,7 +61,7 @@ class LongRequests:
             work = begin()
         except (DHTError, ValueError) as error:
             refused = error if isinstance(error, DHTError) else InvalidRequest(str(error))
-            reply(refuse(request, refused._to_wire()))
+            reply(refuse(request, to_wire(refused)))
             return
         task = asyncio.get_running_loop().create_task(self._run(request, work, reply, trace))
         self._tasks[task] = None
@@ -78,13 +78,13 @@ class LongRequests:
         except TimeoutError:
             late = work.late()
             self._node.metrics.fail(self._kind, late, 1)
-            answer = refuse(request, late._to_wire())
+            answer = refuse(request, to_wire(late))
         except DHTError as error:
             self._node.metrics.fail(self._kind, error, 1)
-            answer = refuse(request, error._to_wire())
+            answer = refuse(request, to_wire(error))
         except Exception as error:  # noqa: BLE001  # fail the request now, not at its deadline
             self._log(trace)
-            answer = refuse(request, DHTError(f"the {self._kind} failed: {error!r}")._to_wire())
+            answer = refuse(request, to_wire(DHTError(f"the {self._kind} failed: {error!r}")))
         else:
             if len(self._tasks) >= CROWD:
                 self._node.busy.note_progress(started)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from agi.core.dht.coordinator.pending_ops import PendingOp, PendingOps
-from agi.core.dht.errors import OutcomeUnknown
+from agi.core.dht.errors import OutcomeUnknown, to_wire
 from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.protocol.wire.messages import OpResult
 
@@ -35,7 +35,7 @@ class UnanimousWrites:
         if accepted == needed or failed:
             error = OutcomeUnknown("the write took effect, but not on all replicas", needed=needed, answered=accepted)
             for pending, result in self.held.pop(round_, ()):
-                self._pending_ops.answer(pending, result if accepted == needed else OpResult(error=error._to_wire()))
+                self._pending_ops.answer(pending, result if accepted == needed else OpResult(error=to_wire(error)))
 
     def retry(self, round_: Round) -> None:
         """Tries a new round, because a replica will not accept this one."""

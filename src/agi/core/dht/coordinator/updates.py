@@ -12,7 +12,7 @@ import msgspec
 from agi.core.dht.coordinator.consensus import RegisterProposer
 from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.coordinator.requests import ReplyTo, check_time_left, refusal
-from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown
+from agi.core.dht.errors import ClockSkew, DHTError, InvalidRequest, OutcomeUnknown, to_wire
 from agi.core.dht.protocol.invariants import violated
 from agi.core.dht.protocol.registers.consensus import LOOK_WITHIN_S, validate
 from agi.core.dht.protocol.replication.dedup import RequestTable
@@ -22,9 +22,9 @@ from agi.core.dht.transport.sessions import deliver
 from agi.core.dht.types import BATCH_BYTES_MAX
 
 TIMEOUT_MS_MAX = 3_600_000
-TRUNCATED_RESULT = OpResult(error=TRUNCATED._to_wire())
+TRUNCATED_RESULT = OpResult(error=to_wire(TRUNCATED))
 """The result of a read whose record does not fit the reply."""
-_UNANSWERED = OpResult(error=OutcomeUnknown("the operation has no result")._to_wire())
+_UNANSWERED = OpResult(error=to_wire(OutcomeUnknown("the operation has no result")))
 
 
 class _InFlightBatch:
@@ -84,7 +84,7 @@ class Updates:
         try:
             cost = self._admit(request, client, started)
         except DHTError as error:
-            answer = self._stamped(UpdateReply(request.id, [], refusal(error)._to_wire()))
+            answer = self._stamped(UpdateReply(request.id, [], to_wire(refusal(error))))
             self._dedup.add(client, request.id, answer, 1)  # Also refuses a first attempt that is still in flight.
             reply(answer)
             return None

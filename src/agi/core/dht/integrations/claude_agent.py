@@ -130,9 +130,9 @@ class DHTSessionStore(KeepsValues, SessionStore):
     def _is_renewal_due(self, marker: Entry | None) -> bool:
         """Returns whether it is time to renew the TTLs of a session's subagents, which could otherwise expire before
         the session's newest entry. `marker` is the key that records their last renewal, and the TTL at that time."""
-        if marker is None or marker.expires_at is None:
+        if marker is None or marker.expires_ms is None:
             return bool(self.ttl_seconds)
-        left_s = (marker.expires_at - core_of(self._dht).time.latest_expiry_ms()) / 1000
+        left_s = (marker.expires_ms - core_of(self._dht).time.latest_expiry_ms()) / 1000
         is_same_ttl = float(marker.value or 0) == self.ttl_seconds
         return not self.ttl_seconds or not is_same_ttl or left_s < (MARKER_TTLS - RENEWED_AFTER) * self.ttl_seconds
 

@@ -300,7 +300,7 @@ class OwnKeys:
 
     async def renew(self, page: Iterable[Entry], until_ms: float) -> None:
         """Resets the TTL of the entries in a page of `iterate_stored`, except those that expire after `until_ms`."""
-        names = [entry.key for entry in page if (entry.expires_at or 0) < until_ms]
+        names = [entry.key for entry in page if (entry.expires_ms or 0) < until_ms]
         await all_of(self.touch(name, self.ttl_seconds) for name in names)
 
     async def delete_many(self, names: Iterable[str], *, whole: bool = True) -> dict[str, bool]:
@@ -397,7 +397,7 @@ class OwnKeys:
     def _to_named_entry(self, entry: Entry) -> Entry:
         """Returns a copy of an entry without the integration's prefix in its key."""
         key = entry.key[len(self.known_start or "") :]
-        return Entry(key, entry.value, entry.version, entry.expires_at, entry.created_at, entry.updated_at)
+        return Entry(key, entry.value, entry.version, entry.expires_ms, entry.created_ms, entry.updated_ms)
 
     def owns_key(self, key: str) -> bool:
         """Returns whether a key under this prefix is ours, and not that of another integration."""

@@ -9,6 +9,7 @@ from agi.core.dht.observability.humanize import count_text
 from agi.core.dht.protocol.swim.view import GONE
 from agi.core.dht.ring.topology import describe_note
 from agi.core.dht.ring.transition import share_without_quorum
+from agi.core.dht.types import status_word
 
 
 def under_replication_reasons(node: NodeComponents) -> list[str]:
@@ -55,7 +56,7 @@ def _reasons(node: NodeComponents) -> Iterator[str]:
     for name, peer in sorted(node.peers.all.items()):
         status = node.detector.status(name)
         if status in GONE:
-            yield f"{name} is {status._word}"
+            yield f"{name} is {status_word(status)}"
         elif name not in node.peers.connected:
             yield f"{name} is not connected: {peer.last_error}"
 

@@ -22,7 +22,7 @@ from agi.core.dht.ring.hosts import by_host, can_spread, overloaded, shares_host
 from agi.core.dht.ring.remedies import CANCEL, Remedy, only_dead_host, remedy_for
 from agi.core.dht.ring.topology import NORMAL, Member, Topology, describe_note
 from agi.core.dht.ring.transition import JointRing, has_quorum, least_spare, majority, spare_replicas
-from agi.core.dht.types import NOWHERE, MemberStatus
+from agi.core.dht.types import NOWHERE, MemberStatus, status_word
 
 Answers = Mapping[str, Mapping[str, Any]]
 """Each node's response to a status or statistics query, by node id. A node that did not respond has {"error": ...}."""
@@ -239,7 +239,7 @@ class ClusterState:
             return "unreachable"
         others = [other for other in self.nodes if other["reachable"]]
         seen = {other["peers"].get(node["node_id"], {}).get("status") for other in others}
-        return MemberStatus.LEFT._word if "LEFT" in seen else MemberStatus.DEAD._word
+        return status_word(MemberStatus.LEFT) if "LEFT" in seen else status_word(MemberStatus.DEAD)
 
     def lines(self) -> Iterator[str]:
         """Yields the lines in which `agi-dht status` describes the cluster's health to scripts. Scripts match how each
@@ -283,7 +283,7 @@ class ClusterState:
         """Yields warnings and suggested actions for an operator."""
         if self._down:
             states = {self._gone(node) for node in self._down.values()}
-            state = states.pop() if len(states) == 1 else MemberStatus.DEAD._word
+            state = states.pop() if len(states) == 1 else status_word(MemberStatus.DEAD)
             dead = self._dead_nodes()
             yield f"{dead.are(state)}: {dead.what_to_do(self._options)}"
         for node in self.nodes:
@@ -549,7 +549,7 @@ def _broken_links(name: str, state: Mapping[str, Any], silent: Collection[str]) 
         if peer in silent:
             continue  # That peer is reported separately.
         if link["status"] in ("DEAD", "LEFT"):
-            yield f"{name} sees that {peer} is {MemberStatus[link['status']]._word}"
+            yield f"{name} sees that {peer} is {status_word(MemberStatus[link['status']])}"
         if not link["connected"]:
             yield f"{name} to {peer}: {link['error']}"
 
@@ -686,7 +686,7 @@ def reasons_for_people(answers: Answers) -> list[str]:
     condensed: dict[str, Mapping[str, Any]] = {}
     for name, answer in answers.items():
         if name in silent:
-            states = (f"{name} is {status._word}" for status in (MemberStatus.LEFT, MemberStatus.DEAD))
+            states = (f"{name} is {status_word(status)}" for status in (MemberStatus.LEFT, MemberStatus.DEAD))
             condensed[name] = {"error": next((state for state in states if state in reported), answer["error"])}
         else:
             condensed[name] = {**answer, "missing": [each for each in answer.get("missing", ()) if each not in implied]}
@@ -696,7 +696,9 @@ def reasons_for_people(answers: Answers) -> list[str]:
 def _follows_from_outage(reason: str, silent: Collection[str]) -> bool:
     """Whether a peer's reason says only that silent nodes are away or behind. Nodes report their reasons as text."""
     about = (
-        re.match(rf"(\S+) is (?:not connected|{MemberStatus.DEAD._word}$|{MemberStatus.LEFT._word}$)", reason)
+        re.match(
+            rf"(\S+) is (?:not connected|{status_word(MemberStatus.DEAD)}$|{status_word(MemberStatus.LEFT)}$)", reason
+        )
         or re.search(r" hints? (?:waits? )?for ([^\s,]+)", reason)
         or re.search(r"compared yet with (.+)", reason)
     )

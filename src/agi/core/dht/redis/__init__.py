@@ -30,7 +30,5 @@ def read(value: bytes | None) -> Value:
     if isinstance(found, Stream):
         raise InvalidRequest("a stream must be read through the Redis port")
     if isinstance(found, Sequence | LargeCollection):
-        raise InvalidRequest(
-            f"this is only the manifest of a collection of {len(found)} members: read it with get_large"
-        )
+        raise InvalidRequest(f"this is only the manifest of a collection of {len(found)} members: read it with `get`")
     return found

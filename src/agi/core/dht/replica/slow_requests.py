@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from agi.core.dht.errors import DHTError, NotReady, Overloaded
+from agi.core.dht.errors import DHTError, NotReady, Overloaded, to_wire
 from agi.core.dht.protocol.catalog import refuse
 from agi.core.dht.protocol.wire.messages import Message, WireError
 from agi.core.dht.replica.node_state import NodeBase
@@ -32,7 +32,7 @@ class SlowRequestServer:
     def begin(self, session: PeerSession, link: Link, message: Any, refusal: WireError | None) -> bool:
         """Starts serving a request, unless it is refused. Returns whether it started."""
         if refusal is None and self.in_flight >= self.most:
-            refusal = Overloaded(f"{self.in_flight} {self._what} are already being served")._to_wire()
+            refusal = to_wire(Overloaded(f"{self.in_flight} {self._what} are already being served"))
         if refusal is not None:
             session.answer(link, refuse(message, refusal))
             return False
@@ -44,9 +44,9 @@ class SlowRequestServer:
         try:
             reply = await self._answer(session.name, message)
         except DHTError as error:
-            reply = refuse(message, error._to_wire())
+            reply = refuse(message, to_wire(error))
         except TimeoutError:
-            reply = refuse(message, NotReady(f"{self._node.node_id} timed out serving {self._what}")._to_wire())
+            reply = refuse(message, to_wire(NotReady(f"{self._node.node_id} timed out serving {self._what}")))
         finally:
             self.in_flight -= 1
         session.answer(link, reply)

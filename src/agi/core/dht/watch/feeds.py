@@ -28,7 +28,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
-from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt
+from agi.core.dht.errors import DHTError, InvalidRequest, Overloaded, StorageCorrupt, to_wire
 from agi.core.dht.observability.metrics import Metrics
 from agi.core.dht.protocol.formats.record import FLAGS, HEADER, HELD, REGISTER, VALUE_OMITTED
 from agi.core.dht.protocol.wire.messages import (
@@ -473,7 +473,7 @@ class Feeds:
         gone = [feed for link in session.links for feed in self._by_link.get(link, ())]
         for feed in gone:
             if not allows(feed.range.start, feed.range.end):
-                self._send_message(feed, Followed(feed.key[1], error=error._to_wire()))
+                self._send_message(feed, Followed(feed.key[1], error=to_wire(error)))
                 self._drop(feed)
 
     def link_closed(self, link: Link) -> None:

@@ -40,7 +40,7 @@ def set_role(role: str, read: tuple[str, ...], write: tuple[str, ...], lock: tup
     {user} in a prefix expands to the user's name, which gives each user a private key range. An empty prefix matches
     all keys. Connected users get the new permissions within 2 seconds.
 
-    The chunks of a large value need the same permission as its key. Deleting them with `delete_large`, or changing
+    The chunks of a large value need the same permission as its key. Deleting them with `delete --large`, or changing
     their TTL, also needs permission to read that key.
 
     --json prints the same as `access show`.

@@ -97,7 +97,7 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
         raise click.exceptions.Exit(NOT_FOUND_EXIT_CODE)
     if output.as_json():
         shown = {"key": key, "found": True, **output.value_field(entry.value), **output.exact("version", entry.version)}
-        times = {"expires_at": entry.expires_at, "created_at": entry.created_at, "updated_at": entry.updated_at}
+        times = {"expires_at": entry.expires_ms, "created_at": entry.created_ms, "updated_at": entry.updated_ms}
         output.document({**shown, **times})
     else:
         shown_value = output.paragraphs(entry.value)
@@ -115,7 +115,6 @@ def get(key: str, out: Path | None, fence: str | None) -> None:
 @keep_ttl_option
 @if_version_option
 @click.option("--if-absent", is_flag=True, help="Only if the key holds no value.")
-@click.option("--large", is_flag=True, help="Store the value as `put_large` does, and print no version.")
 @fence_option
 @cluster_options(level=True)
 def put(
@@ -126,7 +125,6 @@ def put(
     keep_ttl: bool,
     if_version: int | None,
     if_absent: bool,
-    large: bool,
     fence: str | None,
 ) -> None:
     """Store a value and print its version.
@@ -158,8 +156,6 @@ def put(
         agi-dht put leader n7 --if-absent --ttl 30
     """
     uses_consensus = if_version is not None or if_absent or fence is not None or keep_ttl
-    if large and uses_consensus:
-        raise click.BadParameter("--large cannot be combined with --if-version, --if-absent, --fence or --keep-ttl")
     _check_ttl(ttl, keep_ttl)
     encode_key(key)
     _check_version(if_version, if_absent)
@@ -170,19 +166,14 @@ def put(
     with _open_value(value, file) as source:
         data = _read(source, file, -1 if is_whole else VALUE_BYTES_MAX + 1)
         with connected(create=True) as client, _report_conflict(key, if_version):
-            version, size = _store(client, key, data, source, terms, large=large)
-    if not large:
-        _print_stored(key, version, size)
-    elif output.as_json():
-        output.document({"key": key, "bytes": size})
+            version, size = _store(client, key, data, source, terms)
+    _print_stored(key, version, size)
 
 
-def _store(
-    client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any], *, large: bool
-) -> tuple[int, int]:
+def _store(client: SyncDHTClient, key: str, data: bytes, rest: BinaryIO, terms: dict[str, Any]) -> tuple[int, int]:
     """Stores a value that starts with `data` and continues in `rest`.
 
-    Returns its version (0 if unknown) and its size. `terms` are the keyword arguments for `put`.
+    Returns its version and its size. `terms` are the keyword arguments for `put`.
     """
     from agi.core.dht.parts.reassembly import MANIFESTS  # It is slow to import, and --help has no need.
 
@@ -191,9 +182,6 @@ def _store(
         writer = client.open_writer(key, **terms)
         streams.upload(writer, data, rest, _known_size(rest))
         return writer.version, writer.size
-    if large:
-        client.put_large(key, data, ttl_seconds=terms["ttl_seconds"])
-        return 0, len(data)
     return client.put(key, data, **terms), len(data)
 
 
@@ -447,7 +435,7 @@ def delete(keys: tuple[str, ...], prefix: str | None, large: bool, if_version: i
     shown = _fence(fence)
     with connected(create=True) as client:
         if large:
-            existed = {key: client.delete_large(key) for key in dict.fromkeys(keys)}
+            existed = {key: streams.delete_with_chunks(client, key) for key in dict.fromkeys(keys)}
         elif if_version is None and shown is None:
             existed = client.delete_many(dict.fromkeys(keys))
         else:
@@ -542,7 +530,7 @@ def _print_entries(client: SyncDHTClient, prefix: str, span: dict[str, Any], lim
     for entry, size in islice(entries, limit):
         if output.as_json():
             shown = {"key": entry.key, "bytes": size, **output.exact("version", entry.version)}
-            shown["expires_at"] = entry.expires_at
+            shown["expires_at"] = entry.expires_ms
             output.document({**shown, **output.value_field(entry.value)} if values else shown)
         else:
             output.row(entry.key, output.value_text(entry.value) if values else str(size))

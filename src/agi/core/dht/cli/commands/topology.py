@@ -17,7 +17,7 @@ from agi.core.dht.cli.commands.membership import (
 )
 from agi.core.dht.cli.connection import FIND_TIMEOUT_S, cluster_options, connected, request_timeout_s
 from agi.core.dht.cli.node_names import node_ids
-from agi.core.dht.types import MemberStatus
+from agi.core.dht.types import MemberStatus, status_word
 
 if TYPE_CHECKING:
     from agi.core.dht.results import ChangePlan, PastEpoch
@@ -68,7 +68,7 @@ def topology(context: click.Context) -> None:
     output.line(f"cluster {found['cluster']}, {epoch}, {output.count_text(found['factor'], 'replica')}")
     columns = ("node", "address", "state", "status", "voter")
     if sys.stdout.isatty():
-        members = [{**member, "status": MemberStatus[member["status"]]._word} for member in members]
+        members = [{**member, "status": status_word(MemberStatus[member["status"]])} for member in members]
     rows = [(m["node_id"], m["address"], m["state"], m["status"], "yes" if m["voter"] else "") for m in members]
     output.table(columns, rows)
     output.table(

@@ -56,7 +56,7 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
                 write = output.write if out is None else opened.enter_context(files.replacing(out)).write
                 advance = opened.enter_context(_progress("read", reader.size))
                 while written < reader.size:
-                    block = reader.read(written, BLOCK_BYTES)
+                    block = reader.read(offset=written, size=BLOCK_BYTES)
                     write(block)
                     written += len(block)
                     advance(len(block))
@@ -65,6 +65,15 @@ def download(client: SyncDHTClient, key: str, out: Path | None, fence: Fence | N
             if written and (out is None or files.is_stream(out)):
                 raise
     return True
+
+
+def delete_with_chunks(client: SyncDHTClient, key: str) -> bool:
+    """Deletes a value and its chunks now. Returns whether it existed."""
+    # The client is slow to import, and --help has no need.
+    from agi.core.dht.client.api.large_values import LargeValues
+    from agi.core.dht.client.sync.bridge import runner_of, unwrap
+
+    return runner_of(client)(LargeValues(unwrap(client)).delete(key))
 
 
 def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: Any) -> Iterator[tuple[Entry, int]]:
@@ -89,7 +98,7 @@ def scan_sizes(client: SyncDHTClient, prefix: str, preview_bytes: int, **span: A
                     entry = replace(stored, value=b"")
                     size = reader.size
                     if preview_bytes:
-                        entry = replace(stored, value=run(reader.read(0, preview_bytes)))
+                        entry = replace(stored, value=run(reader.read(size=preview_bytes)))
                 elif stored.value.startswith(reassembly.MANIFESTS):
                     entry = client.get_entry(stored.key)
             if entry is not None:

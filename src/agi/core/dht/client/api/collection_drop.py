@@ -13,7 +13,7 @@ from agi.core.dht.client.api.parts import PartsStore
 from agi.core.dht.client.api.scan import next_entries, next_keys, start_scan
 from agi.core.dht.parts.large import inline_part
 from agi.core.dht.parts.reserved import RESERVED_PREFIXES, is_internal
-from agi.core.dht.protocol.formats.vectors import MARK, definition_of
+from agi.core.dht.protocol.formats.vectors import MARK, definition_of, pack_definition
 from agi.core.dht.runtime.retry import exempt_from_load_shedding
 from agi.core.dht.types import Consistency, Entry
 
@@ -39,7 +39,7 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
         found = definition_of(stored)
         if found.drop_id:  # Overlapping drops share a mark.
             return stored
-        return msgspec.structs.replace(found, dropping=True, drop_id=drop_id)._packed
+        return pack_definition(msgspec.structs.replace(found, dropping=True, drop_id=drop_id))
 
     def is_own(entry: Entry) -> bool:
         """Whether a key belongs to the collection that is being dropped. Its prefix may overlap other collections and
@@ -64,7 +64,7 @@ async def drop(client: KeyValueClient, prefix: str, chosen: Callable[[str], bool
         await _strip_vectors(client, prefix, is_marked, timeout)
     else:
         await PartsStore(client, needs_quorum=True).delete_prefix(prefix, is_own, timeout, is_marked)
-    emptied = msgspec.structs.replace(definition_of(marked), emptied=True)._packed
+    emptied = pack_definition(msgspec.structs.replace(definition_of(marked), emptied=True))
     if await client.update(key, lambda stored: emptied if stored == marked else stored, timeout=timeout) == emptied:
         await outlast_leases()  # An overlapping drop may still be deleting a page (M13).
         await client.update(key, lambda stored: None if stored == emptied else stored, timeout=timeout)

@@ -52,7 +52,7 @@ async def has_waiters(manager: LockManager, entry: Entry | None) -> bool:
         return False
     if holder_of(entry.value):
         return True
-    if manager.core.time.version_ms() - entry.updated_at > WAITER_LOCK_LEASE_MS:
+    if manager.core.time.version_ms() - entry.updated_ms > WAITER_LOCK_LEASE_MS:
         return False
     with contextlib.suppress(DHTError):  # The lock is also free while it passes from one waiter to the next.
         return (await manager.ask(LockWait(0, 0, entry.key.encode(), 0, "newcomer"), ASK_S)).is_wanted

@@ -10,13 +10,14 @@ from typing import TYPE_CHECKING, Any
 from agi.core.dht.client.api.base import CallGroup
 from agi.core.dht.client.api.repair import run_repairs
 from agi.core.dht.client.cluster.view import ring_of
-from agi.core.dht.client.config import DHTConfig
+from agi.core.dht.client.config import DHTConfig, config_of
 from agi.core.dht.client.core.base import ClientCore
 from agi.core.dht.client.core.node_requests import decode_reply
 from agi.core.dht.client.core.topology import QUERY_TIMEOUT_S
 from agi.core.dht.errors import DHTError, NotReady
 from agi.core.dht.protocol.wire.messages import Query
 from agi.core.dht.ring import HashRing
+from agi.core.dht.ring.consistent import match_ring
 from agi.core.dht.types import encode_key
 
 if TYPE_CHECKING:
@@ -44,7 +45,7 @@ class InspectionCalls(CallGroup):
     def config(self) -> DHTConfig:
         """The `DHTConfig` passed to the constructor, or else the cluster's settings."""
         if self._config is None and self._core.session is not None:
-            return DHTConfig._of(self._core.session.cluster.topology)
+            return config_of(self._core.session.cluster.topology)
         return self._config or DHTConfig()
 
     @property
@@ -60,7 +61,7 @@ class InspectionCalls(CallGroup):
         if epoch != view.epoch:
             # Unless the application supplied the ring, build a new one: another thread may be reading the old one.
             ring = self._ring or HashRing()
-            ring._follow(view.ring or ring_of(view.topology, None))
+            match_ring(ring, view.ring or ring_of(view.topology, None))
             self._rings = view.epoch, ring
         return ring
 

@@ -20,7 +20,7 @@ class ClusterTime:
         self._clock = clock
 
     def expiry_ms(self) -> int:
-        """Returns the cluster's current time, for comparison with an entry's `expires_at`."""
+        """Returns the cluster's current time, for comparison with an entry's `expires_ms`."""
         now = self._clock.boottime()
         return max((node.wall_ms_at(now) for node in self._cluster.up), default=0)
 
@@ -35,6 +35,6 @@ class ClusterTime:
         return max(self.expiry_bound_ms(), self._clock.wall_ms())
 
     def version_ms(self) -> int:
-        """Returns the cluster's current time, for comparison with a version or with an entry's `updated_at`."""
+        """Returns the cluster's current time, for comparison with a version or with an entry's `updated_ms`."""
         now = self._clock.monotonic()
         return physical_ms(max((node.version_at(now) for node in self._cluster.up), default=0))

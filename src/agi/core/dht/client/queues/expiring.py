@@ -72,12 +72,12 @@ class ResultRescuer:
         store, records, job_id, keep = result
         with contextlib.suppress(DHTError):  # The handle's own read reports it.
             (entry,) = (await store.get_entries([records.key_of(job_id)])).values()
-            if entry is None or not entry.expires_at:
+            if entry is None or not entry.expires_ms:
                 return
             record = record_of(entry.value)
             if record.result is None:
                 return
-            spare_s = (entry.expires_at - store.wall_ms()) / 1000 - min(MARGIN_S, record.keep_s / 2)
+            spare_s = (entry.expires_ms - store.wall_ms()) / 1000 - min(MARGIN_S, record.keep_s / 2)
             if spare_s > FIRST_CHECK_S:
                 self.watch(number, result, spare_s)
             else:

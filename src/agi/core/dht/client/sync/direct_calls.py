@@ -29,7 +29,7 @@ from agi.core.dht.protocol.formats.omitted_values import LARGE_RECORD_BYTES, is_
 from agi.core.dht.protocol.formats.record import FLAGS
 from agi.core.dht.protocol.wire.messages import Message, ReplicaPut, ReplicaPutReply, ReplicaRead, ReplicaReadReply
 from agi.core.dht.transport.codec import encode
-from agi.core.dht.types import QUORUM
+from agi.core.dht.types import QUORUM, replies_needed
 
 T = TypeVar("T")
 Heard: TypeAlias = list[tuple[Remote, Message]]
@@ -185,7 +185,7 @@ class DirectCalls:
                 linked[node].send(frame)
             except LinkClosed:
                 self._sockets.drop(node)
-        needed = options.level._needed(len(nodes))
+        needed = replies_needed(options.level, len(nodes))
         while put.acks < needed:
             if len(put.replies) == len(nodes):
                 return self._fall_back(put)

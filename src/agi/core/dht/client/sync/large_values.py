@@ -16,7 +16,6 @@ from agi.core.dht.client.api.large_values import (
     split_at_chunks,
     write_all,
 )
-from agi.core.dht.client.api.lone_offset import warns_of_lone_offset
 from agi.core.dht.client.sync.bridge import CoroutineRunner, ReopenedAfterFork, SyncWrapper
 from agi.core.dht.client.sync.forwarders import ValueReaderForwarders
 from agi.core.dht.errors import ClientClosed, DHTError
@@ -31,7 +30,7 @@ class SyncValueReader(RangeReader, ReopenedAfterFork[ValueReader], ValueReaderFo
     several threads may use it at once.
 
     Attributes:
-        key, version, expires_at, created_at, updated_at: as in an `Entry`.
+        key, version, expires_ms, created_ms, updated_ms: as in an `Entry`.
         size: the value's size in bytes.
     """
 
@@ -42,20 +41,19 @@ class SyncValueReader(RangeReader, ReopenedAfterFork[ValueReader], ValueReaderFo
         self.key = inner.key
         self.size = inner.size
         self.version = inner.version
-        self.expires_at = inner.expires_at
-        self.created_at = inner.created_at
-        self.updated_at = inner.updated_at
+        self.expires_ms = inner.expires_ms
+        self.created_ms = inner.created_ms
+        self.updated_ms = inner.updated_ms
 
-    @warns_of_lone_offset
-    def read(self, offset: int = 0, size: int | None = None) -> bytes:
+    def read(self, *, offset: int = 0, size: int | None = None) -> bytes:
         """Returns `size` bytes from `offset` on, or fewer if the value ends first. None reads to the end.
 
-        A file's `read(n)` takes a size, so that form gives a RuntimeWarning here. Write `read(offset=n)`.
+        A reader has no position, so it is not a file, and `read(n)` raises TypeError. To copy a value, use `write_to`.
 
         Raises InvalidRequest, VersionConflict, Unavailable, and StorageCorrupt if chunks are missing although the value
         was not replaced.
         """
-        return self._call(self._inner.read(offset, size))
+        return self._call(self._inner.read(offset=offset, size=size))
 
     def write_to(self, file: SupportsWrite[bytes], offset: int = 0, size: int | None = None) -> int:
         """Copies the value, or a range of it, to a binary file object or a writer in bounded memory. Returns the number
@@ -65,7 +63,7 @@ class SyncValueReader(RangeReader, ReopenedAfterFork[ValueReader], ValueReaderFo
         """
         count = 0
         for start, step in split_at_chunks(self.size, offset, size):
-            write_all(file, self.read(start, step))
+            write_all(file, self.read(offset=start, size=step))
             count += step
         return count
 

@@ -32,5 +32,5 @@ class SyncCollection(ReopenedAfterFork[Collection], CollectionForwarders):
         *,
         text: str | None = None,
     ) -> bytes:
-        """Serializes an item, for client methods such as `put(..., if_absent=True)` and `put_large`."""
+        """Serializes an item, for client methods such as `put(..., if_absent=True)` and `open_writer`."""
         return self._inner.packed(vector, value, fields, text=text)

@@ -299,10 +299,10 @@ class DHTFileSystem(AsyncFileSystem):
             yield level
 
     def created(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self._entry(path, summary=True).created_at / 1000, UTC)
+        return datetime.fromtimestamp(self._entry(path, summary=True).created_ms / 1000, UTC)
 
     def modified(self, path: str) -> datetime:
-        return datetime.fromtimestamp(self._entry(path, summary=True).updated_at / 1000, UTC)
+        return datetime.fromtimestamp(self._entry(path, summary=True).updated_ms / 1000, UTC)
 
     def _entry(self, path: str, *, summary: bool = False) -> Entry:
         path = self._strip_protocol(path)

@@ -72,7 +72,7 @@ def changed(path: str) -> OSError:
 
 
 def expiry_of(entry: Entry) -> Expiry:
-    return None if entry.expires_at is None else datetime.fromtimestamp(entry.expires_at / 1000, UTC)
+    return None if entry.expires_ms is None else datetime.fromtimestamp(entry.expires_ms / 1000, UTC)
 
 
 def directory_info(path: str) -> dict[str, Any]:
@@ -86,9 +86,9 @@ def file_info(path: str, entry: Entry) -> dict[str, Any]:
         "type": "file",
         "version": entry.version,
         "ETag": f'"{entry.version:x}"',
-        "created": entry.created_at / 1000,
-        "mtime": entry.updated_at / 1000,
-        "expires": None if entry.expires_at is None else entry.expires_at / 1000,
+        "created": entry.created_ms / 1000,
+        "mtime": entry.updated_ms / 1000,
+        "expires": None if entry.expires_ms is None else entry.expires_ms / 1000,
     }
 
 
@@ -155,7 +155,7 @@ class FileStore(KeepsValues):
         return entry
 
     async def read(self, path: str, entry: Entry, start: int, size: int) -> bytes:
-        return await self._read(path, entry, lambda reader: reader.read(start, max(0, size)))
+        return await self._read(path, entry, lambda reader: reader.read(offset=start, size=max(0, size)))
 
     async def read_into(self, path: str, entry: Entry, start: int, buffer: Any) -> int:
         return await self._read(path, entry, lambda reader: reader.read_into(buffer, start))

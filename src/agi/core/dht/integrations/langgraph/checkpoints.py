@@ -306,7 +306,7 @@ class Steps:
                 return None
         if not steps:
             markers, head = await read_lease_and_entry(self._keys, self._thread(thread), self._head(thread, namespace))
-            if head is None or (head.expires_at and markers.lease is None):  # The head has outlived its step.
+            if head is None or (head.expires_ms and markers.lease is None):  # The head has outlived its step.
                 return None
         if await self._was_deleted(place, steps):
             if self._keys.ttl_seconds or any(step.lease for step, _ in steps.values()):

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from agi.core.dht.errors import InvalidRequest
 from agi.core.dht.integrations.collection import model_of
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.protocol.formats.vectors import COSINE, DOT, EUCLID, Definition
+from agi.core.dht.protocol.formats.vectors import COSINE, DOT, EUCLID, Definition, check_definition
 
 with needs("langgraph"):
     from langgraph.store.base import (
@@ -95,7 +95,7 @@ class Meaning:
         if (distance := index.get("distance_type", "cosine")) not in METRICS:
             raise InvalidRequest(f"distance_type must be one of {', '.join(METRICS)}; got {distance!r:.40}")
         self.definition = Definition(index["dims"], METRICS[distance], name)
-        self.definition._check()
+        check_definition(self.definition)
 
     def embed(self, texts: Texts) -> Vectors:
         """Calls the embedding model, once per distinct text."""

@@ -15,7 +15,7 @@ from typing import Any
 
 import structlog
 
-from agi.core.dht.errors import StorageError
+from agi.core.dht.errors import StorageError, to_wire
 from agi.core.dht.observability.audit import AuditLog
 from agi.core.dht.observability.audit_heads import SignedHead
 from agi.core.dht.protocol.catalog import ACCESS, ALL, ROWS, WRITES, keys_deleted_by, refuse
@@ -150,7 +150,7 @@ class Auditor:
                 if deleted:
                     self.write("delete", session.author, link.peer, keys_as_text(deleted), trace)
         except StorageError as error:
-            link.send(refuse(message, error._to_wire()))
+            link.send(refuse(message, to_wire(error)))
             return False
         return True
 

@@ -10,7 +10,7 @@ import asyncio
 
 import structlog
 
-from agi.core.dht.errors import DHTError, InvalidRequest, StorageError
+from agi.core.dht.errors import DHTError, InvalidRequest, StorageError, to_wire
 from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.observability.audit_heads import SignedHead, pack_head, sign, unpack_head
 from agi.core.dht.protocol.wire.messages import Query, WireError
@@ -102,5 +102,5 @@ class AuditWitnesses:
                 raise InvalidRequest(f"{session.name} may only send its own audit log head; got that of {head.node}")
             self._auditor.keep_head(head, session.name)
         except DHTError as error:
-            return error._to_wire()
+            return to_wire(error)
         return None

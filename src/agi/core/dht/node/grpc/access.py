@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from agi.core.dht.errors import DHTError, IdentityRefused
+from agi.core.dht.errors import DHTError, IdentityRefused, to_wire
 from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.grpc.messages import Context, ServiceCall, Stage
 from agi.core.dht.node.node import ClusterNode
@@ -71,7 +71,7 @@ def authorize(node: ClusterNode, message: messages.Message, call: ServiceCall) -
         batch = getattr(call, "batch", None)
         if batch is None or isinstance(denials, bool) or len(denials) == len(batch.keys):
             raise denial
-        batch.refuse(denials, denial._to_wire())
+        batch.refuse(denials, to_wire(denial))
 
 
 async def run_while_allowed(

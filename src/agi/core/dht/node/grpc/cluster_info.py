@@ -22,7 +22,6 @@ async def topology(gateway: Gateway, message: Query, call: ServiceCall) -> pb.Ge
         pb.Node(
             node_id=member["node_id"],
             address=member["address"],
-            data_address=member["data_address"],
             http_address=member["http_address"],
             weight=member["weight"],
             virtual_nodes=answer["virtual_nodes"],

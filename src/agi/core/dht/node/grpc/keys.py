@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from agi.core.dht.coordinator.reads import TRUNCATED
-from agi.core.dht.errors import DHTError
+from agi.core.dht.errors import DHTError, to_wire
 from agi.core.dht.node.grpc.gateway import Gateway
 from agi.core.dht.node.grpc.messages import (
     REPLY_BYTES_MAX,
@@ -87,12 +87,12 @@ async def batch_get(gateway: Gateway, message: messages.Get, call: ServiceCall) 
             try:
                 record = await reassemble_record(read, call.request.keys[position], record, limited=True)
             except DHTError as error:
-                detail = batch.detail(error._to_wire())
+                detail = batch.detail(to_wire(error))
 
         if detail is None and record is not None:
             cut = cut or (size > 0 and size + len(record) + ENTRY_BYTES > REPLY_BYTES_MAX)
             if cut:
-                detail = batch.detail(TRUNCATED._to_wire())
+                detail = batch.detail(to_wire(TRUNCATED))
 
         if detail is not None:
             results.append(pb.BatchGetResponse.Result(error=detail))

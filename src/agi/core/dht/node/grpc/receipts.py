@@ -23,7 +23,7 @@ import xxhash
 from google.protobuf.message import Message
 
 from agi.core.dht.coordinator.consensus import decided
-from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut, Unavailable, VersionConflict
+from agi.core.dht.errors import DHTError, InvalidRequest, TimedOut, Unavailable, VersionConflict, to_wire
 from agi.core.dht.node.node import ClusterNode
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.formats.record import HEADER
@@ -153,7 +153,7 @@ class Claim:
     def refused(self, error: DHTError) -> Receipt:
         """Returns the final receipt for an error which proves that no attempt has written."""
         version = error.version if isinstance(error, VersionConflict) else 0
-        return msgspec.structs.replace(self.receipt, refusal=(error._to_wire(), version))
+        return msgspec.structs.replace(self.receipt, refusal=(to_wire(error), version))
 
     async def finish(self, final: Receipt) -> bool:
         """Stores the result. Returns False if that failed, or if a later attempt has taken over."""

@@ -11,7 +11,7 @@ import structlog
 
 from agi.core.dht.coordinator.reads import TRUNCATED
 from agi.core.dht.coordinator.requests import ReplyTo
-from agi.core.dht.errors import DHTError, FrameTooLarge, from_wire
+from agi.core.dht.errors import DHTError, FrameTooLarge, from_wire, to_wire
 from agi.core.dht.node.components import NodeComponents
 from agi.core.dht.node.handlers.progress import ClientRequest, Operation, ProgressNotices, RequestInProgress
 from agi.core.dht.node.shm_table import HostTable
@@ -62,7 +62,7 @@ def keys_in(request: ClientRequest) -> int:
 def _without_values(reply: GetReply, indexes: Collection[int]) -> GetReply:
     records = [None if index in indexes else record for index, record in enumerate(reply.records)]
     # A key with two errors would be answered twice.
-    errors = dict.fromkeys(indexes, TRUNCATED._to_wire()) | dict(reply.errors or ())
+    errors = dict.fromkeys(indexes, to_wire(TRUNCATED)) | dict(reply.errors or ())
     return GetReply(reply.id, records, [*errors.items()], reply.error)
 
 
@@ -167,7 +167,7 @@ class ClientRequests:
             self._node.ready_coordinator()
             self._node.feeds.follow(session, link, request)
         except DHTError as error:
-            link.send(refuse(request, error._to_wire()))
+            link.send(refuse(request, to_wire(error)))
 
     def notifies_immediately(self, key: bytes) -> bool:
         """Returns whether this node notifies the key's watchers immediately.

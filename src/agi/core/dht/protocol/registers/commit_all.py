@@ -14,7 +14,7 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
-from agi.core.dht.errors import UNREADABLE, InvalidRequest, VersionConflict
+from agi.core.dht.errors import UNREADABLE, InvalidRequest, VersionConflict, to_wire
 from agi.core.dht.protocol.registers import step_ops
 from agi.core.dht.protocol.registers.consensus import COMMIT, IF_ABSENT, IF_VERSION, State, validate
 from agi.core.dht.protocol.registers.operations import apply
@@ -30,7 +30,7 @@ without the old one."""
 COMMITTED = OpResult(number=1)
 DECLINED = OpResult(number=NOT_STARTED)
 """Nothing was written, and the transaction should commit in two phases."""
-CONFLICT = OpResult(error=VersionConflict("a key has changed since the transaction read it, or is in use")._to_wire())
+CONFLICT = OpResult(error=to_wire(VersionConflict("a key has changed since the transaction read it, or is in use")))
 
 _decode = msgspec.msgpack.Decoder(
     list[tuple[Annotated[int, msgspec.Meta(ge=0)], tuple[bytes | None, int, int] | None]]

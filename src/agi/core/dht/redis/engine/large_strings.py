@@ -53,7 +53,7 @@ class Uploads:
             return False
         chunks = chunks_of(name, item.chunked.manifest)
         first = await self._client.get_entry(chunks[0]) if chunks else None
-        return first is not None and first.expires_at is None
+        return first is not None and first.expires_ms is None
 
     async def _release(self, name: str, *, is_used: bool) -> None:
         if name in self._made:
