@@ -356,6 +356,9 @@ async def test_a_wiped_node_without_peers_serves_no_empty_store(
         del command[at : at + 2]
         monkeypatch.setattr(cluster, "command", lambda i: command)
         wiped = await cluster.start_node(0)
+        with pytest.raises(DHTError, match="whose data this node lacks"):
+            async with DHTClient.open(cluster.addresses[0], timeout=1) as client:
+                await client.get("k")
         async with grpc.aio.insecure_channel(cluster.addresses[0]) as channel:
             for call in (DHTStub(channel).Get(GetRequest(key="k")), DHTStub(channel).Put(PutRequest(key="k"))):
                 with pytest.raises(grpc.aio.AioRpcError, match=r"whose data this node lacks.* --replace n0`"):
