@@ -151,9 +151,8 @@ test-frameworks: dist/frameworks/.installed  ## the integrations, with their fra
 	@scripts/system_packages frameworks
 	@scripts/test_frameworks "$(PYTHON)" dist/frameworks $(ONE_PART) $(if $(ONLY),-k $(ONLY))
 
-test-releases: $(STAMP) missing-packages dist/frameworks/.installed dist/redis/.installed  ## the examples, documentation and public tests of earlier releases on today's code: PART=1/3
-	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py $(addprefix --part ,$(PART)) \
-	  --frameworks dist/frameworks/bin/python --redis dist/redis/bin/python
+test-releases: $(STAMP) missing-packages dist/frameworks/.installed  ## the examples and manual of the last release on today's code
+	@env -u PYTHONDONTWRITEBYTECODE PYTHONPATH=. $(BIN)/python tests/releases/run.py --frameworks dist/frameworks/bin/python
 
 test-docs: $(STAMP) docs missing-packages  ## build the site, and check its API reference, and its diagrams in a browser
 	@$(BIN)/python -m pytest -n 0 tests/site

@@ -26,7 +26,7 @@ from bench.bytecodes import bytecodes_per_call
 from bench.machine import provenance
 from bench.regression_workloads import WORKLOADS
 
-from lab.releases import RELEASES, ROOT, export
+from lab.releases import COMMITS, RELEASE, ROOT, export
 
 RATIO_MAX = 1.3
 
@@ -101,7 +101,7 @@ def _bytecode_rows(release: Path) -> list[list[str]]:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
-    parser.add_argument("--release", choices=RELEASES, default=list(RELEASES)[-1])
+    parser.add_argument("--release", choices=COMMITS, default=RELEASE)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--copies", type=int, default=2, help="how often each version is started")
     parser.add_argument("--only", type=lambda text: text.split(","), default=list(WORKLOADS), help="the workloads")

@@ -15,8 +15,7 @@ from agi.core.dht.local import LocalCluster
 
 @pytest.fixture(autouse=True)
 def _time_for_programs(monkeypatch):
-    """Extends the limits that only end a program that hangs. Models are slow when other tests share the processors,
-    and the tests of earlier releases, which use this file too, allowed them a minute or two."""
+    """Extends the limits that only end a program that hangs. Models are slow when other tests share the processors."""
     run = subprocess.run
 
     def patient(*command, timeout=None, **options):

@@ -34,7 +34,6 @@ from agi.core.dht import OutcomeUnkown  # wrong
 from agi.core.dht.client import DHTCleint  # wrong
 from agi.core.dht.storage import MemoryBakend  # wrong
 from agi.core.dht.testing import SimClustre  # wrong
-from agi.core.dht.types import replies_needed
 
 MISSPELT = [OutcomeUnkown, DHTCleint, MemoryBakend, SimClustre]
 
@@ -118,4 +117,4 @@ def released_names_of_internals(client: DHTClient, lock: SyncLock, error: Outcom
     print(client.closed_by)  # wrong
     lock.acquire(wait=True)  # wrong
     error.to_wire()  # wrong
-    replies_needed(Consistency.QUORUM, 3)  # wrong
+    Consistency.QUORUM.needed(3)  # wrong

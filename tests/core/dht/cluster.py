@@ -26,8 +26,7 @@ from unittest import mock
 
 import msgspec
 from certificates import Certificates
-from waiting import HANG_S
-from waiting import until as until  # The tests of earlier releases import it from here.
+from waiting import HANG_S, until
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
 from agi.core.dht.config import Config, load_config

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import os
 import subprocess
 import sys
@@ -39,18 +38,6 @@ def test_unknown_name_raises_attribute_error() -> None:
 def test_the_package_alone_imports_neither_grpc_nor_asyncio() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
-
-
-@pytest.mark.parametrize(
-    ("module", "names"),
-    [
-        ("storage.base", ["Batch", "Page", "StorageBackend"]),
-        ("testing.history", ["Function", "Handle", "History", "MalformedHistory", "Operation", "Outcome"]),
-    ],
-)
-def test_modules_that_programs_extend_keep_their_names(module: str, names: list[str]) -> None:
-    found = importlib.import_module(f"agi.core.dht.{module}")
-    assert [name for name in names if not hasattr(found, name)] == []
 
 
 FROM_THE_LAB = """

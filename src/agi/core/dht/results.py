@@ -78,7 +78,7 @@ class ClusterTopology(TypedDict):
     hlc: int
     """The reporting node's hybrid logical clock."""
     kept_ms: NotRequired[int]
-    """The Unix time in ms by which the reporting node expires records. Older nodes omit it."""
+    """The Unix time in ms by which the reporting node expires records."""
     digest: str
     """A hash that identifies this topology."""
     voters: list[str]

@@ -89,9 +89,8 @@ def test_unknown_names_and_paths_outside_the_repository_are_refused(name, capfdb
         ("api#cognitive.Sessions", "class Sessions"),
         ("api#local.LocalCluster", "class LocalCluster"),
         ("api#calls-by-task", "## Calls by task"),
-        ("calls", "# Python API"),  # This and the next two were on the page of earlier versions.
-        ("calls#valuereader", "class ValueReader"),
-        ("calls#acquire", "acquire(self"),
+        ("api#valuereader", "class ValueReader"),
+        ("api#acquire", "acquire(self"),
     ],
 )
 def test_the_api_page_shows_docstrings(name, expected, capfdbinary):
@@ -108,22 +107,7 @@ def test_the_api_page_shows_no_special_or_private_members():
         assert not re.findall(r"__weakref__|__dict__|builtins\.|to_wire\(|add_note|For internal use", shown), name
 
 
-INTERNAL = {
-    "Consistency": {"needed"},
-    "DHTClient": {"closed_by"},
-    "DHTConfig": {"compare", "of"},
-    "DHTEntry": {"count", "index"},
-    "DHTError": {"to_wire"},
-    "Definition": {"check", "fits", "of_index", "packed"},
-    "HashRing": {"follow"},
-    "MemberStatus": {"word"},
-    "OlderNode": {"sent_as", "to_wire"},
-    "PlanCache": {"plan_or_turn"},
-    "Schedule": {"encode", "has_ticks_of", "tick_after"},
-    "SyncLock": {"acquire"},
-    "SyncPermit": {"acquire"},
-}
-"""The members without an underscore that are not public. Except for those of `tuple`, they are released aliases."""
+INTERNAL = {"DHTEntry": {"count", "index"}, "PlanCache": {"_plan_or_turn"}, "SyncLock": {"_acquire"}}
 
 
 def test_the_api_page_hides_internal_methods():

@@ -279,11 +279,11 @@ def test_values_of_any_size(dht: Any, tmp_path: Path) -> None:
     assert int(dht("put", "d:big", "--if-version", stored["version_text"], stdin=value[1:]).text) > stored["version"]
     assert dht("get", "d:big") == (0, value[1:], "")
     assert base64.b64decode(dht("get", "d:big", "--json").json["value_base64"]) == value[1:]
-    assert dht("put", "d:big", "--large", "--file", str(tmp_path / "big")) == (0, b"", "")
+    assert dht("put", "d:big", "--file", str(tmp_path / "big")).code == 0
     assert dht("get", "d:big").out == value
     assert dht("get", "d:big", "--out", str(tmp_path / "again")).code == 0
     assert (tmp_path / "again").read_bytes() == value
-    assert dht("put", "d:big", "--large", "--json", stdin=value[:-1]).json == {"key": "d:big", "bytes": len(value) - 1}
+    assert dht("put", "d:big", "--json", stdin=value[:-1]).json["bytes"] == len(value) - 1
     assert dht("delete", "d:big", "--large", "--json").json == {"existed": {"d:big": True}}
     assert dht("get", "d:big").code == 3
     assert dht("scan", chunk_prefix("d:big")) == dht("scan", work_under("d:big")) == (0, b"", "")
@@ -464,7 +464,7 @@ def test_bad_input_is_one_line_and_an_exit_code(
     [
         ["get"], ["get", "a", "b"], ["put"], ["delete"], ["nothing"], ["get", "k", "--nothing"], ["load"],
         ["scan", "--limit", "0"], ["scan", "--limit", "x"], ["put", "k", "v", "--ttl", "soon"], ["config"], [],
-        ["put", "k", "v", "--large", "--if-absent"], ["delete", "k", "--large", "--if-version", "1"],
+        ["put", "k", "v", "--large"], ["delete", "k", "--large", "--if-version", "1"],
         ["put", "k", "v", "--ttl", "1", "--keep-ttl"],
         ["put", "k", "v", "--if-version", "1", "--if-absent"], ["put", "k", "v", "--if-version", "one"],
         ["delete", "a", "b", "--if-version", "1"], ["cas", "k"], ["cas", "k", "--absent", "1", "2"],

@@ -35,8 +35,6 @@ from agi.core.dht.cli.commands.console import ClientBackend
 from agi.core.dht.client.api import restore, snapshots
 from agi.core.dht.client.api.snapshots import list_snapshots
 from agi.core.dht.client.cluster.connections import Connections
-from agi.core.dht.errors import to_wire
-from agi.core.dht.node.handlers.queries import Queries
 from agi.core.dht.node.http.prometheus import NodeSamples
 from agi.core.dht.parts.redis_trees import NODE_PREFIX
 from agi.core.dht.protocol.catalog import ACCESS, ROW_OF
@@ -590,23 +588,9 @@ async def test_bad_arguments_and_unsuitable_nodes(nodes_on_disk, command):
                 await client.snapshot(**arguments)
     for arguments in (("--to", ""), ("--list", "--keep", 1), ("--list", "--delete", "x"), ("--copy", "x")):
         assert (await command("snapshot", *arguments)).code == 2
-    answer = Queries.answer
-    older = {"n0"}
-
-    async def as_released(self, what, key):
-        if what == "snapshot" and self._node.node_id in older:
-            raise errors.InvalidRequest(f"unknown question {what!r}")
-        return await answer(self, what, key)
-
     async with nodes_on_disk(3) as cluster:
         client = await cluster.client()
-        with mock.patch.object(Queries, "answer", as_released):
-            taken = await client.snapshot(max_pause=5)
-            name = taken["name"]
-            assert taken["nodes"] == ["n1", "n2"]
-            older.add("n1")
-            with pytest.raises(errors.OlderNode, match=r"n0, n1 must run version 0\.8\.0"):
-                await client.snapshot()
+        name = (await client.snapshot(max_pause=5))["name"]
         for request in ({"name": name, "file": "../../CURRENT"}, {"name": "..", "file": "CURRENT"}):
             with pytest.raises(errors.InvalidRequest, match="malformed"):
                 await client._core.live().query("n2", "snapshot_read", msgspec.msgpack.encode(request))
@@ -642,16 +626,11 @@ async def test_status_asks_through_the_one_node_that_it_reaches(nodes_on_disk, c
 
 async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
     find = Connections._find
-    answer = Queries._try_answer
 
     async def only_n0(self, connection):
         if connection.node.node_id != "n0":
             raise errors.ConnectFailed("no route")
         return await find(self, connection)
-
-    async def as_released(self, session, request):
-        unknown = to_wire(errors.InvalidRequest(f"unknown query {request.what!r}"))
-        return (b"", unknown) if "@" in request.what else await answer(self, session, request)
 
     keys = [tmp_path / "key"] * 3
     backup = tmp_path / "backup"
@@ -660,12 +639,6 @@ async def test_one_forwarded_port_is_enough(tmp_path, nodes_on_disk, command):
         await (await source.client()).put_many(DATA)
         restoring = "restore", backup, "--key-file", keys[0]
         with mock.patch.object(Connections, "_find", only_n0):
-            with (
-                mock.patch.object(Queries, "_try_answer", as_released),
-                mock.patch("agi.core.dht.client.api.snapshots.RETRY_AFTER_S", ()),
-            ):
-                refused(await command("snapshot", "--to", backup, on=source), errors.Unavailable, "every node's port")
-            await until(lambda: source.node(0).snapshots._barrier.ended.is_set())
             run = await command("snapshot", "--to", backup, "--max-pause", 5, "--json", on=source)
             assert run.json["absent"] == {}
             assert (await command("top", "--once", "--json", on=source)).json["unanswered"] == []

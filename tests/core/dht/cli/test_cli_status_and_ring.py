@@ -81,13 +81,6 @@ def test_status_shows_the_state_of_every_node(dht: Any, cluster: Any) -> None:
     assert one.err.count("\n") == 1
 
 
-@pytest.mark.parametrize("port", ["data_address", "http_address"])
-def test_cli_can_connect_to_any_port_of_a_node(dht: Any, cluster: Any, port: str) -> None:
-    place = cluster.cluster.node(1).announced[port]
-    assert dht("status", "--connect", place).code == 0
-    assert dht("get", "no-such-key", "--connect", place).err == "not found: 'no-such-key'\n"
-
-
 @pytest.mark.parametrize("command", [["status"], ["get", "k"], ["bench", "--keys", "1", "--batch", "1"]], ids=" ".join)
 def test_another_service_is_not_mistaken_for_a_node(dht: Any, command: list[str]) -> None:
     with other_service() as address:

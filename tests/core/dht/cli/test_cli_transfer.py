@@ -475,9 +475,9 @@ def test_progress_is_a_bar_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
 
 def test_large_values_are_exported_whole(dht: Any, tmp_path: Path) -> None:
     values = {"joined": os.urandom(3_000_000), "split": os.urandom(9_000_001), "name": b"small"}
-    for name, value in values.items():
-        (tmp_path / name).write_bytes(value)
-        assert dht("put", f"t:w/{name}", "--large", "--file", str(tmp_path / name)).code == 0
+    with SyncDHTClient.open(os.environ["AGI_DHT_CONNECT"]) as client:
+        for name, value in values.items():
+            put_chunked(client, f"t:w/{name}", value)
     file = tmp_path / "all.jsonl"
     folder = tmp_path / "folder"
     assert dht("dump", "t:w/", "--to", str(file)).text == "dumped 3 keys, 11.4 MiB\n"

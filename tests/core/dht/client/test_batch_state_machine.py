@@ -140,7 +140,7 @@ def test_errors_are_classified_by_their_possible_effect(
 
 def test_only_non_idempotent_writes_wait_for_the_same_process() -> None:
     waits = {kind for kind in BatchKind if batch(kind).classify_lost_links() is BatchEvent.LINKS_BROKE}
-    operations = {BatchKind.UPDATE, BatchKind.TX_STEP, BatchKind.INCR_WITH_TTL}
+    operations = {BatchKind.UPDATE, BatchKind.TX_STEP}
     assert waits == {BatchKind.PUT, BatchKind.DELETE, *operations}
     assert batch(BatchKind.GET).classify_lost_links() is BatchEvent.NOTHING_DONE
     versioned = batch()

@@ -348,7 +348,7 @@ async def test_a_value_may_start_like_a_manifest() -> None:
             assert await client.get(KEY) == value
 
 
-async def test_an_inline_manifest_of_an_older_client_is_a_value_too() -> None:
+async def test_an_inline_manifest_that_an_earlier_version_stored_is_a_value_too() -> None:
     async with Cluster(1) as cluster:
         client = await cluster.client(once=["v:"])
         await client.put(KEY, large.packed(large.LargeHead(3, 1 << 20, small=b"old")), ttl_seconds=50)

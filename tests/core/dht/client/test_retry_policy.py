@@ -86,7 +86,7 @@ def test_backoff_grows():
 @pytest.mark.parametrize(
     "wire", [consensus.STARTED_TOO_LATE, consensus.OUTCOME_FORGOTTEN, to_wire(consensus.past_deadline_error())]
 )
-def test_a_reason_is_read_from_its_code_or_from_an_older_nodes_text(wire):
-    code, text, needed, reason = wire
-    assert reason_of(from_wire(code, "reworded", needed, reason)) is reason_of(from_wire(code, text)) is not Reason.NONE
+def test_a_reason_is_read_from_its_code(wire):
+    code, _, needed, reason = wire
+    assert reason_of(from_wire(code, "reworded", needed, reason)) is reason_of(from_wire(*wire)) is not Reason.NONE
     assert from_wire(*wire).answered == 0

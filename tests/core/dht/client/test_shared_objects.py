@@ -5,7 +5,6 @@ import random
 import shutil
 import sys
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -90,34 +89,26 @@ async def test_a_copy_between_the_two_kinds_of_client_is_complete_or_refused(cli
             client.open_writer("target").write_from(await other.open_reader("target"))
 
 
-@pytest.mark.parametrize(
-    ("arguments", "named", "warns"),
-    [
-        ((), {}, False),
-        ((0,), {}, False),
-        ((2,), {}, True),
-        ((2, None), {}, False),
-        ((2,), {"size": 9}, False),
-        ((), {"offset": 2}, False),
-    ],
-)
-async def test_only_a_lone_positional_offset_warns(arguments, named, warns):
+async def test_a_reader_takes_its_range_only_by_name():
     async with Cluster(1, factor=1) as cluster:
         client = await cluster.client()
         await client.put("key", b"value")
         reader = await client.open_reader("key")
 
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            found = await reader.read(*arguments, **named)
+        assert [await reader.read(), await reader.read(offset=2), await reader.read(size=2)] == [
+            b"value",
+            b"lue",
+            b"va",
+        ]
+        for arguments in ((0,), (2,), (2, 1)):
+            with pytest.raises(TypeError, match="positional"):
+                await reader.read(*arguments)
 
-    assert found == (b"lue" if 2 in (*arguments, *named.values()) else b"value")
-    assert [(each.category, each.filename) for each in caught] == [(RuntimeWarning, __file__)] * warns
 
-
-def test_code_that_takes_a_reader_for_a_file_gets_a_warning(client):
+def test_code_that_takes_a_reader_for_a_file_fails(client):
     client.put("key", b"value")
 
-    with pytest.warns(RuntimeWarning, match=r"read\(offset=1000\).*write_to"):
+    with pytest.raises(TypeError, match="positional"):
         shutil.copyfileobj(client.open_reader("key"), io.BytesIO(), 1000)
 
 

@@ -9,7 +9,6 @@ import pytest
 from cluster import LOST, Cluster
 
 from agi.core.dht import DHTClient, Entry, InvalidKey, InvalidRequest, InvalidTTL, Unavailable
-from agi.core.dht.errors import OlderNode
 from agi.core.dht.protocol.wire.messages import Message, UpdateReply
 from agi.core.dht.types import TTL_MS_MAX
 from lab.chunked import put_chunked
@@ -129,16 +128,6 @@ async def test_an_initial_ttl_applies_only_to_the_increment_that_creates_the_cou
         assert (await entry(client, "lasting")).expires_ms is None
         with pytest.raises(InvalidRequest, match="cannot be combined"):
             await client.incr("n", ttl_seconds=1, initial_ttl=1)
-
-
-async def test_an_older_node_refuses_an_initial_ttl_and_serves_the_calls_beside_it(monkeypatch) -> None:
-    monkeypatch.setattr("agi.core.dht.protocol.registers.consensus.ADD_IN_WINDOW", 12)
-    async with Cluster(1) as cluster:
-        client = await cluster.client()
-        refused, count = await asyncio.gather(client.incr("n", initial_ttl=1), client.incr("m"), return_exceptions=True)
-        assert isinstance(refused, OlderNode)
-        assert count == 1
-        assert await client.get("n") is None
 
 
 async def test_every_ttl_may_be_a_timedelta() -> None:

@@ -334,8 +334,8 @@ async def test_a_reused_id_does_not_answer_the_old_request(cluster: Cluster, cli
     assert await plans.find("tea") == new
 
 
-async def test_requests_are_shared_with_earlier_versions(client: DHTClient) -> None:
-    """They store only the plan's id for a request."""
+async def test_requests_that_earlier_versions_stored_are_found(client: DHTClient) -> None:
+    """They stored only the plan's id for a request."""
     plans = PlanCache(client, codec=Json())
     key = f"plan-request:{fingerprint('tea')}"
     old = await plans.put({"plan_id": "old"})

@@ -156,16 +156,14 @@ async def test_the_first_start_waits_for_as_many_nodes_as_are_expected_and_refus
 @effect_of("cluster.stay_out")
 async def test_a_decommissioned_node_stays_out_until_allowed_to_rejoin(tmp_path: Path) -> None:
     one_copy = ("--set", "replication.factor=1")
-    with held_ports(2) as (port, http_port):
+    with held_ports(1) as (port,):
         async with node(tmp_path, *one_copy, "--node-id", "a", name="a") as first, DHTClient(timeout=10) as client:
-            ports = ("--port", port, "--set", f"network.http_port={http_port}", "--set", "network.reuse_port=true")
+            ports = ("--port", port, "--set", "network.reuse_port=true")
             staying = ("--node-id", "b", "--peers", first.address, *one_copy, *ports, "--set", "cluster.stay_out=true")
 
             async def ready(expected: int) -> str:
                 """Returns the reason on the page of the second node, once it has this status."""
-                page = await result_of(
-                    lambda: fetch(f"127.0.0.1:{http_port}", "/readyz"), lambda got: got[0] == expected
-                )
+                page = await result_of(lambda: fetch(f"127.0.0.1:{port}", "/readyz"), lambda got: got[0] == expected)
                 return str(json.loads(page[1])["reason"])
 
             await client.connect([first.address])

@@ -21,7 +21,6 @@ from agi.core.dht.config import ENVIRONMENT, KNOBS, Config, NodeConfig, RingConf
 from agi.core.dht.config import __main__ as reference
 from agi.core.dht.config.tuning import CASES, COMMON
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.ring import Ring
 from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.types import Consistency
 
@@ -98,8 +97,6 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.shared.readers", "owner", ("group", "group"), ("ALL", "all"), ("owner", "owner")),
     ("dht.network.host", "auto", ("::1", "::1"), ("localhost", "localhost"), ("0.0.0.0", "0.0.0.0")),
     ("dht.network.port", 7000, ("0", 0), ("1", 1), ("63535", 63535)),
-    ("dht.network.data_port", None, ("0", 0), ("5", 5), ("auto", None)),
-    ("dht.network.http_port", None, ("65535", 65535), ("AUTO", None), (7, 7)),
     ("dht.network.unix_socket", "auto", ("/a.sock", "/a.sock"), ("", ""), ("/b.sock", "/b.sock")),
     ("dht.network.timeout_ms", 2000, ("10", 10), ("100", 100), (600000, 600000)),
     ("dht.network.retry_count", 3, ("0", 0), ("1", 1), (10, 10)),
@@ -348,7 +345,7 @@ def test_errors_name_file_and_line_and_the_nearest_key(tmp_path: Path, text: str
         ("timeout", "dht.network.timeout_ms or dht.health.probe_timeout_ms"),
         ("consistency", "dht.replication.read_consistency or dht.replication.write_consistency"),
         ("cluster.factor", "dht.replication.factor"),
-        ("netwrok.data_prt", "dht.network.data_port"),
+        ("netwrok.reuse_prt", "dht.network.reuse_port"),
     ],
 )
 def test_a_misspelt_setting_is_compared_with_all(given: str, meant: str) -> None:
@@ -433,7 +430,6 @@ def test_errors_name_the_command_line() -> None:
         ("dht.shared.readers", ["me"]),
         ("dht.network.host", ["a b", "[::1]"]),
         ("dht.network.port", ["-1", "65536"]),
-        ("dht.network.data_port", ["-1", "65536", "any"]),
         ("dht.network.unix_socket", ["/" + "x" * 100]),
         ("dht.network.timeout_ms", ["9", "600001"]),
         ("dht.network.retry_count", ["-1", "11"]),
@@ -488,9 +484,8 @@ def test_contradictory_settings_are_refused(overrides: dict[str, object], messag
 @pytest.mark.parametrize(
     "overrides",
     [
-        {"network.port": 0, "network.data_port": 0, "network.http_port": 0},
+        {"network.port": 0},
         {"network.port": 65000},
-        {"network.data_port": 7000, "network.http_port": 7000},
         {"storage.backend": "redis", "storage.redis_url": "redis://localhost"},
         {"cluster.bootstrap_nodes": "localhost:1,127.0.0.2:1,[::1]:2", "network.host": "0.0.0.0"},
         {"cluster.bootstrap_nodes": "h:7000"},
@@ -515,13 +510,17 @@ def test_a_config_checks_itself_and_is_frozen() -> None:
 # --- derived values
 
 
-def test_data_and_http_ports_derive_from_the_main_port() -> None:
-    config = load_config(None, {}, {"network.port": 7300})
-    assert (config.data_port, config.http_port) == (8300, 9300)
-    config = load_config(None, {}, {"network.port": 0})
-    assert (config.data_port, config.http_port) == (0, 0)
-    config = load_config(None, {}, {"network.port": 0, "network.data_port": 5, "network.http_port": 6})
-    assert (config.data_port, config.http_port) == (5, 6)
+@pytest.mark.parametrize("name", ["data_port", "http_port"])
+def test_a_removed_port_is_named_as_such_by_every_source(name: str, tmp_path: Path) -> None:
+    (tmp_path / "c.yaml").write_text(f"dht:\n  network:\n    {name}: auto\n")
+    for sources in (
+        (tmp_path / "c.yaml", {}, {}),
+        (None, {f"DHT_NETWORK_{name.upper()}": "0"}, {}),
+        (None, {}, {f"network.{name}": 0}),
+    ):
+        with pytest.raises(ConfigError, match=f"(?i){name} was removed.*delete it") as raised:
+            load_config(*sources)
+        assert "network.port" not in str(raised.value)
 
 
 @pytest.mark.parametrize(
@@ -614,17 +613,6 @@ def test_unix_socket_path(tmp_path: Path) -> None:
     assert load_config(None, {}, long).unix_socket_path() == path != Config().unix_socket_path()
 
 
-def test_this_node_as_a_member_of_the_ring() -> None:
-    config = load_config(
-        None,
-        {},
-        {"node.weight": 2, "ring.virtual_nodes": 10, "node.rack": "r1", "network.host": "::1", "node.id": "n1"},
-    )
-    node = config.as_node()
-    assert (node.node_id, node.address, node.port, node.metadata) == ("n1", "::1", 7000, {"rack": "r1"})
-    assert Ring([node]).vnode_count == 20
-
-
 def test_shared_settings_are_fields_of_hello() -> None:
     config = load_config(None, {}, {"cluster.name": "c", "replication.factor": 5, "ring.hash_algorithm": "xxh3"})
     shared = config.shared_settings()
@@ -637,8 +625,6 @@ def test_describe_shows_derived_values_and_masks_passwords() -> None:
     url = "rediss://user:s3:cr/et@h:1/0?password=s3cret&db=1"
     rows = {row[0]: row[1:] for row in load_config(None, {"DHT_STORAGE_REDIS_URL": url}, {}).describe()}
     assert list(rows) == list(KNOBS)
-    assert rows["dht.network.data_port"] == ("8000", "default (port + 1000)")
-    assert rows["dht.network.http_port"] == ("9000", "default (port + 2000)")
     assert rows["dht.node.id"] == ("127.0.0.1:7000", "default (advertise)")
     assert rows["dht.replication.read_consistency"] == ("QUORUM", "default")
     assert rows["dht.storage.redis_url"][0] == "rediss://***@h:1/0?password=***&db=1"

@@ -32,7 +32,7 @@ def configured(**settings: object) -> Config:
 async def test_the_first_node_keeps_its_settings_and_the_others_share_nothing() -> None:
     config = configured(
         node__id="a", node__advertise="dht-1:9000", storage__path="/data/node/", audit__path="/log", redis__port="6379",
-        network__http_port=8000, cluster__bootstrap_nodes="dht-2:9000", cluster__replaces="x,y",
+        cluster__bootstrap_nodes="dht-2:9000", cluster__replaces="x,y",
     )  # fmt: skip
     nodes = [await config_of(config, index) for index in range(3)]
     assert [(n.node.id, n.node.advertise, n.storage.path, n.audit.path, n.cluster.replaces) for n in nodes] == [
@@ -40,7 +40,7 @@ async def test_the_first_node_keeps_its_settings_and_the_others_share_nothing() 
         ("a-1", "dht-1:9001", "/data/node-1", "/log-1", "y"),
         ("a-2", "dht-1:9002", "/data/node-2", "/log-2", ""),
     ]
-    assert (nodes[2].network.port, nodes[2].http_port, nodes[2].redis.number) == (7002, 8002, 6381)
+    assert (nodes[2].network.port, nodes[2].redis.number) == (7002, 6381)
     assert nodes[1].cluster.bootstrap_nodes == ("dht-2:9000", "dht-1:9000", "dht-1:9002")
 
 

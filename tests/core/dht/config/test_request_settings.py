@@ -43,15 +43,12 @@ def port_of(address: str) -> int:
 @pytest.mark.real_time
 @effect_of("network.host")
 @pytest.mark.linux
-async def test_all_ports_bind_to_the_configured_host(tmp_path: Path) -> None:
+async def test_the_port_binds_to_the_configured_host(tmp_path: Path) -> None:
     for host, elsewhere in (("127.0.0.2", False), ("", True)):
         async with node(tmp_path, "--host", host, name=f"at{host}") as running:
-            said = running.announced
-            addresses = [said["address"], said["data_address"], said["http_address"]]
-            assert {address.rpartition(":")[0] for address in addresses} == {host or "127.0.0.1"}
-            for address in addresses:
-                assert answers("127.0.0.2", port_of(address))
-                assert answers("127.0.0.3", port_of(address)) == elsewhere  # another address of this machine
+            assert running.address.rpartition(":")[0] == (host or "127.0.0.1")
+            assert answers("127.0.0.2", port_of(running.address))
+            assert answers("127.0.0.3", port_of(running.address)) == elsewhere  # another address of this machine
 
 
 @pytest.mark.real_time
@@ -64,33 +61,6 @@ async def test_grpc_listens_on_the_configured_port(tmp_path: Path) -> None:
             async with DHTClient() as client:
                 await client.connect([f"127.0.0.1:{port}"])
                 await client.put("k", b"v")
-
-
-@pytest.mark.real_time
-@effect_of("network.data_port")
-async def test_native_protocol_listens_on_the_configured_port(tmp_path: Path) -> None:
-    with held_ports(1) as (port,):
-        arguments = ["--set", "network.reuse_port=true", "--set", f"network.data_port={port}"]
-        async with node(tmp_path, *arguments) as running, asking(f"127.0.0.1:{port}") as asker:
-            assert running.address == f"127.0.0.1:{port}"
-            assert asker.hello.address == running.address
-            assert asker.hello.address == running.address
-
-
-@pytest.mark.real_time
-@effect_of("network.http_port")
-async def test_http_listens_on_the_configured_port(tmp_path: Path) -> None:
-    with held_ports(1) as (port,):
-        async with node(tmp_path, "--set", "network.reuse_port=true", "--set", f"network.http_port={port}") as running:
-            assert running.announced["http_address"] == f"127.0.0.1:{port}"
-            async with asking(running.address) as asker:
-                assert asker.hello.http_address == f"127.0.0.1:{port}"
-            reader, writer = await asyncio.open_connection("127.0.0.1", port)
-            writer.write(b"GET /healthz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
-            async with asyncio.timeout(HANG_S):
-                assert (await reader.readline()).startswith(b"HTTP/1.1 200")
-            writer.close()
-            await writer.wait_closed()
 
 
 @pytest.mark.real_time
@@ -185,18 +155,14 @@ async def test_ucx_bytes_min_sets_the_size_threshold(tmp_path: Path) -> None:
 @pytest.mark.real_time
 @effect_of("network.reuse_port")
 async def test_port_held_by_the_launcher_is_bound_only_with_reuse_port(tmp_path: Path) -> None:
-    with held_ports(2) as (port, data_port):
-        arguments = ["--port", port, "--storage", "memory", "--set", f"network.data_port={data_port}"]
-        arguments += ["--set", "network.http_port=0", "--set", "network.unix_socket="]
+    with held_ports(1) as (port,):
+        arguments = ["--port", port, "--storage", "memory", "--set", "network.unix_socket="]
         refusal = await refused(tmp_path, *arguments)
         assert refusal.code == ConnectFailed.exit_code
         assert f"127.0.0.1:{port} for the node" in refusal.error
-        refusal = await refused(tmp_path, *arguments, "--port", 0)
-        assert refusal.code == ConnectFailed.exit_code
-        assert f"127.0.0.1:{data_port}" in refusal.error
         async with node(tmp_path, *arguments, "--set", "network.reuse_port=true") as running:
             assert answers("127.0.0.1", port)
-            assert running.address == f"127.0.0.1:{data_port}"
+            assert running.address == f"127.0.0.1:{port}"
 
 
 @asynccontextmanager

@@ -11,13 +11,11 @@ import time
 
 import pytest
 
-from agi.core.dht import storage
 from agi.core.dht.config import load_config
 from agi.core.dht.errors import DHTError, FolderMismatch, InvalidKey, InvalidRequest, StorageClosed, StorageError
 from agi.core.dht.node.lifecycle.process import _store
 from agi.core.dht.replica.identity import Ledger
-from agi.core.dht.storage import DHTEntry, MemoryBackend, RedisBackend, RocksDBBackend, StorageBackend, base
-from agi.core.dht.storage.memory import MemoryStore
+from agi.core.dht.storage import DHTEntry, MemoryBackend, RedisBackend, RocksDBBackend, StorageBackend
 
 pytestmark = pytest.mark.real_time
 
@@ -199,14 +197,6 @@ async def test_unreachable_redis_server_is_named_in_the_error(unused_tcp_port) -
         await RedisBackend(f"redis://127.0.0.1:{unused_tcp_port}").open()
     with pytest.raises(DHTError, match="invalid Redis URL"):
         await RedisBackend("localhost").open()
-
-
-def test_backend_names_still_construct_node_stores() -> None:
-    store = MemoryBackend(lambda key: key, max_mb=1)
-    assert type(store) is MemoryStore
-    assert isinstance(store, StorageBackend)
-    assert isinstance(store, base.RecordStore)
-    assert not hasattr(storage, "NoBackend")
 
 
 @pytest.mark.parametrize("calls", [50, 150])

@@ -15,7 +15,7 @@ import pytest
 from transport_harness import DEADLINE_S, PATIENT, WIRES, Recorder, Wire, large, question
 from waiting import until
 
-from agi.core.dht.errors import DHTError, HelloRefused, OlderNode, Overloaded, ProtocolMismatch, to_wire
+from agi.core.dht.errors import DHTError, HelloRefused, Overloaded, ProtocolMismatch, to_wire
 from agi.core.dht.protocol.wire.messages import Hello, Ping, Refused
 from agi.core.dht.transport import base, native
 from agi.core.dht.transport import listener as accepting
@@ -90,29 +90,6 @@ async def test_a_refused_client_leaks_nothing_either(wire: Wire, without_collect
             await greet(transport, listener.address, HELLO, handler)
         del handler
     await until(lambda: not any(handler() for handler in handlers))
-
-
-@pytest.mark.parametrize("wire", ["native-tcp"], indirect=True)
-async def test_an_older_node_is_recognized_if_it_speaks_before_the_hello(
-    wire: Wire, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    transport = wire.transport("client", **PATIENT)
-    connect = transport.connect
-
-    async def grpc_port(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(b"\0\0\6\4\0\0\0\0\0" + b"\0\4\0\x40\0\0")  # An HTTP/2 SETTINGS frame.
-        await reader.read()
-        writer.close()
-
-    async def slow_connect(address: str, *args: object) -> Link:
-        link = await connect(address, *args)
-        await until(lambda: link.closed)
-        return link
-
-    monkeypatch.setattr(transport, "connect", slow_connect)
-    async with await asyncio.start_server(grpc_port, "127.0.0.1", 0) as server:
-        with pytest.raises(OlderNode, match="serves only gRPC"):
-            await greet(transport, f"127.0.0.1:{server.sockets[0].getsockname()[1]}", HELLO, NullLinkHandler())
 
 
 @on_sockets

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import pytest
 from certificates import Certificates
-from waiting import HANG_S  # The tests of earlier releases import it from here.
+from waiting import HANG_S
 from waiting import until as until
 
 from agi.core.dht.errors import DHTError

@@ -21,8 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from waiting import HANG_S, result_of
-from waiting import until as until  # The tests of earlier releases import it from here.
+from waiting import HANG_S, result_of, until
 
 from agi.core.dht.errors import DHTError
 from agi.core.dht.protocol.wire.messages import Hello, Query

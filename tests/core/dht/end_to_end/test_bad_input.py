@@ -55,29 +55,13 @@ async def serves(running: NodeProcess, keys: int = 0) -> None:
 
 
 @pytest.mark.long
-async def test_start_fails_if_a_derived_port_is_in_use(tmp_path: Path) -> None:
-    with held_ports(3) as (port, data_port, http_port):
-        own = ["--set", "network.reuse_port=true", "--set", f"network.data_port={data_port}"]
-        own += ["--set", f"network.http_port={http_port}"]
-        async with node(tmp_path, "--port", port, *own) as running:
-            for taken in (port, data_port, http_port):  # Nodes whose ports are 1000 or 2000 apart collide like this.
-                arguments = ["--port", 0, "--storage", "memory", *ANY_PORTS, "--set"]
-                options = ("network.port", "network.data_port", "network.http_port")
-                for ended in await asyncio.gather(
-                    *(refused(tmp_path, *arguments, f"{option}={taken}") for option in options)
-                ):
-                    assert ended.code == ConnectFailed.exit_code
-                    assert f"127.0.0.1:{taken}" in ended.error
+async def test_start_fails_if_the_port_is_in_use(tmp_path: Path) -> None:
+    with held_ports(1) as (port,):
+        async with node(tmp_path, "--port", port, "--set", "network.reuse_port=true") as running:
+            ended = await refused(tmp_path, "--port", port, "--storage", "memory", *ANY_PORTS)
+            assert ended.code == ConnectFailed.exit_code
+            assert f"127.0.0.1:{port}" in ended.error
             await serves(running)
-
-
-async def test_colliding_or_invalid_extra_ports_are_skipped(tmp_path: Path) -> None:
-    with held_ports(2) as (port, further):
-        own = ("--port", port, "--set", "network.reuse_port=true")
-        for data_port, http_port in ((port, port), (further, further), (0, port)):
-            settings = ("--set", f"network.data_port={data_port}", "--set", f"network.http_port={http_port}")
-            async with node(tmp_path, *own, *settings) as running:
-                await serves(running)
 
 
 # --- directories

@@ -14,7 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 from grpc import aio
-from process_harness import NodeProcess, asking, node, start
+from process_harness import NodeProcess, asking, node
 from waiting import HANG_S, until
 
 from agi.core.dht.errors import ConnectFailed, IdentityRefused
@@ -26,7 +26,7 @@ from agi.core.dht.transport.base import HELLO_TIMEOUT_S
 from agi.core.dht.transport.codec import encode
 from agi.core.dht.transport.handshake import NullLinkHandler, greet, new_hello
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.types import format_address, parse_address
+from agi.core.dht.types import parse_address
 
 HELLO = new_hello("client", "stranger")
 
@@ -57,7 +57,7 @@ async def serves_everything(running: NodeProcess, address: str) -> None:
 async def test_one_port_detects_and_serves_every_protocol(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", "audit.level=writes") as running:
         announced = running.announced
-        assert announced["address"] == announced["address"] == announced["http_address"]
+        assert announced["address"] == announced["http_address"]
         await serves_everything(running, running.address)
 
         def logged() -> list[str]:
@@ -161,22 +161,3 @@ async def test_a_tls_mismatch_is_explained_to_the_client(tmp_path: Path) -> None
         admin = identity_of(tmp_path / "certs/admin.pem")
         with pytest.raises(ConnectFailed, match="if it runs without TLS"):
             await greet(NativeTransport(identity=admin), clear.address, HELLO, NullLinkHandler())
-
-
-async def test_legacy_ports_serve_the_same_node(tmp_path: Path) -> None:
-    with socket.socket() as taken:
-        while True:  # Three ports at the default offsets.
-            with socket.socket() as probe:
-                probe.bind(("127.0.0.1", 0))
-                port = int(probe.getsockname()[1])
-            if port + 2000 <= 65535:
-                break
-        taken.bind(("127.0.0.1", port + 1000))
-        taken.listen()
-        running = await start(tmp_path, "--port", port, "--storage", "memory")
-        try:
-            for each in (port, port + 2000):
-                await serves_everything(running, format_address("127.0.0.1", each))
-            assert "another program is using this port" in running.events("no_further_port")[0]["reason"]
-        finally:
-            await running.end()

@@ -54,7 +54,7 @@ async def _check_roles(secured: LocalCluster) -> None:
 async def _check_every_port_in_clear(secured: LocalCluster) -> None:
     """Probes every port of a node with each protocol that it might understand."""
     said = secured.node(0).announced
-    ports = {int(said[name].rpartition(":")[2]) for name in ("address", "data_address", "http_address")}
+    ports = {int(said[name].rpartition(":")[2]) for name in ("address", "http_address")}
     assert _listening(said["pid"]) == ports
     for port in ports:
         for hello in (

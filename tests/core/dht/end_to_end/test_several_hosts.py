@@ -20,9 +20,8 @@ NAMES = {f"dht-{number}": f"{SUBNET}.{number}" for number in (1, 2, 3)}
 CONNECT = """
 import socket, sys
 for host in sys.argv[1:]:
-    for port in (7000, 8000, 9000):
-        with socket.create_connection((host, port), 10):
-            pass
+    with socket.create_connection((host, 7000), 10):
+        pass
 """
 
 

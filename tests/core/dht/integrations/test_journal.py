@@ -182,8 +182,7 @@ async def test_a_foreign_value_is_not_read_as_a_journal() -> None:
         assert await client.get("j") == b"text"
 
 
-async def test_earlier_versions_stop_at_a_large_record(tiny: None) -> None:
-    """They expect one chunk per segment, which is missing here, and treat unreferenced chunks as orphaned."""
+async def test_a_large_record_is_stored_behind_a_sentinel(tiny: None) -> None:
     async with Cluster(3) as cluster:
         client = await cluster.client()
         await Journal(client, "j", small_bytes=20).append([b"a", bytes(330), b"b"])

@@ -158,12 +158,11 @@ def test_node_is_given_its_peers_and_its_host_as_rack() -> None:
         "--host 10.0.0.1 --port 5001 --node-id dht-1 --stop-with-stdin --peers 10.0.0.1:5000,10.0.0.2:5000 "
         "--storage memory"
     )
-    assert {"node.rack=n1", "cluster.name=job-7", "network.http_port=0", "node.weight=2"} <= settings(words)
+    assert {"node.rack=n1", "cluster.name=job-7", "node.weight=2"} <= settings(words)
     words = member.arguments(LaunchCommand(port=5000, path="/data", lock_wait_ms=7), PLACES[2], members)
     assert words[words.index("--storage") + 1] == "rocksdb"
     assert words[words.index("--path") + 1] == "/data/dht-2"
     assert {"node.rack=n2.site", "storage.lock_wait_ms=7"} <= settings(words)
-    assert "network.http_port=0" not in settings(words)
     assert "--peers" not in member.arguments(LaunchCommand(), PLACES[0], Members("job-7", PLACES[:1]))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import threading
@@ -12,8 +11,6 @@ from pathlib import Path
 import pytest
 
 from agi.core.dht import JobCancelled, JobFailed, QueueLimits, SyncDHTClient
-from agi.core.dht.local import LocalCluster
-from lab.releases import export
 
 WAIT_S = 60
 
@@ -100,29 +97,3 @@ def test_jobs_results_and_settings_survive_a_backup(tmp_path: Path, save: str, r
             queue.handle(failed.id).result(0)
         assert queue.work(int, idle=1) == 4
         assert [queue.handle(each.id).result(0) for each in waiting] == [0, 1, 2, 3]
-
-
-OLD_WORKER = """
-import sys
-from agi.core.dht import SyncDHTClient
-
-with SyncDHTClient.open(sys.argv[1]) as client:
-    queue = client.queue("jobs")
-    assert not hasattr(queue, "submit")
-    queue.work(lambda body: print(body.decode()), idle=0.5)
-    queue.repair()
-"""
-
-
-async def test_a_released_worker_leaves_submitted_jobs_alone(tmp_path: Path) -> None:
-    export("0.9.1", tmp_path / "release")
-    async with LocalCluster(1, tmp_path, storage="memory") as cluster:
-        with SyncDHTClient.open(cluster.addresses[0]) as client:
-            queue = client.queue("jobs")
-            handle = queue.submit(b"%2000d" % 7)
-            queue.add(b"plain")
-            command = [sys.executable, "-c", OLD_WORKER, cluster.addresses[0]]
-            environment = {**os.environ, "PYTHONPATH": str(tmp_path / "release" / "src")}
-            assert subprocess.check_output(command, env=environment, timeout=WAIT_S) == b"plain\n"  # noqa: ASYNC221
-            assert queue.work(int, idle=0) == 1
-            assert handle.result(0) == 7

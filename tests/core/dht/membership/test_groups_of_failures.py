@@ -9,13 +9,11 @@ from collections import Counter
 
 import pytest
 from cluster import Cluster
-from msgspec.structs import replace
 from structlog.testing import capture_logs
 from waiting import until
 
 from agi.core.dht.coordinator import scan
-from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode, Unavailable
-from agi.core.dht.node.handlers import queries
+from agi.core.dht.errors import ChangeRefused, InvalidRequest, Unavailable
 from agi.core.dht.protocol.wire.messages import Scan
 from agi.core.dht.ring.topology import Member, Topology
 from agi.core.dht.types import lock_key
@@ -27,7 +25,7 @@ def has_quorum(cluster: Cluster, lock: str) -> bool:
     return len(cluster.node(0).up(lock_key(lock))) >= 2
 
 
-async def test_dead_nodes_are_removed_together(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dead_nodes_are_removed_together() -> None:
     async with Cluster(7, factor=5) as cluster:
         client = await cluster.client()
         await client.put_many(ITEMS)
@@ -37,11 +35,6 @@ async def test_dead_nodes_are_removed_together(monkeypatch: pytest.MonkeyPatch) 
         for names, error in ((["n5", "n4"], ChangeRefused), (["n5", "n9"], InvalidRequest), ([], InvalidRequest)):
             with pytest.raises(error):
                 await client.remove(names)
-        with monkeypatch.context() as older:
-            decode = queries.decode_request
-            older.setattr(queries, "decode_request", lambda *given: replace(decode(*given), nodes=()))
-            with pytest.raises(OlderNode):
-                await client.remove(["n5", "n6"])
         assert (await client.plan("remove", ["n5", "n6"]))["arcs"]
         assert cluster.node(0).epoch == 1
         assert len((await client.remove(["n6", "n5", "n6"]))["members"]) == 5

@@ -16,14 +16,12 @@ from membership.hosts_and_batches_support import (
     state_of,
     two_per_host,  # noqa: F401  # a fixture
 )
-from msgspec.structs import replace
 from structlog.testing import capture_logs
 from waiting import until
 
-from agi.core.dht.errors import ChangeRefused, InvalidRequest, OlderNode
+from agi.core.dht.errors import ChangeRefused, InvalidRequest
 from agi.core.dht.membership.changes import MemberCommand
 from agi.core.dht.membership.joins import Joiner, plan_join
-from agi.core.dht.node import components
 from agi.core.dht.node.lifecycle.leave import leave_on_request
 from agi.core.dht.observability.cluster_state import remedies, summarize, verdict_of
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap, StoreVote
@@ -71,8 +69,8 @@ async def test_a_plan_for_a_cluster_on_one_host_assumes_that_host() -> None:
         assert plan["shares"]["(new node)"]["after"] < 0.9  # On another host, it would get every key.
 
 
-def first_vote(per_host: int, restored: Topology | None = None) -> list[str]:
-    """Returns the racks in the first topology of four nodes, one of which announces `per_host`."""
+def first_vote(restored: Topology | None = None) -> list[str]:
+    """Returns the racks in the first topology of four nodes."""
     members = [Member(f"n{i}", f"d{i}", f"n{i}:1") for i in range(4)]
     core = Bootstrap(
         members[0], [m.address for m in members[1:]], (), lambda all_: Topology.first("dht", 3, 8, "xxh3", all_), None,
@@ -82,7 +80,7 @@ def first_vote(per_host: int, restored: Topology | None = None) -> list[str]:
         hello = new_hello("node", member.node_id, disk_id=member.disk_id, address=member.address)
         hello.settled = True
         hello.members_seen = [(m.node_id, m.disk_id) for m in members]
-        hello.per_host = per_host if member.node_id == "n3" else 1
+        hello.per_host = 1
         hello.restored = core.restored
         core.answered(member.address, hello)
     vote = core.step()
@@ -90,15 +88,14 @@ def first_vote(per_host: int, restored: Topology | None = None) -> list[str]:
     return [member.rack for member in vote.topology.members]
 
 
-def test_a_cluster_that_forms_with_an_older_node_has_no_labels() -> None:
-    assert first_vote(1) == ["@h0", "@h0", "@h1", "@h1"]
-    assert first_vote(0) == [""] * 4
+def test_the_first_topology_has_host_labels() -> None:
+    assert first_vote() == ["@h0", "@h0", "@h1", "@h1"]
 
 
 @pytest.mark.parametrize("racks", [[""] * 4, ["@a", "@b", "@c", "@a"]])
 def test_a_restored_cluster_has_the_labels_of_its_backup(racks: list[str]) -> None:
     members = [Member(f"n{i}", f"old{i}", f"old:{i + 1}", rack=rack) for i, rack in enumerate(racks)]
-    assert first_vote(1, Topology.first("dht", 3, 8, "xxh3", members)) == racks
+    assert first_vote(Topology.first("dht", 3, 8, "xxh3", members)) == racks
 
 
 @pytest.mark.parametrize("labels", [{}, {"dht.node.rack": "old", "dht.node.zone": "old"}])
@@ -170,17 +167,12 @@ async def test_an_existing_cluster_reports_the_risk_and_is_spread_on_command() -
         assert (await state_of(client)).hosts_tolerated == 1
 
 
-async def test_spreading_needs_enough_hosts_and_no_older_node(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_spreading_needs_enough_hosts() -> None:
     async with Cluster(4) as cluster:
         client = await cluster.client()
         assert "3 replicas on separate hosts need one more host" in (await state_of(client)).advice()
         with pytest.raises(ChangeRefused, match="needs as many hosts; got 2"):
             await client.spread()
-    own_hello = components.own_hello
-    monkeypatch.setattr(components, "own_hello", lambda *given: replace(own_hello(*given), per_host=0))
-    async with Cluster(6) as cluster:
-        with pytest.raises(OlderNode, match=r"needs version 0\.8 or later to spread"):
-            await (await cluster.client()).spread()
 
 
 @pytest.mark.parametrize("how", ["leave", "remove", "lose", "evict"])

@@ -130,8 +130,7 @@ async def test_a_node_that_streams_slowly_or_waits_briefly_is_not_stuck(
         assert await changes._streaming_nodes(topology) == {"n1": 10, "n2": 10}
 
 
-@pytest.mark.parametrize("streams", [False, True])
-async def test_work_repeated_after_an_error_is_not_progress(streams: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_work_repeated_after_an_error_is_not_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """The joiner gets no record from the upper half of the ring, so it keeps restarting from the lower half."""
     token_of = token_bytes("xxh3")
     lists = lost = 0
@@ -146,7 +145,6 @@ async def test_work_repeated_after_an_error_is_not_progress(streams: bool, monke
         lost += 1
         return LOST
 
-    monkeypatch.setattr("agi.core.dht.membership.migration.can_stream", lambda node, name: streams)
     monkeypatch.setattr("agi.core.dht.repair.merkle_index.RECORDS_MAX", 4)
     monkeypatch.setattr("agi.core.dht.repair.merkle_index.PAGE_KEYS_MAX", 4)
     async with Cluster(3) as cluster:

@@ -68,7 +68,7 @@ async def last_of(stream: Any) -> Any:
 
 def test_every_method_is_in_the_table() -> None:
     offered = {method.name for method in pb.DESCRIPTOR.services_by_name["DHT"].methods}
-    assert offered - {"Exchange"} == CALLS.keys(), "Exchange carries messages, which are judged one by one"
+    assert offered == CALLS.keys()
 
 
 @pytest.mark.parametrize("role", MAY)

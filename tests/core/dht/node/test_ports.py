@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from agi.core.dht.config import Config, NetworkConfig
+from agi.core.dht.config import Config
 from agi.core.dht.errors import ConnectFailed
 from agi.core.dht.node.lifecycle.ports import Ports
 from agi.core.dht.transport.sockets import EVERYWHERE, bind
@@ -86,7 +86,7 @@ async def unix_socket_of(config: Config) -> tuple[list[str], list[str]]:
 
 @pytest.mark.linux
 async def test_failure_of_the_default_unix_socket_is_not_fatal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    config = Config(network=NetworkConfig(data_port=0, http_port=0))
+    config = Config()
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     (address,), reasons = await unix_socket_of(config)
     assert address.startswith(f"unix:{tmp_path}/agi-dht-")

@@ -71,7 +71,7 @@ def test_a_reason_shared_by_all_nodes_is_listed_once() -> None:
     assert found["nodes"][2]["error"] == "c is not connected"
 
 
-def test_fields_that_older_nodes_omit_are_not_shown() -> None:
+def test_fields_that_a_node_omits_are_not_shown() -> None:
     old = {"node_id": "old", "cpu_s": 1.0, "rss_bytes": 5, "gets": 1, "keys": 3, "bytes": 9}
     found = summarize([_member("a"), _member("old")], {"a": _answer(), "old": old})
     assert found["whole"]

@@ -61,8 +61,8 @@ def _is_ready(port: int) -> bool:
 async def test_closed_standard_streams_are_reopened_on_dev_null(tmp_path: Path) -> None:
     with held_ports(1) as (port,):
         served = command(
-            "--port", "0", "--set", f"network.data_port={port}", "--set", "network.http_port=0",
-            "--set", "network.unix_socket=", "--set", "network.reuse_port=true", "--path", tmp_path / "n",
+            "--port", port, "--set", "network.unix_socket=", "--set", "network.reuse_port=true",
+            "--path", tmp_path / "n",
         )  # fmt: skip
         process = await asyncio.create_subprocess_exec(
             "sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *served, cwd=tmp_path, env=environment()

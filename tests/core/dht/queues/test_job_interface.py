@@ -140,7 +140,7 @@ async def test_a_cancelled_job_or_a_closed_client_holds_up_no_limited_queue(clus
     assert [start - closed_at for start in starts] == pytest.approx([0, 2, 4, 6, 8], abs=0.5)
 
 
-def test_the_starts_that_earlier_workers_reserve_count_under_a_slow_rate() -> None:
+def test_reserved_starts_count_under_a_slow_rate() -> None:
     limits = QueueLimits(per_second=1 / 60)
     assert Tickets(last_start_ms=120_000).next_start_ms(limits, 0) == 180_000
     assert Tickets(last_start_ms=3_600_000).next_start_ms(limits, 0) == 0

@@ -16,13 +16,12 @@ from agi.core.dht import InvalidRequest, StorageCorrupt, Unavailable
 from agi.core.dht.errors import BatchError, OutcomeUnknown
 from agi.core.dht.node.orphan_gc import OrphanCollector
 from agi.core.dht.parts import is_inner, redis_lists
-from agi.core.dht.parts.redis_trees import HEADS, nodes_under
+from agi.core.dht.parts.redis_trees import nodes_under
 from agi.core.dht.protocol.access import Permissions
 from agi.core.dht.redis import read
 from agi.core.dht.redis.commands.dispatch import run
 from agi.core.dht.redis.datatypes import sorted_sets
 from agi.core.dht.redis.engine import atomic, chunks, executor, trees
-from agi.core.dht.redis.engine.endpoints import KNOWS_PREFIX, PREFIX, TREES
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.redis.lua import runner
 from agi.core.dht.redis.model import tree
@@ -493,24 +492,6 @@ async def test_a_backup_can_be_restored_right_after_further_writes(monkeypatch: 
             await quiet(ask)
         empty_cache()
         assert len(await ask("HGETALL h")) == 100
-
-
-async def test_collections_stay_small_while_an_older_port_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    async with Cluster(1, factor=1) as cluster:
-        client = await cluster.client()
-        ask = Caller(client)
-        store = await ask.session.store()
-        await client.put_many({f"{PREFIX}old": b"", f"{KNOWS_PREFIX}old": b""})
-        await ask(f"HSET h {pairs(range(2000))}")
-        with pytest.raises(RedisError, match="this hash would exceed 8 MiB"):
-            await run(ask.session, "HSET", [b"HSET", b"h", b"a", bytes(5 << 20), b"b", bytes(5 << 20)])
-        assert not (await store.client.get("h") or b"").startswith(HEADS)
-        await client.put(f"{KNOWS_PREFIX}old", TREES)
-        monkeypatch.setattr(trees, "ADVERTISE_S", 0)
-        await ask("HSET h a b")
-        assert (await store.client.get("h") or b"").startswith(HEADS)
-        assert await ask("HLEN h") == 2001
-        assert not any(map(redis_lists.CHUNKS.head, await node_keys(client))), "older nodes would collect these"
 
 
 async def test_native_clients_read_collections_of_any_size() -> None:

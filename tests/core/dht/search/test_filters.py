@@ -6,14 +6,13 @@ import random
 from datetime import date, datetime
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 from filter_model import holds, random_fields, random_filter
 
 from agi.core.dht.errors import InvalidRequest
-from agi.core.dht.protocol.formats.metadata import decode, from_json, pack_fields, to_json, unpack_fields
-from agi.core.dht.search.filters import Filter, FlatFilter
+from agi.core.dht.protocol.formats.metadata import from_json, pack_fields, to_json, unpack_fields
+from agi.core.dht.search.filters import Filter
 
 
 def test_filters_match_a_plain_python_model() -> None:
@@ -23,21 +22,12 @@ def test_filters_match_a_plain_python_model() -> None:
     for fields in items:
         assert repr(sorted(unpack_fields(pack_fields(fields)).items())) == repr(sorted(fields.items()))
         assert repr(from_json(to_json(fields))) == repr(fields)
-    # This is how version 0.7 decodes an item's metadata.
-    flat = [msgspec.msgpack.decode(pack_fields(each), type=dict[str, str | int | float | bool]) for each in items]
     for _ in range(500):
         where = random_filter(rng)
         parsed = Filter.unpack(Filter(where).packed)
-        lists_in_07, lists_in_08 = (
-            decode(parsed.filter_for_list_fields(basic=each) or b"\x80") for each in (True, False)
-        )
-        for fields, older in zip(items, flat, strict=True):
+        for fields in items:
             assert parsed.matches(fields) == holds(where, fields), (where, fields)
-            basic = holds(parsed.basic_part(), older)
-            assert basic == holds(parsed.basic_part(), fields, elements=False)
-            if holds(where, fields):  # One of the two filters that an older node gets must propose the item.
-                assert basic or (parsed.compared and holds(lists_in_07, older))
-                assert holds(where, fields, elements=False) or holds(lists_in_08, fields, elements=False)
+            assert holds(parsed.basic_part(), fields) or not holds(where, fields)
             matched += parsed.matches(fields)
     assert 5000 < matched < 25_000
 
@@ -59,10 +49,6 @@ def test_a_scalar_is_compared_with_the_elements_of_a_list(wanted: Any, matches: 
     assert Filter({"tags": wanted}).matches({"tags": ["secret", "staff", True]}) == matches
 
 
-def test_older_nodes_propose_every_item_if_too_many_fields_may_be_lists() -> None:
-    assert Filter({f"f{n}": 1 for n in range(100)}).filter_for_list_fields(basic=False) == b""
-
-
 def test_numpy_values_are_converted() -> None:
     given = {"n": np.uint64(2**64 - 1), "x": np.float32(0.5), "b": np.True_, "box": np.array([1, 2])}
     given |= {"day": np.datetime64("2026-01-02"), "at": np.datetime64("2026-01-02T03:00:00", "ns")}
@@ -70,12 +56,6 @@ def test_numpy_values_are_converted() -> None:
     assert repr(unpack_fields(pack_fields(given))) == repr(plain)
     assert Filter(given).matches(plain)
     assert Filter({"n": {"$in": np.arange(3)}, "s": {"$in": {"a"}}}).matches({"n": 2, "s": "a"})
-
-
-def test_dotted_names_are_basic_only_for_flat_items() -> None:
-    assert not Filter({"a.b": 1}).is_basic
-    assert Filter(FlatFilter({"a.b": 1})).is_basic
-    assert Filter({"$schema": "a", "n": {"$in": [1], "$gt": 0}}).is_basic
 
 
 def nested(depth: int) -> Any:

@@ -53,13 +53,6 @@ def use_every_interface(address: str) -> None:
         assert shell("search", "notes:", "--index", "--text-field", "title", "--replace") == [{"indexed": 1}]
         client.put("plain:a", b"tea")
         assert shell("search", "plain:", "--language", "simple", "--index", note="plain values") == [{"indexed": 0}]
-        for name in ("busy", "held"):
-            client.queue(name).add(b"job")
-        client.queue("held").pause()
-        *collections, queue = shell("check-downgrade", "0.10.3")[0]["obstacles"]
-        assert ["uses keyword search" in each for each in collections] == [True, True]
-        assert "'held' is paused" in queue
-        assert shell("check-downgrade", "0.11.0")[0]["safe"]
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     with opener.open(f"http://{address}/console/find?collection=notes:&text=sencha", timeout=60) as page:
         assert [(hit["key"], hit["value"]) for hit in json.load(page)["hits"]] == [("notes:old", "green tea")]

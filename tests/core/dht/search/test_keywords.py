@@ -8,14 +8,12 @@ import pickle
 import random
 import unicodedata
 from collections import Counter
-from unittest import mock
 
 import pytest
 from cluster import Cluster
 from queue_crashes import cut_off, in_virtual_time
 
 from agi.core.dht import BatchError, InvalidRequest, NewItem
-from agi.core.dht.errors import OlderNode
 from agi.core.dht.node.http.console_search import excerpt_of
 from agi.core.dht.protocol.formats.vectors import MARK
 from agi.core.dht.search import analysis, key_order, postings
@@ -228,10 +226,6 @@ async def test_bad_input_gets_a_clear_error_and_writes_nothing(cluster: Cluster)
     ):
         with pytest.raises(InvalidRequest, match=message):
             await call
-    with mock.patch.object(client._core.session.cluster.up[0], "keywords", False):
-        for call in (texts.put("k", text="a"), texts.search(text="a"), client.collection("plain:", language="simple")):
-            with pytest.raises(OlderNode, match=r"0\.11\.0 or later on every node, but n0 is older"):
-                await call
     assert [key async for key in client.iterate_keys()] == ["vectors:dots:", "vectors:plain:", "vectors:texts:"]
     assert await client.get("vectors:plain:") == b'{"dims":1,"exclusive":true}'
     assert plain.packed([1]) == MARK + bytes.fromhex("0000 0100 01000000 01000000 80 0000803f")

@@ -19,7 +19,6 @@ from agi.core.dht.protocol.registers.consensus import State
 from agi.core.dht.protocol.registers.rounds import Round
 from agi.core.dht.replica import acceptor
 from agi.core.dht.replica.replica import Replica
-from agi.core.dht.transport.peers import Peer
 from lab.models import commit_model
 
 
@@ -112,11 +111,6 @@ def vouches_outlive_their_epoch() -> AbstractContextManager[Any]:
 def failure_means_undone() -> AbstractContextManager[Any]:
     """X24: only the anchor's history tells the outcome of a failed round. Here the commit is declined."""
     return mock.patch.object(OneRoundCommits, "give_up", lambda self, commit: self.end(commit, DECLINED))
-
-
-def older_nodes_ignored() -> AbstractContextManager[Any]:
-    """X25: no linked record is written while a member cannot read it. Here every member is taken to be new."""
-    return mock.patch.object(Peer, "reads_linked_records", True)
 
 
 def links_restored_as_they_are() -> AbstractContextManager[Any]:

@@ -13,7 +13,6 @@ from agi.core.dht.coordinator import search
 from agi.core.dht.protocol.formats.vectors import Definition
 from agi.core.dht.search import index
 from agi.core.dht.search.dense import DenseVectors
-from agi.core.dht.search.filters import Filter
 from agi.core.dht.search.manager import Indexes, ManagedIndex
 from agi.core.dht.testing.scenario import Profile
 from agi.core.dht.types import Consistency
@@ -108,11 +107,6 @@ def failing_writes() -> AbstractContextManager[Any]:
 def any_model() -> AbstractContextManager[Any]:
     """M10: all clients use the first client's model. Here any model is accepted."""
     return mock.patch.object(Definition, "_fits", lambda *_: True)
-
-
-def whole_filter_sent() -> AbstractContextManager[Any]:
-    """M11: a node of version 0.7 gets only the conditions that it evaluates correctly. Here it gets all of them."""
-    return mock.patch.object(Filter, "basic_part", lambda self: self.where)
 
 
 def ties_cut_anywhere() -> AbstractContextManager[Any]:

@@ -9,7 +9,8 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from cluster import LOST, Cluster, KeptStore, until
+from cluster import LOST, Cluster, KeptStore
+from waiting import until
 
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError, StorageError, StorageFull

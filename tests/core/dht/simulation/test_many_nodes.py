@@ -10,13 +10,11 @@ from functools import partial
 from itertools import combinations
 
 import pytest
-from msgspec import structs
 
 from agi.core.dht import Unavailable
 from agi.core.dht import client as public
 from agi.core.dht.integrations.keyspace import OwnKeys
 from agi.core.dht.membership.changes import MemberCommand
-from agi.core.dht.node import components
 from agi.core.dht.protocol.cluster.bootstrap import Bootstrap
 from agi.core.dht.protocol.wire.messages import Hello
 from agi.core.dht.protocol.wire.node_messages import TopologyUpdate
@@ -196,11 +194,7 @@ def test_no_node_exchanges_the_member_list_with_every_other() -> None:
 
 
 def test_nodes_that_cannot_use_a_delta_get_the_whole_topology(monkeypatch: pytest.MonkeyPatch) -> None:
-    own_hello = components.own_hello
     monkeypatch.setattr(deltas.TopologyDeltas, "decode", lambda self, encoded: b"")
-    monkeypatch.setattr(
-        components, "own_hello", lambda *args: structs.replace(own_hello(*args), reads_topology_deltas=False)
-    )
     assert whole_topologies(32)["join"] > 2 * 32
 
 

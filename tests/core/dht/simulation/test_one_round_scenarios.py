@@ -18,7 +18,7 @@ from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.consensus import decided
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.node.grpc.transactions import NodeSteps
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, LINKED_FLAG, UNVOTED
+from agi.core.dht.protocol.formats.record import FLAGS, HEADER, UNVOTED
 from agi.core.dht.protocol.registers.consensus import (
     PUT,
     READ_NAME,
@@ -30,7 +30,7 @@ from agi.core.dht.protocol.registers.consensus import (
     state_of,
 )
 from agi.core.dht.protocol.registers.linked import with_link
-from agi.core.dht.protocol.wire.messages import REPAIR, Op, RegisterAccept, RegisterAccepted, RegisterPrepare
+from agi.core.dht.protocol.wire.messages import REPAIR, Op, RegisterAccepted, RegisterPrepare
 from agi.core.dht.runtime.tasks import answered
 from agi.core.dht.transactions.attempt import Attempt, NewValue
 from lab.workloads.snapshots import merged_values
@@ -206,19 +206,6 @@ async def the_replies_to_a_chosen_commit_are_lost() -> None:
         assert await client.get_many(["a", "b"]) == {"a": b"1", "b": b"1"}, "wrong result"
 
 
-async def a_member_is_of_an_older_version() -> None:
-    async with Cluster(3) as cluster:
-        client = await started(cluster)
-        flags = []
-        cluster.node(0).peers.all["n2"].hello.reads_linked_records = False
-        cluster.rule(
-            lambda _, __, sent: flags.extend(r[FLAGS] for r in sent.records) if type(sent) is RegisterAccept else None
-        )
-        await client.transact(add)
-        assert flags, "wrong result"
-        assert not any(each & LINKED_FLAG for each in flags), "wrong result"
-
-
 async def a_snapshot_has_half_of_an_aborted_commit() -> None:
     async with Cluster(3) as cluster:
         await started(cluster)
@@ -244,7 +231,6 @@ MUTANTS: list[tuple[Scenario, Any]] = [
     (repair_copies_half_of_an_aborted_commit, mutants.copies_vouched_for),
     (the_topology_changes_under_a_link, mutants.vouches_outlive_their_epoch),
     (the_replies_to_a_chosen_commit_are_lost, mutants.failure_means_undone),
-    (a_member_is_of_an_older_version, mutants.older_nodes_ignored),
     (a_snapshot_has_half_of_an_aborted_commit, mutants.links_restored_as_they_are),
 ]
 

@@ -11,7 +11,6 @@ from mutants_search import (
     ready_too_early,
     ties_cut_anywhere,
     unsynced_passed,
-    whole_filter_sent,
 )
 from search import test_index_manager as direct
 
@@ -51,9 +50,7 @@ def test_mutants_that_need_rare_timing_are_caught_by_direct_tests(monkeypatch: p
         direct.test_write_refused_by_a_full_disk_changes_no_index()
 
 
-async def test_mutants_of_upgrades_and_paging_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    with whole_filter_sent(), pytest.raises(AssertionError):
-        await collections.test_older_nodes_get_only_filters_that_they_understand()
+async def test_the_mutant_of_paging_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     with ties_cut_anywhere(), pytest.raises(AssertionError):
         await collections.test_random_operations_match_a_dict(1, 0.25, monkeypatch)
 

@@ -10,8 +10,9 @@ from unittest import mock
 
 import msgspec
 import pytest
-from cluster import Cluster, until
+from cluster import Cluster
 from msgspec.structs import replace
+from waiting import until
 
 from agi.core.dht.backup.merge import SnapshotMerge
 from agi.core.dht.client.api.snapshots import SnapshotRound

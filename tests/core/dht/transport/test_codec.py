@@ -46,12 +46,12 @@ def test_golden_bytes(name: str) -> None:
     assert FrameReader().feed(bytes.fromhex(golden)) == [message]
 
 
-def test_messages_of_earlier_versions_are_read() -> None:
+def test_fields_that_a_message_lacks_get_their_defaults() -> None:
     put = bytes.fromhex("1b000000d70c9ccd012c010991c4016b91c40176ce00011170c2900000a000")  # It has no deadline.
     assert FrameReader().feed(put) == [GOLDEN["put"][0]]
     (message,) = FrameReader().feed(bytes.fromhex("0c000000d70a940102cd01f491c4016b"))  # It has no `trace`.
     assert message == GOLDEN["get"][0]
-    put = bytes.fromhex("1e000000d70c9fcd012c010991c4016b91c40176ce00011170c2900000a00000c2c2")  # As of 0.13.
+    put = bytes.fromhex("1e000000d70c9fcd012c010991c4016b91c40176ce00011170c2900000a00000c2c2")
     assert FrameReader().feed(put) == [GOLDEN["put"][0]]
 
 

@@ -105,9 +105,9 @@ async def test_a_unix_socket_is_used_only_if_it_reaches_the_same_process(
         made[0].close.assert_called_once_with()
 
 
-async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
+async def test_a_peer_that_restarts_is_greeted_again() -> None:
     async with Cluster(3) as cluster:
-        before = cluster.node(1).address
+        before = cluster.node(0).peers.all["n1"].hello
         await cluster.down(1)
         assert "n1" in cluster.node(0).peers.all
         assert "n1" not in cluster.node(0).peers.connected
@@ -115,7 +115,7 @@ async def test_a_peer_that_restarts_is_found_at_its_new_data_port() -> None:
         await cluster.up(1)
         hello = cluster.node(0).peers.all["n1"].hello
         assert hello is not None
-        assert hello.address == cluster.node(1).address != before
+        assert hello.run_id != before.run_id
 
 
 async def test_a_silent_peer_is_disconnected() -> None:

@@ -1,7 +1,7 @@
 """Describes the public interface of a version: the names and signatures in its Python modules, and its commands,
 settings, gRPC messages, errors and log events. From running nodes it adds metrics, HTTP pages and response fields.
 
-`VERSION/offered.yaml` is its output for a released version. PACKAGE is the `src` directory of that version's commit:
+`VERSION/offered.yaml` is its output for the last release. PACKAGE is the `src` directory of that version's commit:
 
     PYTHONPATH=PACKAGE python tests/core/dht/upgrades/describe.py > tests/core/dht/upgrades/VERSION/offered.yaml
 
@@ -18,7 +18,7 @@ import builtins
 import dataclasses
 import enum
 import functools
-import importlib.util
+import importlib
 import inspect
 import json
 import pkgutil
@@ -40,6 +40,7 @@ from prometheus_client.parser import text_string_to_metric_families
 import agi.core.dht
 from agi.core.dht import proto
 from agi.core.dht.cli import app
+from agi.core.dht.cli.api_reference import is_internal
 from agi.core.dht.config import ENVIRONMENT, KNOBS, Config
 from agi.core.dht.errors import DHTError
 from agi.core.dht.local import LocalCluster
@@ -52,7 +53,7 @@ MODULES = (
 DROP_INS = tuple(
     f".integrations.{name}"
     for name in (
-        *("claude_agent", "joblib", "keyvalue", "langchain", "langgraph"),
+        *("claude_agent", "fsspec", "joblib", "keyvalue", "langchain", "langgraph"),
         *("openai_agents", "optuna", "parsl", "pydantic_ai", "torchrun"),
     )
 )
@@ -150,7 +151,7 @@ def _of_class(kind: type) -> dict[str, Any]:
         described["made by"] = "(*args)" if builtin else call_of(kind)
     names = {name for each in own for name in (*vars(each), *getattr(each, "__annotations__", {}), *_set_by_init(each))}
     for name in sorted(names):
-        if (name.startswith("_") and name not in OPERATORS) or name in described:
+        if (is_internal(kind, name) and name not in OPERATORS) or name in described:
             continue
         member = inspect.getattr_static(kind, name, None)
         if inspect.isfunction(member):
@@ -162,26 +163,20 @@ def _of_class(kind: type) -> dict[str, Any]:
     return described
 
 
-def python_names(modules: Sequence[str] = MODULES, *, unlisted: bool = True) -> dict[str, Any]:
-    """Describes each public module by its exports. A name that several modules export is described at the first one.
-
-    Args:
-        unlisted: also describes what a module defines but leaves out of `__all__`, which a release may have lacked.
-    """
+def python_names(modules: Sequence[str] = MODULES) -> dict[str, Any]:
+    """Describes each public module by its exports. A name that several export is described at the first one."""
     found: dict[str, Any] = {}
     first: dict[int, str] = {}
     for name in (PACKAGE + suffix for suffix in modules):
-        if importlib.util.find_spec(name) is None:  # The module came with a later version.
-            continue
         module = importlib.import_module(name)
         defined = [
             name
             for name, value in vars(module).items()
             if not name.startswith("_") and getattr(value, "__module__", "") == module.__name__
         ]
-        names = [*getattr(module, "__all__", defined), *(defined if unlisted else ())]
+        names = getattr(module, "__all__", defined)
         described = found[module.__name__] = {}
-        for name in sorted({*names, *getattr(module, "_IN_THE_LAB", ())}):
+        for name in sorted(set(names)):
             value = getattr(module, name)
             where = f"{module.__name__}.{name}"
             if isinstance(value, type) and first.setdefault(id(value), where) != where:
@@ -210,8 +205,8 @@ def results() -> dict[str, Any]:
                 visit(field)
 
     for owner, names in RETURNED.items():
-        kind = getattr(agi.core.dht, owner, None)  # Earlier versions do not have it.
-        for name in names if kind else ():
+        kind = getattr(agi.core.dht, owner)
+        for name in names:
             member = getattr(kind, name, kind.__init__)
             hints = typing.get_type_hints(getattr(member, "fget", member))
             visit(hints.get(name, hints["return"]))
@@ -438,8 +433,7 @@ class _Dumper(yaml.SafeDumper):
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["drop-ins"]:
-        offered = python_names(DROP_INS, unlisted=False)
+        offered = python_names(DROP_INS)
     else:
         offered = {part: describe() for part, describe in STILL.items()} | asyncio.run(running())
-        offered["python"] = python_names(unlisted=False)
     yaml.dump(offered, sys.stdout, _Dumper, width=118, allow_unicode=True)

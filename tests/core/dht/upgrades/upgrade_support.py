@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
-import sys
 from pathlib import Path
-from typing import Any
 
 from end_to_end.process_harness import ONE_CLOCK
 
@@ -16,20 +12,6 @@ from agi.core.dht.local import LocalCluster
 def _with(package: Path | None, command: list[str]) -> list[str]:
     """Returns the command with that package in place of today's."""
     return command if package is None else ["env", f"PYTHONPATH={package}", *command]
-
-
-async def run_python(package: Path, program: str, *arguments: str) -> Any:
-    """Runs a program with that package, and returns the JSON that it prints."""
-    command = _with(package, [sys.executable, "-c", program, *arguments])
-    process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
-    try:
-        async with asyncio.timeout(60):
-            out, _ = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    return json.loads(out)
 
 
 class Mixed(LocalCluster):

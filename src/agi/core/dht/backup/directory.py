@@ -32,10 +32,11 @@ from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.storage.directory_kinds import BACKUP_MARKER
 from agi.core.dht.storage.files import file_checksum, is_system_file, sync_parents
 
-FORMAT = 1
-FORMAT_WITH_LINKS = 2
-"""The formats differ only in that earlier versions refuse the second, instead of reporting damage."""
-FIRST_VERSIONS = {FORMAT: "0.8.0", FORMAT_WITH_LINKS: "0.11.0"}
+FORMAT = 2
+FORMATS = (1, FORMAT)
+"""The formats that this version reads. Only the second may have caught a one-round commit."""
+FIRST_VERSION = "0.11.0"
+"""The first version that reads FORMAT. A manifest names it, so that an earlier one can say what to upgrade to."""
 CLOCK_SKEW_S = 3600
 """A snapshot that is dated further than this in the future was taken with a wrong clock."""
 _PARTIAL = ".partial"
@@ -208,11 +209,10 @@ class BackupDirectory:
             text = path.read_bytes()
         try:
             stored = json_decoder(_ManifestFile)(text)
-            if stored.format not in FIRST_VERSIONS:
+            if stored.format not in FORMATS:
                 needs = f" to {stored.needs:.20} or later" if stored.needs else ""
-                reads = max(FIRST_VERSIONS)
                 raise FolderUnusable(
-                    f"{path} has format {stored.format}, but this version reads {reads}: upgrade{needs}"
+                    f"{path} has format {stored.format}, but this version reads {FORMAT}: upgrade{needs}"
                 )
             if stored.checksum != xxhash.xxh3_128_hexdigest(bytes(stored.snapshot)):
                 raise StorageCorrupt(f"the manifest {path} fails its checksum")
@@ -302,9 +302,7 @@ class BackupDirectory:
     def add_manifest(self, manifest: BackupManifest) -> None:
         """Completes a snapshot, once all of its files have been added."""
         body = msgspec.json.encode(manifest)
-        number = FORMAT_WITH_LINKS if manifest.info.may_have_links else FORMAT
-        needs = "" if manifest.info.may_have_links is None else FIRST_VERSIONS[number]
-        stored = _ManifestFile(number, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body), needs)
+        stored = _ManifestFile(FORMAT, xxhash.xxh3_128_hexdigest(body), msgspec.Raw(body), FIRST_VERSION)
         with self.writing():
             if not os.path.samestat(os.fstat(self._lock), (self.path / BACKUP_MARKER).stat()):
                 raise FolderUnusable(f"{self.path} was replaced during the backup")

@@ -33,7 +33,6 @@ from agi.core.dht.protocol.formats.vectors import (
     vectors_of,
 )
 from agi.core.dht.search.definitions import check_current
-from agi.core.dht.search.filters import FlatFilter
 from agi.core.dht.types import SCAN_LIMIT_MAX, check_value, whole_number
 
 TAGS_MAX = 32
@@ -211,7 +210,7 @@ class MemoryIndex:
             collection = await self._collection(prefix)
         except NotFound:
             collection = await open_without_definition(self._client, prefix, _collection_definition(vector))
-        where = FlatFilter({f"{field}={value}": True for field, value in given.items()})
+        where = {f"{field}={value}": True for field, value in given.items()}
         hits = {hit.key[TIME_DIGITS + 1 :]: hit for hit in await collection.search(vector, limit, where=where)}
         refs = await self.get_many(memory_type, hits)
         return [

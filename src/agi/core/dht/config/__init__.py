@@ -5,8 +5,8 @@ agi.core.dht.config docs` generates the settings reference, and `python -m agi.c
 commented example file.
 
 >>> config = load_config(None, {"DHT_PORT": "7100"}, {"dht.replication.factor": 5})
->>> config.network.port, config.http_port, config.replication.factor, config.node_id()
-(7100, 9100, 5, '127.0.0.1:7100')
+>>> config.network.port, config.replication.factor, config.node_id()
+(7100, 5, '127.0.0.1:7100')
 """
 
 from agi.core.dht.config.load import load_config, pairs_of

@@ -10,8 +10,8 @@ is its hash:
 
 Each key therefore identifies its owner, and no integration mistakes another's keys for its own.
 
-Versions before 0.7.0 had no tags. A prefix that holds their data stays untagged, so that old and new applications can
-share it. The first new application to use a prefix checks for such legacy keys, and records the result in a marker:
+Versions before 0.7.0 had no tags. A prefix that holds their data stays untagged, so that the data stays
+readable. The first new application to use a prefix checks for such legacy keys, and records the result in a marker:
 HELD or FREE. Keys that a new integration stored under an overlapping prefix do not count as legacy keys, because that
 prefix's marker was written first.
 """

@@ -136,7 +136,7 @@ class Reports:
 
     def answered(self, node_id: str, counted: int) -> None:
         """Handles a node's reply to the call statistics sent to it. Unless `counted` is their sequence number, they are
-        kept to be sent again. Nodes of earlier versions never acknowledge any."""
+        kept to be sent again."""
         report = self._unanswered.pop(node_id, None)
         if report is not None and report.number != counted:
             self._calls.add(report)

@@ -2,7 +2,7 @@
 
 Nodes report on themselves through two queries. `status` returns their full state, even before the cluster has formed,
 and is used by `agi-dht status` and `wait-healthy`. `stats` returns the load and a brief state, and is polled by
-`agi-dht top` and the console. Fields that older nodes omit are not shown.
+`agi-dht top` and the console. Fields that a node omits are not shown.
 """
 
 from __future__ import annotations

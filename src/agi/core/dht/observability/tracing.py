@@ -1,7 +1,7 @@
 """Distributed tracing: how long each step of a request took on each node.
 
 The caller decides whether to trace a request, by appending a `traceparent` (W3C Trace Context) to its correlation id.
-Older nodes only log it. Current nodes record a span for each such message, and keep the most recent spans for queries.
+Nodes record a span for each such message, and keep the most recent spans for queries.
 An untraced message costs only a length check on its correlation id.
 """
 

@@ -89,7 +89,7 @@ def packed(head: JournalHead) -> bytes:
 
 def _parted(run: RecordRun) -> list[RecordRun]:
     """Converts the manifest entry of a record that spans several chunks into its stored form: a placeholder, then one
-    entry per chunk. Each carries the record's full size, so that older versions never compact them."""
+    entry per chunk. Each carries the record's full size."""
     return [RecordRun(1, run.size, _STOP), *(RecordRun(0, run.size, id) for id in run.ids)]
 
 

@@ -117,7 +117,7 @@ class ScannedEntry(DHTEntry):
     ttl_seconds: Any = cached_property(lambda entry: _ttl_seconds_of(entry._header))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Copies and pickles as a plain `DHTEntry`, which earlier versions can load too."""
+        """Copies and pickles as a plain `DHTEntry`."""
         return DHTEntry, _fields_of(self)
 
 

@@ -27,7 +27,7 @@ TABLE_BYTES_MAX = 4 * 1024 * 1024
 """Limits the roles and the revoked users together. A revoked user takes at most 71 bytes."""
 PLACEHOLDER = "{user}"
 SHOW_AT_QUORUM = "current"
-"""The `name` of a `show` command that needs a quorum. Otherwise, and up to 0.8.0, a node shows its own copy."""
+"""The `name` of a `show` command that needs a quorum. Otherwise a node shows its own copy."""
 T = TypeVar("T")
 _OPEN_END = re.compile(re.escape(PLACEHOLDER) + r"(?:[A-Za-z0-9._-]|$)")
 

@@ -65,7 +65,7 @@ class SweepSteps(AdditionSteps):
     async def enqueue_stored(self, jobs: dict[str, bytes], head: QueueHead, sweep: int) -> bool:
         """Moves encoded jobs from their keys into the queue, exactly once even if the caller stops halfway (Q20).
         Returns False, and moves nothing, if the caller's sweep is over."""
-        # The id is the same in another sweep, because an older node does not record the keys.
+        # The id is the same in another sweep, so a repeat is also recognized by it.
         addition = xxhash.xxh3_64_digest(" ".join(jobs).encode() + head.loaded)
         swept_keys = SweptKeys(min(jobs), max(jobs), list(map(_hash_of, jobs))) if sweep else None
         if not await self.append(list(jobs.values()), addition, sweep, swept_keys, moved=True):

@@ -2,8 +2,7 @@
 
 Every node greets every other, so whole lists would cost each node a quadratic number of bytes. Nearly all nodes have
 the same lists, so each side restores the other's from its own, from an earlier handshake, or from a topology's delta
-(ring/deltas.py). If one side cannot, or is older than 0.12.0, the connecting side closes the link unused and repeats
-the handshake in full.
+(ring/deltas.py). If one side cannot, the connecting side closes the link unused and repeats the handshake in full.
 
 Peer lists often differ, because each node lists only the others. Their digest is therefore the XOR of the addresses'
 hashes, from which a node that knows all addresses can tell which one a list omits.

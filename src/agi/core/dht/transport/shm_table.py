@@ -178,7 +178,7 @@ class TableReader:
         self._words = words = memoryview(self._map).cast("Q")
         if words[HEAD] != FORMAT or words[RUN] != run or words[RING] != PAGE + words[SLOTS] * 8:
             raise ValueError(f"{path} is not the shared-memory table of the expected node process")
-        if words[CLOCKS] and words[CLOCKS] != own_clocks():  # Earlier versions write 0.
+        if words[CLOCKS] and words[CLOCKS] != own_clocks():  # It is 0 if the node could not tell.
             raise ValueError(f"{path} was created in a different time namespace")
         self._slots = words[PAGE // 8 : words[RING] // 8]
         self._mask = words[SLOTS] - 1

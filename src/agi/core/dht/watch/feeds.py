@@ -543,7 +543,7 @@ def _wire_record(record: bytes | None) -> bytes | None:
 
 def _header_of(record: bytes) -> bytes:
     """Returns a record's header. That of a register has no version, so its stamp follows, by which a cache knows
-    whether the value has changed. Older clients ignore it."""
+    whether the value has changed."""
     if record[FLAGS] & VALUE_OMITTED:
         return record
     header = record[:FLAGS] + bytes((record[FLAGS] | VALUE_OMITTED,)) + record[FLAGS + 1 : HEADER]

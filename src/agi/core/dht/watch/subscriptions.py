@@ -241,7 +241,7 @@ class Subscription:
 
     def _counts(self, feed: Feed) -> bool:
         """Whether a node counts toward the replicas that a watch must hear from to see every write (W2). It does not if
-        it last replied under another topology: it may have been joining and empty. Nodes before 0.6 send no epoch."""
+        it last replied under another topology: it may have been joining and empty."""
         return feed.synced and (not feed.proven_epoch or self._owner.view.is_at(feed.proven_epoch))
 
     def _cover_all_writes(self, names: Collection[str]) -> bool:

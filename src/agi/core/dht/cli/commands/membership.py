@@ -175,8 +175,8 @@ def spread(dry_run: bool, wait: float | None) -> None:
     host leave, and then rejoin automatically, while requests continue. In between, one node per host holds all of that
     host's data. Each node that rejoins retires its old data directory, which you can delete afterwards.
 
-    Exit code 17: there are fewer hosts than replicas, nodes have a node.rack, a node is down or older than version 0.8,
-    or the change was rolled back as in `leave`.
+    Exit code 17: there are fewer hosts than replicas, nodes have a node.rack, a node is down, or the change was
+    rolled back as in `leave`.
 
     --json prints the new topology, as `leave` does. With --dry-run it prints the plan for the nodes that leave.
 

@@ -74,7 +74,7 @@ class CollectionLease:
         if stored:
             language = definition_of(stored).language
             if language != self.definition.language:
-                self.definition = msgspec.structs.replace(self.definition, language=language)  # (M15)
+                self.definition = msgspec.structs.replace(self.definition, language=language)
         self.confirmed_at = began
 
     async def write_items(

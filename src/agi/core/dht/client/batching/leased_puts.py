@@ -21,7 +21,7 @@ from agi.core.dht.runtime.clock import Clock
 
 def assign_versions(batch: Batch, lease: WriteLease, node: Remote, clock: Clock, rng: random.Random) -> None:
     """Gives a plain put versions from before the end of its lease, if it is unlikely to reach this coordinator in time.
-    That is for a lease that has already ended, and for older nodes."""
+    That is for a lease that has already ended, and for a put that the client's own clock could not stamp."""
     now = clock.monotonic()
     may_be_slow = batch.failures.errors or sum(map(len, batch.values)) > BYTES_MAX
     is_at_risk = now >= lease.until or (may_be_slow and not batch.needs_node_versions)

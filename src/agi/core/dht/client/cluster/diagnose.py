@@ -53,7 +53,6 @@ async def _page(address: str, host: str, port: int) -> DHTError | None:
         name = json.loads(page.partition(b"\r\n\r\n")[2])["node_id"]
     except (ValueError, TypeError, KeyError):
         return InvalidAddress(f"{address} is the port of another service: connect to the --port of a node")
-    # Up to version 0.6.1, nodes had a separate HTTP port.
     return ConnectFailed(f"{address} serves HTTP for node {name} but no clients: it is starting, stopping or has left")
 
 

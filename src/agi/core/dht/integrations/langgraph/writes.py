@@ -30,11 +30,9 @@ stored under their own keys."""
 TINY_BYTES = 256
 FIRST_PAGE_WRITES = 1000
 PAGE_WRITES = 64
-"""A list is moved to a page when it has more writes than this. The first page is larger because older versions cannot
-read pages."""
+"""A list is moved to a page when it has more writes than this. Most steps never need a first page."""
 PAGE_LINK_CHANNEL = "agi.dht.writes"
-"""The channel name of a link to a page, and also the page's type name. Older versions raise an error when they read
-it."""
+"""The channel name of a link to a page, and also the page's type name."""
 
 
 class Write(msgspec.Struct, array_like=True, frozen=True):

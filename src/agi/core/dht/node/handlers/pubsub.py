@@ -96,7 +96,7 @@ class PubSubRelay:
             _log.warning("messages_not_confirmed", peer=name, effect="its subscribers may miss messages")
             self._ignored.add(name)
             asyncio.get_running_loop().call_later(IGNORED_S, self._ignored.discard, name)
-        except DHTError as error:  # Nodes up to 0.8.0 refuse the query, but only after they have read the messages.
+        except DHTError as error:
             _log.debug("messages_not_confirmed", peer=name, reason=error.message)
         self._awaited.discard(name)
         if not self._awaited:

@@ -35,9 +35,7 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
     if not page.records:
         raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
     found = definition_of(page.records[0][HEADER:])
-    request = Nearest(
-        0, level, TIMEOUT_MS, prefix, found.dims, found.metric, prefix, prefix_end(prefix), b"", HITS, large=True
-    )
+    request = Nearest(0, level, TIMEOUT_MS, prefix, found.dims, found.metric, prefix, prefix_end(prefix), b"", HITS)
     await set_query(request, found, None, text, None)
     reply = await source.search(request)
     hits = []

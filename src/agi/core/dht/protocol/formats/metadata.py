@@ -1,7 +1,7 @@
 """The metadata of collection items: its value types, and their MessagePack and JSON encodings.
 
-An item stores its metadata as a flat map of strings, numbers and booleans, because version 0.7 skips any other item as
-corrupt. Fields of other types are encoded together, as the string under the reserved name NESTED.
+An item stores its metadata as a flat map of strings, numbers and booleans. Fields of other types are encoded together,
+as the string under the reserved name NESTED.
 """
 
 from __future__ import annotations
@@ -122,7 +122,7 @@ def _is_encodable(text: str) -> bool:
 
 
 def is_scalar(value: object) -> bool:
-    """Whether a value is a string, boolean or number that version 0.7 accepts in metadata and filters."""
+    """Whether a value is a string, boolean or number that the flat map can hold."""
     if isinstance(value, int):
         return -(1 << 63) <= value < 1 << 63
     return isinstance(value, str) or (isinstance(value, float) and math.isfinite(value))

@@ -30,7 +30,7 @@ CALLERS_MAX = 1024
 """A wait queue counts at most this many callers before a waiter, because no semaphore has more permits."""
 _CALLERS_SEPARATOR = ":callers="
 LEAVE_QUEUE = -1
-"""The `timeout_ms` of a LockWait with which a waiter leaves the queue. An older node only reports the lock's age."""
+"""The `timeout_ms` of a LockWait with which a waiter leaves the queue."""
 
 
 class LockRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):

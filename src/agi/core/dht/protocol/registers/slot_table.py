@@ -40,7 +40,7 @@ class Slot(NamedTuple):
 
 msgspec.msgpack.Decoder(Slot)  # Resolves its fields before other modules share it (runtime/decoders.py).
 _TICK = Slot(0, 0)
-"""The entry that only notes the time. To an older node, it is an ordinary slot."""
+"""The entry that only notes the time."""
 
 
 def has_seen(table: bytes, slot: Slot) -> bool:

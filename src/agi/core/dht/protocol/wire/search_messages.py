@@ -16,9 +16,8 @@ class Nearest(Request):
     Attributes:
         after_score, after_key: the last hit of the previous page, if `after_key` is not empty.
         keys_only: the reply's records are empty.
-        waits: the sender understands a reply with `loading`.
-        large: the sender understands records that are manifests of large items (parts/large.py).
-        follows_cursor: the sender continues a listing at the reply's `cursor`, so a page may be empty.
+        waits: the sender repeats the request after a reply with `loading`.
+        large, follows_cursor: always true, because version 0.16.0 reads them.
         terms: the terms of a keyword search (search/analysis.py), or None. With a vector, the search is hybrid.
         keyword_weight: the share of the keywords in a hybrid score.
         weights: those of the previous page, if any (search/bm25.py).
@@ -39,8 +38,8 @@ class Nearest(Request):
     after_key: bytes = b""
     keys_only: bool = False
     waits: bool = False
-    large: bool = False
-    follows_cursor: bool = False
+    large: bool = True
+    follows_cursor: bool = True
     terms: bytes | None = None
     keyword_weight: float = 0.0
     weights: bytes = b""
@@ -65,16 +64,13 @@ class NearestReply(Message):
     loading: bool = False
     """There is no result yet because nodes are loading their indexes. The sender should repeat the request."""
     cursor: bytes = b""
-    """The `start` of a listing's next page. Version 0.8.0 sends none, and that page follows the last key."""
+    """The `start` of a listing's next page. A page may be empty although another follows."""
     weights: bytes = b""
     """The weights of a keyword search's terms."""
 
     def advance(self, request: Nearest) -> None:
         """Changes a listing's request to ask for the page after this one."""
-        if self.cursor:
-            request.start = self.cursor
-        else:
-            request.after_key = self.keys[-1]
+        request.start = self.cursor
 
 
 class ReplicaNearest(Request):

@@ -161,13 +161,12 @@ class _StoredStream(msgspec.Struct, array_like=True):
             )
             for name, group in stream.groups.items()
         ]
-        # Without groups, the encoding matches that of earlier versions, whose ports may still be running.
         return cls(
             [run for runs in sequences_in(stream) for run in runs],
             stream.last,
             stream.added,
             stream.deleted,
-            groups or {},
+            groups,
         )
 
     def stream(self) -> Stream:

@@ -17,6 +17,19 @@ agi.core.dht.integrations.claude_agent:
     patience_s: value
     prefix: value
     ttl_seconds: value
+agi.core.dht.integrations.fsspec:
+  DHTFileSystem:
+    created: (path)
+    disconnect: ()
+    end_transaction: ()
+    loop: value
+    made by: (*args, **kwargs)
+    modified: (path)
+    mv: (path1, path2, recursive=False, maxdepth=None, **options)
+    open: (path, mode='rb', block_size=None, cache_options=None, compression=None, **options)
+    protocol: value
+    rmdir: (path)
+    to_dict: (*, include_password=True)
 agi.core.dht.integrations.joblib:
   DHTStoreBackend:
     clear_location: (location)
@@ -28,22 +41,6 @@ agi.core.dht.integrations.joblib:
     made by: ()
     object_exists: (location)
     write: (location, value)
-  Results:
-    __aenter__: async ()
-    __aexit__: async (*_)
-    __enter__: ()
-    __exit__: (*_)
-    close: ()
-    connect: (addresses=None, *, identity=None, **settings)
-    default_prefix: value
-    delete: (path)
-    exists: (path)
-    made by: (*positional, **named)
-    patience_s: value
-    prefix: value
-    read: (path)
-    ttl_seconds: value
-    write: (path, value)
   register: (cluster=None, *, identity=None, prefix=None, ttl_seconds=None)
 agi.core.dht.integrations.keyvalue:
   DHTKeyValue:
@@ -57,7 +54,6 @@ agi.core.dht.integrations.keyvalue:
     made by: (client=None, *, prefix=None, default_collection=None)
     patience_s: value
     prefix: value
-  T: value
 agi.core.dht.integrations.langchain:
   DHTByteStore:
     __aenter__: async ()
@@ -102,28 +98,34 @@ agi.core.dht.integrations.langchain:
     __aexit__: async (*_)
     __enter__: ()
     __exit__: (*_)
-    aadd_texts: async (texts, metadatas=None, *, ids=None, **_)
+    aadd_texts: async (texts, metadatas=None, *, ids=None, batch_size=None, **kwargs)
     add_embeddings: (embeddings, metadatas=None, *, ids=None, texts=None)
-    add_texts: (texts, metadatas=None, *, ids=None, **_)
-    adelete: async (ids=None, **_)
+    add_texts: (texts, metadatas=None, *, ids=None, batch_size=None, **kwargs)
+    adelete: async (ids=None, **kwargs)
     aget_by_ids: async (ids, /)
-    asimilarity_search: async (query, k=4, *, filter=None, **_)
-    asimilarity_search_with_score: async (query, k=4, *, filter=None, **_)
+    as_retriever: (**kwargs)
+    asimilarity_search: async (query, k=4, *, filter=None, **kwargs)
+    asimilarity_search_with_score: async (query, k=4, *, filter=None, **kwargs)
     close: ()
     connect: (addresses=None, *, identity=None, **settings)
     default_prefix: value
-    delete: (ids=None, **_)
+    delete: (ids=None, **kwargs)
+    delete_collection: ()
     embeddings: value
-    from_texts: (texts, embedding, metadatas=None, *, ids=None, client=None, **settings)
+    from_texts: (texts, embedding, metadatas=None, *, ids=None, client=None, batch_size=None, **settings)
+    get_by_filter: (filter=None, *, limit=None, after=None)
     get_by_ids: (ids, /)
-    made by: (client=None, *, embedding, prefix=None)
-    max_marginal_relevance_search: (query, k=4, fetch_k=20, lambda_mult=0.5, *, filter=None, **_)
+    index_texts: ()
+    made by: (client=None, *, embedding, prefix=None, model=None, language='')
+    max_marginal_relevance_search: (query, k=4, fetch_k=20, lambda_mult=0.5, *, filter=None, **kwargs)
+    max_marginal_relevance_search_by_vector: (embedding, k=4, fetch_k=20, lambda_mult=0.5, *, filter=None, **kwargs)
     patience_s: value
     prefix: value
-    similarity_search: (query, k=4, *, filter=None, **_)
-    similarity_search_by_vector: (embedding, k=4, *, filter=None, **_)
-    similarity_search_with_score: (query, k=4, *, filter=None, **_)
-    similarity_search_with_score_by_vector: (embedding, k=4, *, filter=None, **_)
+    similarity_search: (query, k=4, *, filter=None, **kwargs)
+    similarity_search_by_vector: (embedding, k=4, *, filter=None, **kwargs)
+    similarity_search_by_vector_with_relevance_scores: (embedding, k=4, *, filter=None, **kwargs)
+    similarity_search_with_score: (query, k=4, *, filter=None, **kwargs)
+    similarity_search_with_score_by_vector: (embedding, k=4, *, filter=None, **kwargs)
 agi.core.dht.integrations.langgraph:
   DHTNodeCache:
     __aenter__: async ()
@@ -151,6 +153,7 @@ agi.core.dht.integrations.langgraph:
     acopy_thread: async (source_thread_id, target_thread_id)
     adelete_for_runs: async (run_ids)
     adelete_thread: async (thread_id)
+    aget_delta_channel_history: async (*, config, channels)
     aget_tuple: async (config)
     alist: (config, *, filter=None, before=None, limit=None)
     aprune: async (thread_ids, *, strategy='keep_latest')
@@ -162,6 +165,8 @@ agi.core.dht.integrations.langgraph:
     default_prefix: value
     delete_for_runs: (run_ids)
     delete_thread: (thread_id)
+    from_conn_string: (conn_string, *, pipeline=False, pool_config=None, **settings)
+    get_delta_channel_history: (*, config, channels)
     get_next_version: (current, channel)
     get_tuple: (config)
     list: (config, *, filter=None, before=None, limit=None)
@@ -171,6 +176,7 @@ agi.core.dht.integrations.langgraph:
     prune: (thread_ids, *, strategy='keep_latest')
     put: (config, checkpoint, metadata, new_versions)
     put_writes: (config, writes, task_id, task_path='')
+    setup: ()
     ttl_seconds: value
   DHTStore:
     __aenter__: async ()
@@ -182,12 +188,18 @@ agi.core.dht.integrations.langgraph:
     close: ()
     connect: (addresses=None, *, identity=None, **settings)
     default_prefix: value
+    embeddings: value
+    from_conn_string: (conn_string, *, pipeline=False, pool_config=None, **settings)
     index_config: value
-    made by: (client=None, *, prefix=None, ttl=None, index=None)
+    index_texts: ()
+    made by: (client=None, *, prefix=None, ttl=None, index=None, language='')
     patience_s: value
     prefix: value
+    setup: ()
+    start_ttl_sweeper: (sweep_interval_minutes=None)
+    stop_ttl_sweeper: (timeout=None)
     supports_ttl: value
-    ttl_config: value
+    sweep_ttl: ()
 agi.core.dht.integrations.openai_agents:
   DHTSession:
     __aenter__: async ()
@@ -205,9 +217,7 @@ agi.core.dht.integrations.openai_agents:
     pop_item: async ()
     prefix: value
     session_id: value
-    session_settings: value
     ttl_seconds: value
-  T: value
 agi.core.dht.integrations.optuna:
   DHTJournalBackend:
     __aenter__: async ()
@@ -224,7 +234,14 @@ agi.core.dht.integrations.optuna:
     prefix: value
     read_logs: (log_number_from)
     save_snapshot: (snapshot)
-  T: value
+  DHTStorage:
+    get_heartbeat_interval: ()
+    get_heartbeat_stale_trial_callback: ()
+    grace_period: value
+    heartbeat_interval: value
+    heartbeat_stale_trial_callback: value
+    made by: (backend, *, heartbeat_interval=60, grace_period=None, heartbeat_stale_trial_callback=None, failed_trial_callback=None)
+    record_heartbeat: (trial_id)
 agi.core.dht.integrations.parsl:
   DHTMemoizer:
     __aenter__: async ()
@@ -286,6 +303,5 @@ agi.core.dht.integrations.torchrun:
     patience_s: value
     prefix: value
     set_state: (state, token=None)
-  T: value
   create: (params)
   get_handler: ()

@@ -1,0 +1,40 @@
+"""The deliberate breaks since the last release. Everything else that it documents must keep working."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+
+class Break(NamedTuple):
+    """One change that makes users edit a program or a deployment.
+
+    Attributes:
+        changelog: how its line in CHANGELOG.md starts.
+        differences: matches what `lost.py` reports for it, if that can see it.
+        edits: its upgrade step for the release's programs, as (file, old text, new text).
+    """
+
+    changelog: str
+    differences: str = ""
+    edits: tuple[tuple[str, str, str], ...] = ()
+
+
+BREAKS = (
+    Break(
+        "A node has one port.", r"(?i)(data|http)_port|data_address|Exchange|Frame is|also_listening|no_further_port"
+    ),
+    Break("`put_large`, `get_large` and `delete_large` are gone", r"(put|get|delete)_large is gone|put: large is gone"),
+    Break("A reader's `read` takes keywords only.", r"ValueReader: read: (offset|size) is no longer"),
+    Break("The times of an `Entry`", r"(Entry|ValueReader): .*(created|updated|expires)_(at|ms) is"),
+    Break("`check-downgrade` is gone", r"check-downgrade is gone"),
+    Break("`OlderNode` is only a `ProtocolMismatch`", r"OlderNode: is a: "),
+    Break("Aliases and old import paths are gone"),
+)
+
+
+def unexplained(differences: Iterable[str]) -> list[str]:
+    """Returns the differences from the last release that belong to no deliberate break."""
+    patterns = [each.differences for each in BREAKS if each.differences]
+    return [text for text in differences if not any(re.search(pattern, text) for pattern in patterns)]
