@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 
@@ -38,23 +36,3 @@ def test_unknown_name_raises_attribute_error() -> None:
 def test_the_package_alone_imports_neither_grpc_nor_asyncio() -> None:
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
-
-
-FROM_THE_LAB = """
-import agi.core.dht.testing as testing
-try:
-    print(testing.run_seed.__module__)
-except ImportError as error:
-    print(error)
-"""
-
-
-@pytest.mark.real_time
-@pytest.mark.parametrize(("beside", "said"), [(True, "lab.seed"), (False, "run_seed tests agi.core.dht itself")])
-def test_moved_lab_modules_resolve_or_name_their_new_location(tmp_path: Path, beside: bool, said: str) -> None:
-    environment = {**os.environ, "PYTHONPATH": str(Path(__file__).parents[3]) if beside else ""}
-    done = subprocess.run(
-        [sys.executable, "-c", FROM_THE_LAB], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=60,
-        check=True,
-    )  # fmt: skip
-    assert said in done.stdout

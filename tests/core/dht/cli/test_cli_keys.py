@@ -296,7 +296,7 @@ def test_get_never_mixes_versions_of_a_concurrently_replaced_value(
     replacements = list[bytes]()
 
     def read_and_replace(reader: SyncValueReader, offset: int, size: int) -> bytes:
-        block = read(reader, offset, size)
+        block = read(reader, offset=offset, size=size)
         if replacements:
             put_chunked(client, "d:big", replacements.pop())
         return block

@@ -621,6 +621,17 @@ def test_shared_settings_are_fields_of_hello() -> None:
     assert (hello.cluster, hello.factor, hello.virtual_nodes, hello.hash_algorithm) == tuple(shared.values())
 
 
+def test_this_node_as_a_member_of_the_ring() -> None:
+    config = load_config(
+        None,
+        {},
+        {"node.weight": 2, "ring.virtual_nodes": 10, "node.rack": "r1", "network.host": "::1", "node.id": "n1"},
+    )
+    node = config.as_node()
+    assert (node.node_id, node.address, node.port, node.metadata) == ("n1", "::1", 7000, {"rack": "r1"})
+    assert Ring([node]).vnode_count == 20
+
+
 def test_describe_shows_derived_values_and_masks_passwords() -> None:
     url = "rediss://user:s3:cr/et@h:1/0?password=s3cret&db=1"
     rows = {row[0]: row[1:] for row in load_config(None, {"DHT_STORAGE_REDIS_URL": url}, {}).describe()}

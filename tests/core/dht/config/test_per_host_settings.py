@@ -99,10 +99,9 @@ def two_ports(stack: contextlib.ExitStack) -> int:
 async def test_one_command_runs_restarts_and_stops_the_nodes_of_a_host(tmp_path: Path) -> None:
     with contextlib.ExitStack() as stack:
         port = two_ports(stack)
-        settings = "network.reuse_port=true"
         process = await asyncio.create_subprocess_exec(
             *(sys.executable, "-m", "agi.core.dht.server", "--per-host=2", f"--port={port}", "--stop-with-stdin"),
-            *(f"--path={tmp_path / 'n'}", *(f"--set={each}" for each in settings)),
+            *(f"--path={tmp_path / 'n'}", "--set=network.reuse_port=true"),
             stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, env=environment(),
         )  # fmt: skip
 

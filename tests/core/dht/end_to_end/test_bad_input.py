@@ -329,13 +329,14 @@ async def test_other_protocol_version_is_refused(tmp_path: Path, monkeypatch: py
         assert str(caught.value) == said
         await until(lambda: running.events("hello_refused"), "it is logged")
         assert [line["error"] for line in running.events("hello_refused")] == [said]
-        monkeypatch.setattr("agi.core.dht.client.cluster.dialer.PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
+        monkeypatch.setattr("agi.core.dht.transport.handshake.PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
         client = DHTClient()
         started = time.monotonic()
         with pytest.raises(ProtocolMismatch, match=f"speaks {PROTOCOL_VERSION}$"):
             await client.connect([running.address], timeout=NEVER_S)
         assert time.monotonic() - started < HANG_S  # Immediately, since a retry cannot help.
         await client.close()
+        monkeypatch.undo()
         await serves(running)
 
 

@@ -39,7 +39,7 @@ from agi.core.dht.protocol.registers import queue_transitions
 from agi.core.dht.protocol.registers import queues as head
 from agi.core.dht.queues.lanes import Lanes
 from agi.core.dht.queues.operations import EXCUSED_FAILURES_MAX
-from agi.core.dht.queues.schedules import Schedule, tick_after
+from agi.core.dht.queues.schedules import tick_after
 from agi.core.dht.queues.settings import QueueLimits
 from agi.core.dht.queues.tickets import Tickets
 from agi.core.dht.runtime.retry import TIMEOUT_S
@@ -389,7 +389,6 @@ async def test_large_results_stay_neither_in_memory_nor_in_the_store(cluster: Cl
 async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
     queue = (await cluster.client()).queue("jobs")
     runs = []
-    tick_after = Schedule.tick_after
     await queue.schedule("broken", cron="* * * * * *")
     await queue.schedule("often", every=0.5)
 
@@ -401,7 +400,7 @@ async def test_a_schedule_that_fails_delays_no_other(cluster: Cluster) -> None:
     async def function(_):
         runs.append(now())
 
-    with mock.patch.object(Schedule, "_tick_after", only_intervals):
+    with mock.patch("agi.core.dht.client.queues.periodic.tick_after", only_intervals):
         async with working(queue, function):
             await asyncio.sleep(10.25)
     assert len(runs) == 20

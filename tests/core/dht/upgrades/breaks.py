@@ -29,8 +29,10 @@ BREAKS = (
     Break("A reader's `read` takes keywords only.", r"ValueReader: read: (offset|size) is no longer"),
     Break("The times of an `Entry`", r"(Entry|ValueReader): .*(created|updated|expires)_(at|ms) is"),
     Break("`check-downgrade` is gone", r"check-downgrade is gone"),
-    Break("`OlderNode` is only a `ProtocolMismatch`", r"OlderNode: is a: "),
-    Break("Aliases and old import paths are gone"),
+    Break("`OlderNode` is only a `ProtocolMismatch`", r"OlderNode: (is a: |retryable is gone)"),
+    Break(
+        "Aliases and old import paths are gone", r"Backend: made by: \S+ is gone|SimStore: (short|voting_refusal) is"
+    ),
 )
 
 

@@ -20,8 +20,8 @@ FIELDS = {"0.13.0": 56, "0.16.0": 58}
 
 
 def as_sent_by(version, hello):
-    tag, *fields = msgspec.msgpack.decode(msgspec.msgpack.encode(hello))
-    return msgspec.convert([tag, *fields[: FIELDS[version]]], Hello)
+    fields = msgspec.msgpack.decode(msgspec.msgpack.encode(hello))
+    return msgspec.convert(fields[: FIELDS[version]], Hello)
 
 
 @pytest.mark.parametrize("kind", ["node", "client"])
