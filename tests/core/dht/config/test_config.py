@@ -21,6 +21,7 @@ from agi.core.dht.config import ENVIRONMENT, KNOBS, Config, NodeConfig, RingConf
 from agi.core.dht.config import __main__ as reference
 from agi.core.dht.config.tuning import CASES, COMMON
 from agi.core.dht.errors import ConfigError
+from agi.core.dht.ring import Ring
 from agi.core.dht.transport.handshake import new_hello
 from agi.core.dht.types import Consistency
 
