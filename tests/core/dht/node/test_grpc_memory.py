@@ -53,6 +53,7 @@ async def test_refused_calls_are_freed_at_once(calls: set[int]) -> None:
             (stub.Increment, pb.IncrementRequest(key="k", delta=1)),
             (stub.BatchPut, pb.BatchPutRequest(entries=[entry_of("k", b"v")], consistency=99)),
             (stub.AddJobs, pb.AddJobsRequest(queue="q", bodies=[b"a", b"b"], key="k")),
+            (stub.AddJobs, pb.AddJobsRequest(queue="q", bodies=[b""] * 100_001)),
             (stub.PutItems, pb.PutItemsRequest(collection="c:", items=[{"key": "a", "vector": [1]}])),
             (stub.Transact, pb.TransactRequest(reads=[{"key": "k", "version": 1}], writes=[{"key": "k"}])),
             (stub.PutStream, [pb.PutStreamRequest(put=absent()), pb.PutStreamRequest(size=1)]),
