@@ -325,7 +325,7 @@ async def test_flush_completes_despite_node_failures(monkeypatch: pytest.MonkeyP
         monkeypatch.setattr(keyspace, "FLUSH_S", -1)
         await ask("SET a v")
         errors.append(NotReady("n0 starts"))
-        with pytest.raises(BatchError):
+        with pytest.raises(RedisError, match=r"^ERR some of the keys may have been deleted"):
             await ask("FLUSHDB")
 
 
@@ -339,10 +339,7 @@ async def test_flush_completes_despite_node_failures(monkeypatch: pytest.MonkeyP
         (OutcomeUnknown("x"), "ERR UNKNOWN the write may have happened, so read the key before you write again: x"),
         (StorageCorrupt("x"), "ERR x"),
         (AccessDenied("x"), "NOPERM x"),
-        (
-            BatchError({"a": NotReady("x"), "b": AccessDenied("y"), "c": NotReady("x")}),
-            "NOPERM 3 of the keys failed and the rest succeeded. First error: y",
-        ),
+        (BatchError({"a": NotReady("x"), "b": AccessDenied("y"), "c": NotReady("x")}), "NOPERM y"),
     ],
 )
 def test_each_error_says_whether_to_retry(error: DHTError, reply: str) -> None:

@@ -12,12 +12,11 @@ from cluster import Cluster
 from redis_callers import Caller, empty_cache, pairs, quiet
 
 from agi.core.dht.protocol.formats.chunked_list import PIECE, Segment, encode_chunk
-from agi.core.dht.redis import connection
 from agi.core.dht.redis.datatypes import multi_key, stream_pending
 from agi.core.dht.redis.engine import chunks, trees
 from agi.core.dht.redis.model import budget, chunked_list, tree
 from agi.core.dht.redis.model.chunked_list import CHUNK_CACHE, Sequence
-from agi.core.dht.redis.resp.replies import Pairs, encode
+from agi.core.dht.redis.resp.replies import encode
 
 
 @pytest.fixture(autouse=True)
@@ -68,13 +67,6 @@ async def test_long_command_is_restarted_in_a_thread(monkeypatch: pytest.MonkeyP
             results.append(encode([replies, await ask("ZUNION 2 z out WITHSCORES"), await ask("GET n")]))
         assert results[0] == results[1]
         assert max(on_loop) <= 50
-
-
-def test_long_replies_are_recognized_at_any_usual_depth() -> None:
-    many = [b"x"] * (connection.LONG_REPLY_MEMBERS + 1)
-    for reply in (many, Pairs(zip(many, many, strict=True)), [1, [[b"stream", many]]], set(range(len(many)))):
-        assert connection._is_slow_to_encode([reply])
-    assert not connection._is_slow_to_encode([b"x", [[b"a", 1.0]], {b"f": b"v"}])
 
 
 @pytest.mark.parametrize("command", ["SUNION", "SDIFF", "SINTER", "SINTERCARD 12"])

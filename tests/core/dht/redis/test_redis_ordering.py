@@ -126,14 +126,17 @@ async def test_a_transaction_across_databases_is_atomic() -> None:
         assert await writer("GET n") == b"5"
 
 
-async def test_keyless_commands_run_before_or_after_the_commit_or_split_it() -> None:
+async def test_keyless_commands_run_before_or_after_the_commit() -> None:
     async with Cluster(1, factor=1) as cluster:
         ask = Caller(await cluster.client())
         commands = ("GET a", "DBSIZE", "SET a 1", "CLIENT GETNAME", "SELECT 99", "SET b 1", "DBSIZE", "GET a")
         replies = await transact(ask, *commands)
         assert isinstance(replies.pop(4), RedisError)
         assert replies == [None, 0, OK, None, OK, 2, b"1"]
-        first, _, hello, last, _ = await transact(ask, "INCR b", "SELECT 1", "HELLO 3", "INCR c", "SELECT 0")
+        for between in ("HELLO 3", "AUTH secret", "SCRIPT FLUSH"):
+            with pytest.raises(RedisError, match=r"EXECABORT nothing was written: \w+ must not be between"):
+                await transact(ask, "INCR b", "EVAL return 0", between, "EVAL return 0")
+        hello, first, _, last, _ = await transact(ask, "HELLO 3", "INCR b", "SELECT 1", "INCR c", "SELECT 0")
         assert (first, hello[b"proto"], last) == (2, 3, 1)
         await ask("WATCH a")
         assert await ask("INCR a") == 2

@@ -70,17 +70,26 @@ async def read_together(
     count as a call.
     """
     if not is_step:
-        return await _read_as_one_call(core, keys, timeout)
+        records, batches = await _read_as_one_call(core, ReadKind.SNAPSHOT, keys, timeout)
+        return records, all(batch.witnesses for batch in batches)
     batch = core.read_batch(ReadKind.SNAPSHOT, Consistency.QUORUM, timeout, counted=False, keys=len(keys))
     futures = [core.add_read(batch, key) for key in keys]
     return await results_of(futures), bool(batch.witnesses)
 
 
-async def _read_as_one_call(core: ClientCore, keys: list[bytes], timeout: float) -> tuple[list[bytes | None], bool]:
+async def read_many(core: ClientCore, kind: ReadKind, keys: list[bytes], timeout: float) -> list[bytes | None]:
+    """Reads any number of keys at QUORUM. `kind` is RECORDS or TOMBSTONES."""
+    return (await _read_as_one_call(core, kind, keys, timeout))[0]
+
+
+async def _read_as_one_call(
+    core: ClientCore, kind: ReadKind, keys: list[bytes], timeout: float
+) -> tuple[list[bytes | None], list[Batch]]:
     batches: list[Batch] = []
 
     def submit(batch: Batch) -> None:
-        batch.wants_snapshot = len(batch.keys) == len(keys)
+        batch.wants_snapshot = kind is ReadKind.SNAPSHOT and len(batch.keys) == len(keys)
+        batch.wants_tombstones = kind is ReadKind.TOMBSTONES
         batches.append(batch)
         core.submit(batch)
 
@@ -96,7 +105,7 @@ async def _read_as_one_call(core: ClientCore, keys: list[bytes], timeout: float)
         error = errors[min(errors)]
         core.calls.failed("get_many", error)
         raise error
-    return records, all(batch.witnesses for batch in batches)
+    return records, batches
 
 
 async def last_version(core: ClientCore, key: bytes, timeout: float, *, counted: bool = True) -> tuple[int, bool]:

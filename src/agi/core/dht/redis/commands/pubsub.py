@@ -7,7 +7,7 @@ from typing import Any
 
 import structlog
 
-from agi.core.dht.errors import AccessDenied, BatchError
+from agi.core.dht.errors import AccessDenied, BatchError, LinkClosed, TimedOut
 from agi.core.dht.protocol.access import USER, Permissions, prefix_end
 from agi.core.dht.protocol.roles import Table, is_revoked, permissions_of
 from agi.core.dht.redis.engine.command_table import call
@@ -15,7 +15,7 @@ from agi.core.dht.redis.engine.pubsub import PREFIXES, packed
 from agi.core.dht.redis.engine.session import Port, Session, need
 from agi.core.dht.redis.model.glob import glob, literal
 from agi.core.dht.redis.model.values import name_of
-from agi.core.dht.redis.resp.replies import Push, Replies, unknown_subcommand
+from agi.core.dht.redis.resp.replies import Push, RedisError, Replies, unknown_subcommand
 
 _log = structlog.get_logger("agi.core.dht.redis.commands.pubsub")
 
@@ -23,7 +23,11 @@ _log = structlog.get_logger("agi.core.dht.redis.commands.pubsub")
 def _register_publish(name: str, kind: str) -> None:
     async def run(session: Session, channel: bytes, message: bytes) -> Any:
         encoded = packed(kind, channel, message)
-        await (await session.store()).forward(session.port.node_id, encoded)
+        store = await session.store()
+        try:
+            await store.forward(session.port.node_id, encoded)
+        except (TimedOut, LinkClosed) as error:  # After LOADING, the client would publish the message again.
+            raise RedisError(f"ERR UNKNOWN the message may have been published: {error.message}") from None
         count = session.port.channels.deliver(kind, channel, message)
         await session.port.channels.wait_for_readers()
         return count

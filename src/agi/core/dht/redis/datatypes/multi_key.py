@@ -39,6 +39,7 @@ from agi.core.dht.redis.resp.replies import (
     Pairs,
     RedisError,
     error_of,
+    memory_of,
     wrong_arity,
 )
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -111,7 +112,11 @@ def _put_copy(loaded: LoadedKeys, item: Item, key: bytes, how: int = RENAMED) ->
     if sum(map(len, Sequence(stored)[:])) > CHUNKS_BYTES_MAX:
         raise _TOO_LONG
     for runs in sequences:
-        runs[:] = Sequence.of(Sequence(runs)[:]).runs  # Chunks cannot be shared between keys.
+        members = Sequence(runs)[:]
+        loaded.memory += memory_of(members)
+        runs[:] = Sequence.of(members).runs  # Chunks cannot be shared between keys.
+    if how == COPIED and not sequences:
+        loaded.memory += memory_of(value)
     item.put(value, Until(old.expires))
 
 
@@ -227,15 +232,16 @@ def bitop(loaded: LoadedKeys, title: bytes, to: bytes, *keys: bytes) -> int:
     size = max(map(len, values))
     if size > VALUE_BYTES_MAX:
         raise TOO_LONG
-    numbers = [int.from_bytes(value.ljust(size, b"\0")) for value in values]
-    result = numbers[0] ^ (1 << 8 * size) - 1 if name == b"NOT" else functools.reduce(_BITS[name], numbers)
-    _store(target, result.to_bytes(size) if size else None)
+    numbers = (int.from_bytes(value.ljust(size, b"\0")) for value in values)
+    result = next(numbers) ^ (1 << 8 * size) - 1 if name == b"NOT" else functools.reduce(_BITS[name], numbers)
+    _store(loaded, target, result.to_bytes(size) if size else None)
     return size
 
 
-def _store(item: Item, value: Any) -> None:
+def _store(loaded: LoadedKeys, item: Item, value: Any) -> None:
     """Stores the result of a command such as SUNIONSTORE in its destination key, replacing any value and TTL. An empty
     result deletes the key."""
+    loaded.memory += memory_of(value)
     if value or item.value is not None:
         item.put(value, 0)
 
@@ -265,18 +271,18 @@ def _operands(loaded: LoadedKeys, title: str, keys: tuple[bytes, ...], *kinds: t
 def _small_forms(values: list[Any], members: Collection[bytes] | None = None) -> list[Any]:
     """Converts several collections with `small_form`. Requests all their missing tree nodes together, because each
     request re-runs the command."""
-    found = []
+    found = {}
     missing = []
-    for value in values:
+    for value in {id(each): each for each in values}.values():  # A command may name a key many times.
         try:
-            found.append(small_form(value, members))
+            found[id(value)] = small_form(value, members)
         except ChunksMissing as error:
             missing += error.ids
-        else:
-            spend(len(found[-1]) * LIST_MEMBER_COST)
     if missing:
         raise ChunksMissing(missing)
-    return found
+    forms = [found[id(value)] for value in values]
+    spend(sum(map(len, forms)) * LIST_MEMBER_COST)
+    return forms
 
 
 def _register_set_operation(name: str, combine: Callable[..., set[bytes]]) -> None:
@@ -287,7 +293,7 @@ def _register_set_operation(name: str, combine: Callable[..., set[bytes]]) -> No
     def run_store(loaded: LoadedKeys, to: bytes, *keys: bytes) -> int:
         target, *_ = loaded.of(to, *keys)
         found = run(loaded, *keys)
-        _store(target, found)
+        _store(loaded, target, found)
         return len(found)
 
     multi_key_command(-2, 1, -1, 1, names=name, writes=False)(run)
@@ -354,6 +360,12 @@ def _split_keys(title: str, count: bytes, words: tuple[bytes, ...]) -> tuple[tup
     return words[:number], words[number:]
 
 
+def _weighed(value: Any, weight: float) -> dict[bytes, float]:
+    scores = dict.fromkeys(value, 1.0) if type(value) is set else value
+    weighed = {member: score * weight for member, score in scores.items()}
+    return {member: 0.0 if score != score else score for member, score in weighed.items()}
+
+
 def _combine(loaded: LoadedKeys, title: str, count: bytes, words: tuple[bytes, ...]) -> tuple[list[Entry], bool]:
     """Computes ZUNION, ZINTER or ZDIFF. Returns the entries, and whether WITHSCORES was given."""
     keys, rest = _split_keys(title, count, words)
@@ -373,13 +385,9 @@ def _combine(loaded: LoadedKeys, title: str, count: bytes, words: tuple[bytes, .
     fold = _FOLDS.get(found.get("AGGREGATE", b"SUM").upper())
     if fold is None:
         raise SYNTAX
-    parts: list[dict[bytes, float]] = []
-    for value, weight in zip(_operands(loaded, title, keys, Scores, set), weights, strict=True):
-        scores = dict.fromkeys(value, 1.0) if type(value) is set else value
-        weighed = {member: score * weight for member, score in scores.items()}
-        parts.append({member: 0.0 if score != score else score for member, score in weighed.items()})
-    result = parts[0]
-    for other in parts[1:]:
+    parts = map(_weighed, _operands(loaded, title, keys, Scores, set), weights)
+    result = next(parts)
+    for other in parts:
         if "DIFF" in title:
             for member in result.keys() & other.keys():
                 del result[member]
@@ -398,7 +406,7 @@ def _register_zset_operation(name: str) -> None:
     def run_store(loaded: LoadedKeys, to: bytes, count: bytes, *words: bytes) -> int:
         found, _ = _combine(loaded, f"{name}STORE", count, words)
         (target,) = loaded.of(to)
-        _store(target, Scores((member, score) for score, member in found))
+        _store(loaded, target, Scores((member, score) for score, member in found))
         return len(found)
 
     multi_key_command(-3, names=name, writes=False)(run)
@@ -423,7 +431,7 @@ def zrangestore(loaded: LoadedKeys, to: bytes, old: bytes, first: bytes, last: b
         raise SYNTAX
     target, source = loaded.of(to, old)
     found, _ = select_range(source, first, last, words)
-    _store(target, Scores((member, score) for score, member in found))
+    _store(loaded, target, Scores((member, score) for score, member in found))
     return len(found)
 
 

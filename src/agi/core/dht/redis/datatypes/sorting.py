@@ -14,7 +14,7 @@ from agi.core.dht.redis.model.chunked_list import ChunksMissing
 from agi.core.dht.redis.model.item import Item, floating, integer
 from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
 from agi.core.dht.redis.model.values import kind_of, name_of
-from agi.core.dht.redis.resp.replies import SYNTAX, WRONG_TYPE, RedisError, error_of
+from agi.core.dht.redis.resp.replies import SYNTAX, WRONG_TYPE, RedisError, error_of, memory_of
 
 _INVALID_SCORE = error_of("ERR One or more scores can't be converted into double")
 _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]*\.?[0-9a-f]*(p[+-]?[0-9]+)?", re.IGNORECASE)
@@ -135,11 +135,15 @@ def _sort(loaded: LoadedKeys, key: bytes, wanted: _Options) -> Any:
     if kind_of(source.value) not in ("none", "list", "set", "zset"):
         raise WRONG_TYPE
     members = _ordered_members(loaded, source, wanted)
-    columns = [_look_up(loaded, pattern, members) for pattern in wanted.get_patterns or [b"#"]]
+    columns = loaded.bounded(_look_up(loaded, pattern, members) for pattern in wanted.get_patterns or [b"#"])
     found = [value for row in zip(*columns, strict=True) for value in row]
     if wanted.store is None:
         return found
     (target,) = loaded.of(wanted.store)
+    size = memory_of(found)
+    if wanted.get_patterns:  # Many members may refer to one large value, and each gets a copy.
+        loaded.check_memory(size)
+    loaded.memory += size
     if found or target.value is not None:
         target.put([value or b"" for value in found], 0)
     return len(found)

@@ -27,7 +27,7 @@ from agi.core.dht.redis.datatypes.streams import (
 )
 from agi.core.dht.redis.model.chunked_list import ChunksMissing
 from agi.core.dht.redis.model.item import Item, command, integer, options
-from agi.core.dht.redis.model.keyset import LoadedKeys, multi_key_command
+from agi.core.dht.redis.model.keyset import LoadedKeys, TransactionTooLarge, multi_key_command
 from agi.core.dht.redis.model.values import Stream, StreamConsumer, StreamGroup
 from agi.core.dht.redis.resp.replies import (
     NO_KEY,
@@ -57,8 +57,9 @@ def xreadgroup(loaded: LoadedKeys, *words: bytes) -> Any:
         return answered(reading, [_deliver(items[0], loaded.now, reading, reading.ids[0])])
     before = [(item, _copied(held_stream(item).groups[reading.group]), item.changed) for item in items]
     try:
-        found = [_deliver(item, loaded.now, reading, word) for item, word in zip(items, reading.ids, strict=True)]
-    except ChunksMissing:  # The command will be re-run, so roll back its changes to all streams.
+        places = zip(items, reading.ids, strict=True)
+        found = loaded.bounded(_deliver(item, loaded.now, reading, word) for item, word in places)
+    except (ChunksMissing, TransactionTooLarge):  # Roll back the changes to all streams.
         for item, group, changed in before:
             held_stream(item).groups[reading.group] = group
             item.changed = changed

@@ -393,6 +393,5 @@ def answered(reading: StreamReadArgs, found: list[Any]) -> Any:
 def xread(loaded: LoadedKeys, *words: bytes) -> Any:
     reading = StreamReadArgs("XREAD", words)
     items = loaded.of(*reading.keys)
-    return answered(
-        reading, [newer(item, word, reading.most) or NO_LIST for item, word in zip(items, reading.ids, strict=True)]
-    )
+    found = (newer(item, word, reading.most) or NO_LIST for item, word in zip(items, reading.ids, strict=True))
+    return answered(reading, loaded.bounded(found))

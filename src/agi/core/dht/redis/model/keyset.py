@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from functools import partial
 from itertools import chain
-from typing import Any, NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from agi.core.dht.errors import AccessDenied, StorageCorrupt
 from agi.core.dht.parts.redis_trees import TREE_ID_BYTES
@@ -20,15 +20,27 @@ from agi.core.dht.redis.model.budget import WorkBudget
 from agi.core.dht.redis.model.chunked_list import ChunksMissing, PinnedChunks
 from agi.core.dht.redis.model.item import ONE_KEY, Item, Run
 from agi.core.dht.redis.model.large_collections import LargeCollection
-from agi.core.dht.redis.model.values import name_of, sequences_in
-from agi.core.dht.redis.resp.replies import RedisError
+from agi.core.dht.redis.model.values import STRING_TYPES, name_of, sequences_in
+from agi.core.dht.redis.resp.replies import RedisError, memory_of
 
+T = TypeVar("T")
 Load: TypeAlias = Callable[[list[str]], Awaitable[None]]
 """A function that reads the named keys from the cluster and adds them to those loaded for an atomic operation."""
 
 ReadChunks: TypeAlias = Callable[[str, list[bytes]], Awaitable[None]]
 """A function that loads the chunks or tree nodes of a value into the cache, given its key and their ids
 (redis/model/chunked_list.py)."""
+
+MEMORY_BYTES_MAX = 256 << 20
+"""An operation stops once its replies and copies take this much memory. A single one may be of any size."""
+
+
+class TransactionTooLarge(RedisError):
+    """The operation exceeds the size limits of a transaction. Nothing was written."""
+
+    def __init__(self, limit: str, actual: int) -> None:
+        self.reason = f"a transaction may {limit} (got {actual})"
+        super().__init__(f"ERR {self.reason}, so nothing was written")
 
 
 class KeysMissing(Exception):  # control flow, not an error
@@ -71,6 +83,7 @@ class LoadedKeys:
         in_thread: whether commands run in a thread, so that a long one delays neither other clients nor its
             transaction's heartbeats.
         budget: the work that commands may still do on the event loop.
+        memory: the bytes of the replies and copies that commands have made.
     """
 
     __slots__ = (
@@ -82,6 +95,7 @@ class LoadedKeys:
         "items",
         "listings",
         "load",
+        "memory",
         "now",
         "prefix",
         "publishes",
@@ -102,6 +116,7 @@ class LoadedKeys:
         self.listings: list[KeyRange] | None = None
         self.has_script = self.in_thread = self.is_multi = False
         self.budget = WorkBudget()
+        self.memory = 0
         self._latest: list[str] = []
         """The keys of the latest command."""
 
@@ -136,6 +151,23 @@ class LoadedKeys:
                 left.difference_update(own)
                 if not left:
                     return
+
+    def check_memory(self, pending: int = 0) -> None:
+        """Raises TransactionTooLarge if no more replies or copies may be made. `pending` are the bytes of those that
+        the running command has made so far."""
+        if (size := self.memory + pending) > MEMORY_BYTES_MAX:
+            raise TransactionTooLarge(f"hold at most {MEMORY_BYTES_MAX} bytes of replies and copies", size)
+
+    def bounded(self, results: Iterable[T]) -> list[T]:
+        """Collects the lazily computed parts of one command's result. Raises TransactionTooLarge."""
+        found: list[T] = []
+        size = 0
+        for each in results:
+            if found:
+                size += memory_of(found[-1])
+                self.check_memory(size)
+            found.append(each)
+        return found
 
     @property
     def changed(self) -> dict[str, Item]:
@@ -185,11 +217,25 @@ def multi_key_command(
 
 def perform(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:
     """Runs a command on the loaded keys. Raises KeysMissing, RedisError."""
+    loaded.check_memory()
     command = ONE_KEY.get(title)
     if command is None:
         return MULTI_KEY[title].run(loaded, *request[1:])
     (item,) = loaded.of(request[1])
-    return command.run(item, loaded.now, *request[2:])
+    if title not in _PADDING_COMMANDS:
+        return command.run(item, loaded.now, *request[2:])
+    before = _string_size(item)
+    reply = command.run(item, loaded.now, *request[2:])
+    loaded.memory += _string_size(item) - before
+    return reply
+
+
+_PADDING_COMMANDS = frozenset(("SETRANGE", "SETBIT", "BITFIELD"))
+"""The commands that can make a string far longer than their arguments."""
+
+
+def _string_size(item: Item) -> int:
+    return len(item.value) if isinstance(item.value, STRING_TYPES) else 0
 
 
 async def perform_with(loaded: LoadedKeys, title: str, request: list[bytes]) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Collection, Iterable, Iterator
 from typing import Any, TypeAlias
 
 VERSION = "7.0.0"
@@ -92,27 +93,51 @@ def unknown_subcommand(title: str, word: bytes) -> RedisError:
 _SMALL = [b":%d\r\n" % number for number in range(1024)]
 
 
+PIECE_BYTES = 128 * 1024
+ELEMENT_BYTES = 64
+"""About the memory that an element of a reply takes, apart from its text."""
+
+
 def encode(reply: Any, version: int = 2) -> bytes:
+    return b"".join(encode_in_pieces([reply], version))
+
+
+def encode_in_pieces(replies: Iterable[Any], version: int) -> Iterator[bytes]:
+    """Yields the RESP encoding of replies. Only the last piece has fewer than PIECE_BYTES.
+
+    A reply may refer to one value many times, so its encoding can be far larger than the reply is in memory.
+    """
     out: list[bytes] = []
-    write(out, reply, version)
-    return b"".join(out)
-
-
-def write(out: list[bytes], reply: Any, version: int) -> None:
-    """Appends the RESP encoding of a reply to `out`."""
-    kind = type(reply)
-    if kind is bytes:
-        out.append(b"$%d\r\n%b\r\n" % (len(reply), reply))
-    elif reply is OK:
-        out.append(b"+OK\r\n")
-    elif reply is None:
-        out.append(b"$-1\r\n" if version == 2 else b"_\r\n")
-    elif kind is int:
-        out.append(_SMALL[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply)
-    elif kind is Status:
-        out.append(b"+%b\r\n" % _line(reply))
-    else:
-        _write_rare(out, reply, version)
+    size = 0
+    levels = [iter(replies)]
+    while levels:
+        for reply in levels[-1]:
+            elements = None
+            kind = type(reply)
+            if kind is bytes:
+                data = b"$%d\r\n%b\r\n" % (len(reply), reply)
+            elif reply is OK:
+                data = b"+OK\r\n"
+            elif reply is None:
+                data = b"$-1\r\n" if version == 2 else b"_\r\n"
+            elif kind is int:
+                data = _SMALL[reply] if 0 <= reply < 1024 else b":%d\r\n" % reply
+            elif kind in _AGGREGATES:
+                data, elements = _open_aggregate(reply, version)
+            else:
+                data = _encode_rare(reply, version)
+            out.append(data)
+            size += len(data)
+            if size >= PIECE_BYTES:
+                yield b"".join(out)
+                out.clear()
+                size = 0
+            if elements is not None:
+                levels.append(iter(elements))
+                break
+        else:
+            levels.pop()
+    yield b"".join(out)
 
 
 def _line(text: str) -> bytes:
@@ -121,50 +146,53 @@ def _line(text: str) -> bytes:
     return text.replace("\n", " ").replace("\r", " ").encode("utf-8", "surrogateescape")
 
 
-def _write_rare(out: list[bytes], reply: Any, version: int) -> None:
+_AGGREGATES = frozenset((list, tuple, set, dict, Pairs, Streams, Push, Replies))
+
+
+def _open_aggregate(reply: Any, version: int) -> tuple[bytes, Iterable[Any]]:
+    """Returns the header of an array, set, map or push, and the elements that follow it."""
     kind = type(reply)
+    if kind is Replies:
+        return b"", reply
+    if kind is dict or kind is (Pairs if version == 2 else Streams):
+        header = b"*%d\r\n" % (2 * len(reply)) if version == 2 else b"%%%d\r\n" % len(reply)
+        return header, itertools.chain.from_iterable(reply.items() if kind is dict else reply)
+    sign = b"*" if version == 2 else b">" if kind is Push else b"~" if kind is set else b"*"
+    return b"%b%d\r\n" % (sign, len(reply)), reply
+
+
+def _encode_rare(reply: Any, version: int) -> bytes:
+    kind = type(reply)
+    if kind is Status:
+        return b"+%b\r\n" % _line(reply)
     if reply is NO_LIST:
-        out.append(b"*-1\r\n" if version == 2 else b"_\r\n")
-    elif isinstance(reply, RedisError):
-        out.append(b"-%b\r\n" % _line(str(reply)))
-    elif kind is Push:
-        _write_all(out, reply, b"*" if version == 2 else b">", version)
-    elif kind is EncodedReply:
-        out.append(reply)
-    elif kind is Replies:
-        for each in reply:
-            write(out, each, version)
-    elif kind is Pairs:
-        _write_all(out, reply if version == 3 else [word for pair in reply for word in pair], b"*", version)
-    elif kind is list or kind is tuple:
-        _write_all(out, reply, b"*", version)
-    elif kind is set:
-        _write_all(out, reply, b"*" if version == 2 else b"~", version)
-    elif kind is float:
-        text_ = number_text(reply)
-        out.append(b"$%d\r\n%b\r\n" % (len(text_), text_) if version == 2 else b",%b\r\n" % text_)
-    elif kind is Streams and version == 3:
-        out.append(b"%%%d\r\n" % len(reply))
-        for each in itertools.chain(*reply):
-            write(out, each, version)
-    elif kind is Streams:
-        _write_all(out, reply, b"*", version)
-    elif kind is dict:
-        out.append(b"*%d\r\n" % (2 * len(reply)) if version == 2 else b"%%%d\r\n" % len(reply))
-        for name, item in reply.items():
-            write(out, name, version)
-            write(out, item, version)
-    elif kind is Verbatim:
+        return b"*-1\r\n" if version == 2 else b"_\r\n"
+    if isinstance(reply, RedisError):
+        return b"-%b\r\n" % _line(str(reply))
+    if kind is EncodedReply:
+        return bytes(reply)
+    if kind is float:
+        text = number_text(reply)
+        return b"$%d\r\n%b\r\n" % (len(text), text) if version == 2 else b",%b\r\n" % text
+    if kind is Verbatim:
         head = b"$%d\r\n" % len(reply) if version == 2 else b"=%d\r\ntxt:" % (len(reply) + 4)
-        out.append(b"%b%b\r\n" % (head, reply))
-    else:
-        raise TypeError(f"cannot encode a {kind.__name__} as a Redis reply")
+        return b"%b%b\r\n" % (head, reply)
+    raise TypeError(f"cannot encode a {kind.__name__} as a Redis reply")
 
 
-def _write_all(out: list[bytes], items: Any, sign: bytes, version: int) -> None:
-    out.append(b"%b%d\r\n" % (sign, len(items)))
-    for item in items:
-        write(out, item, version)
+def memory_of(value: Any) -> int:
+    """Estimates the bytes that a reply or a decoded value takes. A string that it refers to twice counts twice."""
+    if isinstance(value, (bytes, bytearray)):
+        return ELEMENT_BYTES + len(value)
+    if isinstance(value, dict):
+        return _memory_of_all(value.keys()) + _memory_of_all(value.values())
+    return ELEMENT_BYTES + (_memory_of_all(value) if isinstance(value, (list, tuple, set)) else 0)
+
+
+def _memory_of_all(elements: Collection[Any]) -> int:
+    if set(map(type, elements)) == {bytes}:  # The usual case needs no Python loop.
+        return ELEMENT_BYTES * len(elements) + sum(map(len, elements))
+    return sum(map(memory_of, elements))
 
 
 def number_text(number: float) -> bytes:

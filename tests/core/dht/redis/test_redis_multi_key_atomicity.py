@@ -1,0 +1,125 @@
+"""Commands on several keys are atomic outside a transaction too."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import random
+from typing import Any
+
+import pytest
+from cluster import Cluster
+from redis_callers import Caller
+
+from agi.core.dht.client.core.base import ReadKind
+from agi.core.dht.redis.engine import snapshots
+from agi.core.dht.redis.engine.executor import Executor
+from agi.core.dht.types import VALUE_BYTES_MAX
+
+KEYS = "a b c d"
+
+
+def alike(values: list[Any]) -> bool:
+    return len(set(values)) == 1
+
+
+def each(command: str) -> str:
+    return "|".join(["MULTI", *(command.format(key=key, n="{n}") for key in KEYS.split()), "EXEC"])
+
+
+MSET = "MSET a {n} b {n} c {n} d {n}"
+CASES = {
+    f"MGET {KEYS}": ([MSET, MSET, f"DEL {KEYS}"], alike),
+    f"EXISTS {KEYS}": ([MSET, f"UNLINK {KEYS}"], lambda count: count in (0, 4)),
+    "SDIFF a d": ([each("SADD {key} {n}"), f"DEL {KEYS}"], lambda members: not members),
+    "ZUNION 4 a b c d WITHSCORES": ([each("ZADD {key} 1 {n}")], lambda found: all(score == 4 for _, score in found)),
+    "SORT names BY nosort GET *": ([MSET, f"DEL {KEYS}"], alike),
+}
+"""For each read, the writes that race with it, and what holds of its reply at every instant."""
+
+
+@pytest.mark.parametrize("read", CASES)
+@pytest.mark.parametrize(("nodes", "busy_max"), [(3, 128), (5, 128), (5, 1)])
+async def test_readers_see_no_half_of_a_write(
+    monkeypatch: pytest.MonkeyPatch, nodes: int, busy_max: int, read: str
+) -> None:
+    monkeypatch.setattr(snapshots, "KEYS_MAX", busy_max)
+    writes, holds = CASES[read]
+    rng = random.Random(nodes)
+    async with Cluster(nodes) as cluster:
+        reader, *writers = [Caller(await cluster.client(host=f"h{n}", timeout=60)) for n in range(3)]
+        await reader(f"RPUSH names {KEYS}")
+        cluster.network.policy = lambda *_: [rng.choice((0.0002, 0.0002, 0.004))]
+
+        async def write(ask: Caller) -> None:
+            for _ in range(8):
+                for command in rng.choice(writes).format(n=rng.getrandbits(32)).split("|"):
+                    await ask(command)
+                await asyncio.sleep(rng.uniform(0, 0.02))
+
+        writing = asyncio.gather(*map(write, writers))
+        while not writing.done():
+            assert holds(await reader(read))
+        await writing
+        assert holds(await reader(read))
+
+
+async def test_a_key_that_comes_and_goes_between_two_reads_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Exactly one of the keys exists at any instant, but each is absent whenever it is read."""
+    async with Cluster(5) as cluster:
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
+        await other("SET a token")
+        read_many = snapshots.read_many
+
+        async def evade(core: Any, kind: ReadKind, keys: list[bytes], timeout: float) -> list[bytes | None]:
+            records = []
+            for key in keys:
+                if await other(f"GET {key.decode()}"):
+                    await other("RENAME a b" if key == b"a" else "RENAME b a")
+                records += await read_many(core, kind, [key], timeout)
+            return records
+
+        async def read_together(core: Any, keys: list[bytes], timeout: float) -> Any:
+            return await evade(core, ReadKind.RECORDS, keys, timeout), False
+
+        monkeypatch.setattr(snapshots, "read_many", evade)
+        monkeypatch.setattr(snapshots, "read_together", read_together)
+        assert await ask("EXISTS a b") == 1
+
+
+async def test_a_busy_key_makes_a_wide_read_lock_no_other_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Cluster(5) as cluster:
+        ask = Caller(await cluster.client())
+        await ask.client.put_many({f"k{number}": b"0" for number in range(200)})
+        read_many = snapshots.read_many
+        in_transactions = []
+
+        async def after_a_write(*args: Any) -> Any:
+            await ask("INCR k0")
+            return await read_many(*args)
+
+        def read_versions(tx: Any, keys: list[str], usual: Any = snapshots.read_versions) -> Any:
+            in_transactions.extend(keys)
+            return usual(tx, keys)
+
+        monkeypatch.setattr(snapshots, "read_many", after_a_write)
+        monkeypatch.setattr(snapshots, "read_versions", read_versions)
+        assert await ask("MGET " + " ".join(f"k{number}" for number in range(200))) == [b"1"] + [b"0"] * 199
+        assert in_transactions == ["k0"]
+
+
+@pytest.mark.parametrize("commands", ["MGET large small", "MULTI|MGET large small|EXEC"])
+async def test_a_large_string_that_is_replaced_during_a_read(monkeypatch: pytest.MonkeyPatch, commands: str) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        other = Caller(await cluster.client(host="other"))
+        await ask.client.put_many({"large": bytes(VALUE_BYTES_MAX + 1), "small": b"old"})
+
+        async def find_no_chunks(*_: Any) -> None:
+            # A new context keeps this write out of the reader's transaction.
+            await asyncio.create_task(other("MSET large new small new"), context=contextvars.Context())
+
+        monkeypatch.setattr(Executor, "_read_chunks", find_no_chunks)
+        *_, reply = [await ask(command) for command in commands.split("|")]
+        assert reply in ([b"new", b"new"], [[b"new", b"new"]])
