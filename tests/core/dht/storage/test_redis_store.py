@@ -36,7 +36,9 @@ from agi.core.dht.storage.base import Count, RecordBatch
 from agi.core.dht.storage.promises import pack_promise
 from agi.core.dht.storage.redis import connection
 from agi.core.dht.storage.redis import store as redis_store
+from agi.core.dht.storage.redis.namespaces import other_namespaces
 from agi.core.dht.storage.redis.store import RedisStore
+from agi.core.dht.storage.redis.urls import without_client_options
 
 pytestmark = pytest.mark.real_time
 
@@ -577,3 +579,30 @@ async def test_a_timeout_is_named_in_the_error(server: RedisServer) -> None:
         with pytest.raises(StorageError, match="a write failed: TimeoutError"):
             await store.put_meta("m", b"x")
         set_timeout(store, HANG_S)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        "decode_responses=true&encoding=utf-16&client_name=app&legacy_responses=false",
+        "max_connections=9&timeout=0.000001&socket_timeout=0.000001&socket_connect_timeout=0.000001",
+        "retry=3&retry_on_timeout=true&retry_on_error=ConnectionError&health_check_interval=1&redis_connect_func=f",
+    ],
+)
+async def test_options_in_the_url_cannot_break_the_store(server: RedisServer, options: str) -> None:
+    async with opened(server.url) as plain:
+        expected = plain._server.open_client().connection_pool.connection_kwargs.keys()
+    url = f"{server.url}{'&' if '?' in server.url else '?'}{options}"
+    async with opened(url) as store:
+        await store.apply(inserts({b"k": rec(b"k", b"\xff")}))
+        pool = store._server.open_client().connection_pool
+        assert (pool.max_connections, pool.timeout, pool.connection_kwargs["socket_timeout"]) == (1, None, None)
+        assert pool.connection_kwargs.keys() == expected
+    async with opened(url) as store:
+        assert store.read([b"k"]) == [rec(b"k", b"\xff")]
+    assert [name for name, *_ in await other_namespaces(url, "no", "other", "")] == ["de"]
+
+
+def test_the_url_keeps_the_options_that_reach_the_server() -> None:
+    url = "rediss://ann@host:1?db=2&password=a%26b&ssl_ca_certs=/ca.crt&protocol=2"
+    assert without_client_options(f"{url}&decode%5Fresponses=1") == url

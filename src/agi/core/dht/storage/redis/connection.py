@@ -32,6 +32,7 @@ from urllib.parse import quote
 
 from agi.core.dht.errors import ConfigError, StorageClosed, StorageError, StorageFull
 from agi.core.dht.storage.redis.durability import read_settings
+from agi.core.dht.storage.redis.urls import without_client_options
 
 if TYPE_CHECKING:
     from redis.asyncio import Redis
@@ -105,7 +106,7 @@ class ServerConnection:
     """
 
     def __init__(self, url: str, prefix: str, timeout_s: float, on_lost: Callable[[StorageError], None]) -> None:
-        self._url = url
+        self._url = without_client_options(url)
         self.prefix = prefix
         self._timeout_s = timeout_s
         self._on_lost = on_lost

@@ -6,6 +6,8 @@ from collections.abc import Callable, Sequence
 from typing import cast
 from urllib.parse import quote
 
+from agi.core.dht.storage.redis.urls import without_client_options
+
 TIMEOUT_S = 5.0
 SCAN_KEYS = 10_000
 NAMED = "named:"
@@ -24,7 +26,7 @@ async def other_namespaces(
         from redis.asyncio import Redis
         from redis.exceptions import RedisError
 
-        client = Redis.from_url(url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
+        client = Redis.from_url(without_client_options(url), socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S)
     except (ImportError, ValueError):  # Opening the store reports these too.
         return []
     found = []
