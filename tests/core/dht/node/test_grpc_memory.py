@@ -8,12 +8,13 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+import grpc
 import pytest
 from cluster import Cluster
 from served import LONG, entry_of, failure, lose, serving, timed_out
 from waiting import until
 
-from agi.core.dht.node.grpc import gateway
+from agi.core.dht.node.grpc import gateway, requests
 from agi.core.dht.proto import dht_pb2 as pb
 from agi.core.dht.protocol.wire.messages import ReplicaWrite
 
@@ -53,7 +54,6 @@ async def test_refused_calls_are_freed_at_once(calls: set[int]) -> None:
             (stub.Increment, pb.IncrementRequest(key="k", delta=1)),
             (stub.BatchPut, pb.BatchPutRequest(entries=[entry_of("k", b"v")], consistency=99)),
             (stub.AddJobs, pb.AddJobsRequest(queue="q", bodies=[b"a", b"b"], key="k")),
-            (stub.AddJobs, pb.AddJobsRequest(queue="q", bodies=[b""] * 100_001)),
             (stub.PutItems, pb.PutItemsRequest(collection="c:", items=[{"key": "a", "vector": [1]}])),
             (stub.Transact, pb.TransactRequest(reads=[{"key": "k", "version": 1}], writes=[{"key": "k"}])),
             (stub.PutStream, [pb.PutStreamRequest(put=absent()), pb.PutStreamRequest(size=1)]),
@@ -61,6 +61,21 @@ async def test_refused_calls_are_freed_at_once(calls: set[int]) -> None:
         ]:
             await failure(method(request))
             await until(lambda: not calls)
+
+
+async def test_too_many_entries_are_refused_before_they_are_converted(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "CheckedKeys", None)
+    async with Cluster(1) as cluster, serving(cluster.node(0)) as served:
+        stub = served.stub
+        for method, request in [
+            (stub.AddJobs, pb.AddJobsRequest(queue="q", bodies=[b""] * 100_001)),
+            (stub.BatchPut, pb.BatchPutRequest(entries=[{}] * 10_001)),
+            (stub.PutItems, pb.PutItemsRequest(collection="c:", items=[{}] * 10_001)),
+            (stub.Transact, pb.TransactRequest(reads=[{}] * 129)),
+            (stub.Transact, pb.TransactRequest(writes=[{}] * 129)),
+        ]:
+            with pytest.raises(grpc.aio.AioRpcError, match=r"at most \d+ (keys|jobs); got"):
+                await method(request)
 
 
 async def test_a_call_that_timed_out_is_freed_at_once(calls: set[int], monkeypatch: pytest.MonkeyPatch) -> None:

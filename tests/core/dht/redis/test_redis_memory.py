@@ -121,6 +121,20 @@ async def test_a_command_that_multiplies_a_value_is_refused(monkeypatch: pytest.
             await ask(command)
 
 
+@pytest.mark.parametrize(
+    "command", ["SRANDMEMBER set -100", "ZRANDMEMBER zset -100", "HRANDFIELD hash -100 WITHVALUES"]
+)
+async def test_a_member_that_is_drawn_often_is_copied_once(command: str) -> None:
+    async with Cluster(1, factor=1) as cluster:
+        ask = Caller(await cluster.client())
+        large = VALUE * 10
+        for write in (f"SADD set {large}", f"ZADD zset 1 {large}", f"HSET hash {large} {large}"):
+            await ask(write)
+        drawn = [word for each in await ask(command) for word in ([each] if isinstance(each, bytes) else each)]
+        assert len(drawn) >= 100
+        assert len(set(map(id, drawn))) <= 2
+
+
 async def test_a_single_value_may_exceed_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keyset, "MEMORY_BYTES_MAX", 100)
     async with Cluster(1, factor=1) as cluster:

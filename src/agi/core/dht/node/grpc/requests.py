@@ -11,6 +11,7 @@ from agi.core.dht.node.grpc.messages import (
     CheckedKeys,
     Conditional,
     ServiceCall,
+    check_batch_size,
     fence_of,
     is_conditional,
     level_of,
@@ -23,6 +24,7 @@ from agi.core.dht.protocol.registers.consensus import PUT, QUEUE, READ_VALUE, RE
 from agi.core.dht.protocol.wire import messages, search_messages
 from agi.core.dht.queues.keys import QueueKeys
 from agi.core.dht.queues.records import checked_job_id
+from agi.core.dht.transactions.attempt import KEYS_MAX
 from agi.core.dht.types import LOCK_PREFIX, SCAN_LIMIT_MAX, Consistency, check_value, encode_key
 from agi.core.dht.watch.ranges import of_key, of_prefix
 
@@ -71,6 +73,7 @@ def batch_get(request: pb.BatchGetRequest, call: ServiceCall) -> messages.Get:
 def batch_put(request: pb.BatchPutRequest, call: ServiceCall) -> messages.Put:
     level = level_of(request.consistency) or call.levels.write_consistency
     ttl_ms = ttl_ms_of(request.ttl_ms)
+    check_batch_size(request.entries)
     batch = call.batch = CheckedKeys(
         [entry.key for entry in request.entries], [entry.value for entry in request.entries]
     )
@@ -110,6 +113,7 @@ def put_items(request: pb.PutItemsRequest, call: ServiceCall) -> messages.Put:
     encode_key(request.collection)
     level = level_of(request.consistency) or call.levels.write_consistency
     ttl_ms = ttl_ms_of(request.ttl_ms)
+    check_batch_size(request.items)
     batch = call.batch = CheckedKeys([request.collection + item.key for item in request.items])
     return messages.Put(0, level, call.timeout_ms, batch.keys, [], ttl_ms)
 
@@ -148,6 +152,8 @@ def _read_level(request: pb.SearchRequest | pb.ListItemsRequest | pb.CountItemsR
 def transact(request: pb.TransactRequest, call: ServiceCall) -> messages.Update:
     """Converts a gRPC transaction to a native message that lists the keys read and written, on which permissions are
     checked. node/grpc/transactions.py runs the transaction itself."""
+    if (count := max(len(request.reads), len(request.writes))) > KEYS_MAX:
+        raise InvalidRequest(f"a transaction may use at most {KEYS_MAX} keys; got {count}")
     fence = fence_of(request.fence) if request.HasField("fence") else None
     ops = [
         messages.Op(b"", encode_key(each.key), READ_VALUE, version=each.version, fence=fence) for each in request.reads

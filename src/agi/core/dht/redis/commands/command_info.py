@@ -120,7 +120,8 @@ async def command(session: Session, *words: bytes) -> Any:
         case b"LIST":
             return _listed(titles, words[1:])
         case b"INFO":
-            return [_about(title) if title in titles else NO_LIST for title in requested or titles]
+            about = {title: _about(title) for title in set(requested or titles) if title in titles}
+            return [about.get(title, NO_LIST) for title in requested or titles]
         case b"GETKEYS":
             if not requested:
                 raise wrong_arity("command|getkeys")

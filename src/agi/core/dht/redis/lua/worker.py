@@ -92,8 +92,9 @@ local function caught(ok, ...)
   return ok, ...
 end
 local function returned(ok, ...)
-  if not ok then fail((string.gsub(tostring((...)), '^ERR ', '')), 0) end
-  return ...
+  if ok then return ... end
+  local why = string.gsub(tostring((...)), '^ERR ', '')
+  fail(why == '' and 'not enough memory' or why, 0) -- Python's MemoryError has no text.
 end
 local function library(run) -- It hides a Python function, and turns its exceptions into strings.
   return function(...) return returned(catch(run, ...)) end
@@ -336,7 +337,7 @@ class _Script:
             return self._reply(reply)
         if is_table(reply):
             raise RedisError(_text(reply[b"err"]))
-        message = _text(reply)
+        message = _NO_MEMORY if isinstance(reply, MemoryError) else _text(reply)
         if _NO_MEMORY in message:
             self.spent = True
             message = f"{_NO_MEMORY}: a script may use at most {LUA_BYTES_MAX >> 20} MiB"
@@ -607,7 +608,7 @@ def run(work: ScriptRequest, fetch: FetchChunks = lambda _: {}, fetch_keys: Fetc
     except RedisError as error:
         reply = error
     except Exception as error:  # noqa: BLE001  # Any access to a Lua table may raise.
-        reply = RedisError(f"ERR {error}")
+        reply = RedisError(f"ERR {_NO_MEMORY if isinstance(error, MemoryError) else error}")
         script.spent = True
     result.reply = encode(reply, work.version)
     result.spent = script.spent

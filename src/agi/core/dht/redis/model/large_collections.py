@@ -112,7 +112,8 @@ class LargeCollection:
         if missing:
             raise ChunksMissing(list(dict.fromkeys(missing)), self.tree.head.home)
         self.seed = b""
-        return [found[rank][0][MEMBER_AT:] for rank in ranks]
+        members = {rank: found[rank][0][MEMBER_AT:] for rank in set(ranks)}  # One copy each, however often it is drawn.
+        return [members[rank] for rank in ranks]
 
 
 class LargeSet(LargeCollection):
