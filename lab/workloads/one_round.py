@@ -20,6 +20,7 @@ from agi.core.dht.client.cluster.remote_node import Remote
 from agi.core.dht.errors import DHTError, VersionConflict
 from agi.core.dht.protocol.wire.messages import Message, RegisterAccept
 from agi.core.dht.testing.checks import Finding
+from agi.core.dht.testing.faults import Fault, FaultKind
 from agi.core.dht.testing.host import Host
 from agi.core.dht.testing.scenario import Profile, Scenario, Turn
 from agi.core.dht.testing.simulation import Simulation
@@ -33,6 +34,8 @@ Change = Callable[[dict[str, bytes | None]], dict[str, bytes | None]]
 FAULTS_S = 2.5
 CHURN_S = 5.0
 """How long the faults last. Membership changes need more time."""
+RESTART_SHARE = 0.15
+"""In this share of the seeds, a node restarts while another is down, and so commits without having seen that member."""
 TRIES = 6
 """How many sets of keys a transaction draws to find one with the same replicas."""
 
@@ -66,6 +69,13 @@ class OneRoundRun(TransactionRun):
             for fault in scenario.plan.faults
             if fault.at_s < faults_s
         )
+        rng = random.Random(f"{seed}/restart beside a member that is down")
+        if len(scenario.nodes) >= 3 and scenario.churn is None and rng.random() < RESTART_SHARE:
+            down, restarted = rng.sample(scenario.nodes, 2)
+            faults = (
+                Fault(0.3, faults_s - 0.3, FaultKind.CRASH, (down,)),
+                Fault(0.5, 0.05, FaultKind.CRASH, (restarted,), rng.randrange(2)),
+            )
         plan = replace(scenario.plan, safety_s=faults_s, faults=faults)
         settings = {**scenario.settings, "ring.virtual_nodes": 1}
         return replace(scenario, seed=seed, plan=plan, settings=settings, faults_from_start=False)
@@ -90,7 +100,7 @@ class OneRoundRun(TransactionRun):
             await rng.choices(steps, (24, 10, 10, 1, 1, 1, 2))[0](host, client, rng)
 
     def _stray(self, client: DHTClient, rng: random.Random) -> None:
-        """Sends some consensus operations to a random node, as gRPC callers and older clients do."""
+        """Sends some consensus operations to a random node, as gRPC callers do."""
         view = client._core.live().cluster
         shares = view.shares
 
