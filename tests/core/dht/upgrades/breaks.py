@@ -28,7 +28,11 @@ BREAKS = (
     Break("`put_large`, `get_large` and `delete_large` are gone", r"(put|get|delete)_large is gone|put: large is gone"),
     Break("A reader's `read` takes keywords only.", r"ValueReader: read: (offset|size) is no longer"),
     Break("The times of an `Entry`", r"(Entry|ValueReader): .*(created|updated|expires)_(at|ms) is"),
-    Break("`check-downgrade` is gone", r"check-downgrade is gone"),
+    Break(
+        "`check-downgrade` is gone",
+        r"check-downgrade is gone",
+        (("docs/upgrading.md", "check-downgrade 0.9.1", "snapshot"),),
+    ),
     Break("`OlderNode` is only a `ProtocolMismatch`", r"OlderNode: (is a: |retryable is gone)"),
     Break(
         "Aliases and old import paths are gone", r"Backend: made by: \S+ is gone|SimStore: (short|voting_refusal) is"
