@@ -6,12 +6,12 @@ import asyncio
 import contextvars
 import random
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from cluster import Cluster
 from redis_callers import Caller
 
-from agi.core.dht.client.core.base import ReadKind
 from agi.core.dht.redis.engine import snapshots
 from agi.core.dht.redis.engine.executor import Executor
 from agi.core.dht.types import VALUE_BYTES_MAX
@@ -70,21 +70,17 @@ async def test_a_key_that_comes_and_goes_between_two_reads_is_noticed(monkeypatc
         ask = Caller(await cluster.client())
         other = Caller(await cluster.client(host="other"))
         await other("SET a token")
-        read_many = snapshots.read_many
+        read = snapshots.read_with_tombstones
 
-        async def evade(core: Any, kind: ReadKind, keys: list[bytes], timeout: float) -> list[bytes | None]:
+        async def evade(core: Any, keys: list[bytes], timeout: float) -> Any:
             records = []
             for key in keys:
                 if await other(f"GET {key.decode()}"):
                     await other("RENAME a b" if key == b"a" else "RENAME b a")
-                records += await read_many(core, kind, [key], timeout)
-            return records
+                records += (await read(core, [key], timeout))[0]
+            return records, False
 
-        async def read_together(core: Any, keys: list[bytes], timeout: float) -> Any:
-            return await evade(core, ReadKind.RECORDS, keys, timeout), False
-
-        monkeypatch.setattr(snapshots, "read_many", evade)
-        monkeypatch.setattr(snapshots, "read_together", read_together)
+        monkeypatch.setattr(snapshots, "read_with_tombstones", evade)
         assert await ask("EXISTS a b") == 1
 
 
@@ -92,21 +88,44 @@ async def test_a_busy_key_makes_a_wide_read_lock_no_other_key(monkeypatch: pytes
     async with Cluster(5) as cluster:
         ask = Caller(await cluster.client())
         await ask.client.put_many({f"k{number}": b"0" for number in range(200)})
-        read_many = snapshots.read_many
+        read = snapshots.read_with_tombstones
         in_transactions = []
 
         async def after_a_write(*args: Any) -> Any:
             await ask("INCR k0")
-            return await read_many(*args)
+            return await read(*args)
 
         def read_versions(tx: Any, keys: list[str], usual: Any = snapshots.read_versions) -> Any:
             in_transactions.extend(keys)
             return usual(tx, keys)
 
-        monkeypatch.setattr(snapshots, "read_many", after_a_write)
+        monkeypatch.setattr(snapshots, "read_with_tombstones", after_a_write)
         monkeypatch.setattr(snapshots, "read_versions", read_versions)
-        assert await ask("MGET " + " ".join(f"k{number}" for number in range(200))) == [b"1"] + [b"0"] * 199
+        assert await ask("MGET " + " ".join(f"k{number}" for number in range(200))) == [b"2"] + [b"0"] * 199
         assert in_transactions == ["k0"]
+
+
+@pytest.mark.parametrize("nodes", [1, 3, 5])
+async def test_a_read_finds_no_absent_key_and_is_repeated_only_after_a_change(
+    monkeypatch: pytest.MonkeyPatch, nodes: int
+) -> None:
+    async with Cluster(nodes, factor=min(nodes, 3)) as cluster:
+        ask = Caller(await cluster.client())
+        await ask.client.put_many({"plain": b"v", "deleted": b"v"})
+        await ask.client.delete("deleted")
+        for command in ("MSET register v removed v", "DEL removed", "SET expired v PX 5", "SET lapsed v NX PX 5"):
+            await ask(command)
+        await ask("SET lasting v NX EX 1000")
+        await asyncio.sleep(5)
+        read = AsyncMock(wraps=snapshots.read_with_tombstones)
+        monkeypatch.setattr(snapshots, "read_with_tombstones", read)
+        command = "MGET plain register lasting never deleted removed expired lapsed"
+        for _ in range(3):
+            read.reset_mock()
+            assert await ask(command) == [b"v"] * 3 + [None] * 5
+        assert read.call_count == 1
+        await ask("SET never v")
+        assert await ask(command) == [b"v"] * 4 + [None] * 4
 
 
 @pytest.mark.parametrize("commands", ["MGET large small", "MULTI|MGET large small|EXEC"])

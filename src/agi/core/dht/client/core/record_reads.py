@@ -18,7 +18,7 @@ from agi.core.dht.errors import (
     from_wire,
 )
 from agi.core.dht.parts.reassembly import MANIFESTS
-from agi.core.dht.protocol.formats.record import FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of
+from agi.core.dht.protocol.formats.record import EXPIRES, FLAGS, HEADER, SHRUNK, TOMBSTONE, hlc_of
 from agi.core.dht.protocol.registers.consensus import (
     NAME_BYTES,
     READ_VALUE,
@@ -29,6 +29,9 @@ from agi.core.dht.types import (
     Entry,
     encode_key,
 )
+
+ABSENT_FLAGS = ~EXPIRES
+"""The flags of which an absent key's record has one. A read returns a register's value as a plain record."""
 
 
 async def read_summary(
@@ -70,26 +73,25 @@ async def read_together(
     count as a call.
     """
     if not is_step:
-        records, batches = await _read_as_one_call(core, ReadKind.SNAPSHOT, keys, timeout)
-        return records, all(batch.witnesses for batch in batches)
+        return await _read_as_one_call(core, keys, timeout)
     batch = core.read_batch(ReadKind.SNAPSHOT, Consistency.QUORUM, timeout, counted=False, keys=len(keys))
     futures = [core.add_read(batch, key) for key in keys]
     return await results_of(futures), bool(batch.witnesses)
 
 
-async def read_many(core: ClientCore, kind: ReadKind, keys: list[bytes], timeout: float) -> list[bytes | None]:
-    """Reads any number of keys at QUORUM. `kind` is RECORDS or TOMBSTONES."""
-    return (await _read_as_one_call(core, kind, keys, timeout))[0]
+async def read_with_tombstones(core: ClientCore, keys: list[bytes], timeout: float) -> tuple[list[bytes | None], bool]:
+    """Like `read_together`, but an absent key has a record with one of ABSENT_FLAGS, unless it has left no trace."""
+    return await _read_as_one_call(core, keys, timeout, tombstones=True)
 
 
 async def _read_as_one_call(
-    core: ClientCore, kind: ReadKind, keys: list[bytes], timeout: float
-) -> tuple[list[bytes | None], list[Batch]]:
+    core: ClientCore, keys: list[bytes], timeout: float, *, tombstones: bool = False
+) -> tuple[list[bytes | None], bool]:
     batches: list[Batch] = []
 
     def submit(batch: Batch) -> None:
-        batch.wants_snapshot = kind is ReadKind.SNAPSHOT and len(batch.keys) == len(keys)
-        batch.wants_tombstones = kind is ReadKind.TOMBSTONES
+        batch.wants_snapshot = len(batch.keys) == len(keys)
+        batch.wants_tombstones = batch.takes_stored_tombstones = tombstones
         batches.append(batch)
         core.submit(batch)
 
@@ -105,7 +107,7 @@ async def _read_as_one_call(
         error = errors[min(errors)]
         core.calls.failed("get_many", error)
         raise error
-    return records, batches
+    return records, all(batch.witnesses for batch in batches)
 
 
 async def last_version(core: ClientCore, key: bytes, timeout: float, *, counted: bool = True) -> tuple[int, bool]:
