@@ -19,10 +19,10 @@ import pytest
 import redis
 import redis_lock
 from limits import RateLimitItemPerMinute, storage, strategies
-from waiting import HANG_S
+from waiting import HANG_S, blocking_until
 
 from agi.core.dht.local import ClusterOfThreads, LocalCluster
-from conftest import SETTINGS, port_of
+from conftest import PATIENT, SETTINGS, port_of
 
 COUNT = 30
 LONGEST_S = HANG_S
@@ -106,6 +106,48 @@ def test_celery_chords(cluster: ClusterOfThreads, url: str) -> None:
         total = chord(app.signature("double", (n,)) for n in range(20))(app.signature("total"))
         assert total.get(timeout=LONGEST_S) == 380
         worker.kill()
+
+
+@pytest.mark.parametrize("program", ["celery", "rq"])
+def test_a_waiting_worker_survives_a_lost_quorum(program: str, tmp_path: Path) -> None:
+    from rq import Queue
+
+    with LocalCluster(3, tmp_path, settings=SETTINGS) as cluster:
+        url = f"redis://127.0.0.1:{port_of(cluster, 0)}/1"
+        client = redis.Redis.from_url(url, retry=PATIENT)
+        tasks = jobs(program, url)
+        words = {
+            "celery": ["celery", "-A", "jobs", "worker", "--pool", "solo", "--without-mingle", "--without-gossip"],
+            "rq": ["rq.cli", "worker", "--url", url, "--worker-ttl", "16"],  # It then waits for 1 s at a time.
+        }[program]
+        log = tmp_path / "worker.log"
+
+        def wait_for(condition: Callable[[], object]) -> None:
+            blocking_until(lambda: worker.poll() is not None or condition())
+            assert worker.poll() is None, log.read_text()
+
+        def run_task(number: int) -> None:
+            if program == "celery":
+                tasks.app.send_task("note", (number,))
+            else:
+                Queue(connection=client).enqueue(tasks.note, number)
+            wait_for(lambda: client.sismember("done", number))
+
+        with log.open("w") as output:
+            command = [sys.executable, "-m", *words]
+            worker = subprocess.Popen(command, cwd=Path(__file__).parent, stdout=output, stderr=output, process_group=0)
+        try:
+            run_task(0)
+            wait_for(lambda: any(each["cmd"] in ("brpop", "blmove") for each in client.client_list()))
+            cluster.kill(1)
+            cluster.kill(2)
+            wait_for(lambda: "nothing was written" in log.read_text())
+            cluster.start_node(1)
+            cluster.start_node(2)
+            run_task(1)
+        finally:
+            os.killpg(worker.pid, 9)
+            worker.wait()
 
 
 def test_rq(cluster: ClusterOfThreads, url: str) -> None:
