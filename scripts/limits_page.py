@@ -40,7 +40,7 @@ from agi.core.dht.redis.commands import keyspace
 from agi.core.dht.redis.commands import transactions as multi
 from agi.core.dht.redis.engine import atomic, executor, pubsub
 from agi.core.dht.redis.lua import runner
-from agi.core.dht.redis.model import chunked_list
+from agi.core.dht.redis.model import chunked_list, keyset
 from agi.core.dht.redis.resp import parser
 from agi.core.dht.repair import handoff, merkle_responder
 from agi.core.dht.ring import consistent
@@ -119,6 +119,7 @@ they are tested, and for limits that only a failure can reach.
 | Custom roles and revoked users | {size(roles.ROLES_BYTES_MAX)} of roles, and {size(roles.TABLE_BYTES_MAX)} in all: at least {(roles.TABLE_BYTES_MAX - roles.ROLES_BYTES_MAX) // 71_000 * 1000:,} revoked users, who are never removed. Tested with 50,000 | `InvalidRequest` |
 | gRPC message | {size(grpc.MESSAGE_BYTES_MAX)} | RESOURCE_EXHAUSTED |
 | Keys of one gRPC batch | {messages.BATCH_KEYS_MAX:,}. With about 50 bytes more for each, a write must fit one frame of the native protocol | `InvalidRequest` |
+| Jobs of one gRPC `AddJobs` | {grpc_queues.JOBS_MAX:,} | `InvalidRequest` |
 | Idempotency key of a gRPC write | {receipts.IDEMPOTENCY_KEY_BYTES_MAX} bytes, remembered for {receipts.RECEIPT_TTL_MS // 60_000} minutes | `InvalidRequest`; a later retry writes again |
 | Reply to a gRPC `BatchGet` | about {size(messages.REPLY_BYTES_MAX)}, as gRPC clients accept 4 MiB by default | `Truncated` for the other keys, which a second call can read |
 
@@ -177,8 +178,10 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | List or stream in `RENAME`, `MOVE` and `COPY` | {size(chunked_list.CHUNKS_BYTES_MAX)} | `ERR` |
 | Duration of `COPY` | {executor.STEP_S:g} s; {atomic.BULK_S:g} s above {size(attempt.BYTES_MAX)} | an error |
 | Stream data that one command, such as `XDEL` or `XCLAIM`, loads | {size(chunked_list.PINNED_BYTES_MAX)}, at up to {size(chunked_list.CHUNK_BYTES)} per id. **In practice** 50 MiB, or it outlasts redis-py's timeout of 5 s | `ERR`; pass fewer ids |
-| Commands of a transaction | {multi.QUEUED_MAX:,}. **In practice** 100,000 with a longer `socket_timeout`, beyond which it times out and writes nothing | `ERR` |
-| Atomic transaction | {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes. **In practice** that many keys take 70 s, and reading even 10,000 of them right afterwards times out | it commits in parts; with `WATCH` it is refused |
+| Commands of a transaction | {multi.QUEUED_MAX:,}, and {size(multi.QUEUED_BYTES_MAX)} with 64 bytes more for each argument. **In practice** 100,000 with a longer `socket_timeout`, beyond which it times out and writes nothing | `ERR` |
+| Transaction or `MSET` | {attempt.BULK_KEYS_MAX:,} keys with 8 MiB of names, and {size(attempt.BULK_BYTES_MAX)} of writes. **In practice** that many keys take 70 s, and reading even 10,000 of them right afterwards times out | `EXECABORT` or `ERR`, and nothing is written |
+| Replies and copies that a transaction, `SORT` with `GET`, or a read of several streams holds before its last one | {size(keyset.MEMORY_BYTES_MAX)}, with 64 bytes more for each element | `EXECABORT` or `ERR`, and nothing is written |
+| Size of any other reply | none: it is encoded as fast as the client reads it. The port holds each distinct value of it in memory | |
 | Lua script | {runner.SCRIPT_S:g} s, 64 MiB and {attempt.BULK_KEYS_MAX:,} keys; one at a time per node. **In practice** it can write 6 MiB before it runs out of memory | an error, and nothing is written |
 | Retries after write conflicts | {executor.STEP_S:g} s; one more minute for a multi-key command on over about 10,000 members; {atomic.BULK_S:g} s plus {atomic.BULK_KEY_S * 1000:g} ms per key above {attempt.KEYS_MAX} keys or {size(attempt.BYTES_MAX)} | `LOADING` |
 | Unread messages of a subscriber | {size(pubsub.BEHIND_BYTES)}, then {size(connection.UNREAD_BYTES_MAX)} | publishers wait for it (at most {pubsub.CATCH_UP_S:g} s, until 6 MiB are left); then it is disconnected |
