@@ -126,8 +126,9 @@ dht:
     # The pause between two syncs with wal_sync: interval. Otherwise it has no effect. (integer, 1 to 60000) [ms]
     wal_sync_interval_ms: 100
 
-    # The Redis server for backend: redis, which needs this setting. (a URL that begins with redis://, rediss:// or
-    # unix://, or empty)
+    # The Redis server for backend: redis, which needs this setting. Options that only concern a client, such as
+    # decode_responses, timeouts and retries, are ignored. (a URL that begins with redis://, rediss:// or unix://, or
+    # empty)
     redis_url: ""
 
     # The key file for encrypting values before they reach the disk or the Redis server. Create it with agi-dht
@@ -204,19 +205,29 @@ dht:
     # The certificate directory. If set, every port uses TLS and every client needs a certificate. If the directory is
     # missing or empty, the node creates a CA and an admin identity in it. To use your own CA, first concatenate its
     # certificate and unencrypted key into ca.key. The key must be RSA with at least 2048 bits, or on curve P-256,
-    # P-384 or P-521. Nodes trust only that CA, not its parent. Empty: no TLS, and anyone who can reach a port has
-    # full access. (a path, or empty)
+    # P-384 or P-521. Nodes trust only that CA, not its parent. Empty: the personal CA in ~/.agi-dht/certs, and the
+    # node's own user needs no certificate on the node's host. (a path, or empty)
     certs: ""
 
-    # Whether plaintext connections are refused. optional: the node accepts them, and uses them for nodes without
-    # certificates. Use it only while migrating a cluster. It has no effect without certs. (required or optional)
+    # Whether other users and hosts need a certificate. optional: the node also accepts plaintext from anyone, and
+    # uses it for nodes without certificates. Use it only while migrating a cluster. off, or --insecure: no TLS, and
+    # anyone who can reach a port has full access. (required or optional or off)
     mode: required
+
+    # Whether processes of the node's user on its host may connect over TCP without a certificate. It has no effect
+    # with certs, or on a node that runs as root and listens beyond loopback: those never allow it. (true or false)
+    admit_owner: true
 
   # The port for Redis clients (docs/redis.md).
   redis:
-    # The port for the Redis protocol. off: none. 0: any free port. Without certificates it listens only on loopback,
-    # regardless of network.host. (off or integer, 0 to 65535)
+    # The port for the Redis protocol. off: none. 0: any free port. Without security.certs it listens only on
+    # loopback, regardless of network.host, and admits only the node's own user. (off or integer, 0 to 65535)
     port: off
+
+    # The other users of this host who may use redis.port, and through it all keys. They get no access to the node's
+    # main port. It has no effect with security.certs, where clients log in. (list of user names or ids;
+    # comma-separated outside YAML)
+    allow_users: []
 
     # A Unix socket for the Redis protocol, with or without redis.port. Only the node's own user can connect. In a
     # cluster with certificates, clients also need a password. Empty: none. (a path of at most 100 bytes, or empty)

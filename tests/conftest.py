@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import importlib.util
 import os
+import shutil
 import signal
 import subprocess
 import sys
+import tempfile
 from collections.abc import Generator
 from pathlib import Path
 
@@ -35,6 +38,15 @@ pytest.register_assert_rewrite(
 
 if system.NAME == "macOS":  # Its TMPDIR leaves no room for the paths of Unix sockets.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
+
+# Nodes create their personal CA here, and not in the real home. So do those of the programs that tests run.
+os.environ["AGI_DHT_HOME"] = tempfile.mkdtemp(prefix="agi-dht-home-")
+os.environ.pop("AGI_DHT_INSECURE", None)
+atexit.register(
+    lambda pid, home: pid == os.getpid() and shutil.rmtree(home, ignore_errors=True),  # Not in a forked child.
+    os.getpid(),
+    os.environ["AGI_DHT_HOME"],
+)
 
 # Every run tries the same examples, and an example's duration depends on the machine, not on the code.
 settings.register_profile("untimed", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow])

@@ -318,6 +318,8 @@ class SecurityStatus(TypedDict):
     tls: Literal["off", "optional", "required"]
     exposed: bool
     """Whether the node accepts plaintext connections from other hosts."""
+    plaintext_connections: int
+    """How many open connections the node has accepted only because TLS is optional."""
     certificate_until: float | None
     """When its certificate expires, in seconds since the Unix epoch, or None without TLS."""
     authority_until: float | None
@@ -550,3 +552,5 @@ class SnapshotSummary(TypedDict):
     """Only with `to`: the number of bytes that the backup directory lacked."""
     damaged: NotRequired[dict[str, str]]
     """Only with `to`: the older snapshots whose manifests are damaged, each with the reason."""
+    unattributed: NotRequired[list[str]]
+    """Only with `to`: the snapshots that `keep` has spared, because they may be of a copy of this store."""

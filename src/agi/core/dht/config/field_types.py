@@ -133,6 +133,14 @@ def integer_or_auto(low: int, high: int) -> Kind[int | None]:
     return Kind(f"`{AUTO}` or integer, {low} to {high}", parse)
 
 
+def _security_mode(given: str) -> str:
+    return _SECURITY_MODES.parse("off" if given.lower() == "false" else given)  # See `_port_or_off`.
+
+
+def _users(given: str) -> tuple[str, ...]:
+    return tuple(part.strip() for part in given.split(",") if part.strip())
+
+
 def _boolean(given: str) -> bool:
     if given.lower() not in ("true", "false"):
         raise UnmetRequirement("must be true or false")
@@ -150,6 +158,9 @@ ADDRESS = Kind("host:port, [ipv6]:port or empty", _address)
 ADDRESSES = Kind("list of host:port or [ipv6]:port; comma-separated outside YAML", _addresses)
 PREFIXES = Kind("list of prefixes; comma-separated outside YAML", _prefixes)
 PORT_OR_OFF = Kind(f"`off` or integer, 0 to {PORT_MAX}", _port_or_off)
+_SECURITY_MODES = choice("required", "optional", "off")
+SECURITY_MODE = Kind(_SECURITY_MODES.accepts, _security_mode)
+USERS = Kind("list of user names or ids; comma-separated outside YAML", _users)
 BOOLEAN = Kind("`true` or `false`", _boolean)
 LEVEL = Kind("`ONE`, `QUORUM`, `ALL` or `LINEARIZABLE`", _consistency)
 NODE_ID = text("up to 128 printable ASCII characters without spaces, or empty", r"[!-~]{0,128}")

@@ -9,6 +9,7 @@ from agi.core.dht.config.field_types import (
     BOOLEAN,
     PORT_OR_OFF,
     PREFIXES,
+    USERS,
     choice,
     integer,
     integer_or_auto,
@@ -72,7 +73,8 @@ class StorageConfig:
     redis_url: str = knob(
         "",
         text("a URL that begins with redis://, rediss:// or unix://, or empty", r"|(rediss?|unix)://\S+"),
-        "The Redis server for `backend: redis`, which needs this setting.",
+        "The Redis server for `backend: redis`, which needs this setting. Options that only concern a client, such as "
+        "`decode_responses`, timeouts and retries, are ignored.",
         secret=True,
     )
     key_file: str = knob(
@@ -172,8 +174,14 @@ class RedisConfig:
     port: str = knob(
         "off",
         PORT_OR_OFF,
-        "The port for the Redis protocol. `off`: none. 0: any free port. Without certificates it listens only on "
-        "loopback, regardless of `network.host`.",
+        "The port for the Redis protocol. `off`: none. 0: any free port. Without `security.certs` it listens only "
+        "on loopback, regardless of `network.host`, and admits only the node's own user.",
+    )
+    allow_users: tuple[str, ...] = knob(
+        (),
+        USERS,
+        "The other users of this host who may use `redis.port`, and through it all keys. They get no access to the "
+        "node's main port. It has no effect with `security.certs`, where clients log in.",
     )
     unix_socket: str = knob(
         "",

@@ -17,6 +17,7 @@ from typing import Self
 
 import msgspec
 
+from agi.core.dht import system
 from agi.core.dht.client import SyncDHTClient
 from agi.core.dht.errors import (
     ConfigError,
@@ -32,6 +33,7 @@ from agi.core.dht.runtime.decoders import json_decoder
 from agi.core.dht.security.files import write_file
 from agi.core.dht.security.identity import identity_of
 from agi.core.dht.security.job_certificates import identity_for, make_shared_home, set_plaintext_nodes
+from agi.core.dht.storage.files import make_data_directory
 from agi.core.dht.types import parse_address
 
 PROBE_TIMEOUT_S = 3.0
@@ -106,13 +108,15 @@ class LaunchClaim:
                 self._files.append(file)
             if data:
                 with contextlib.suppress(OSError):  # The nodes report an unusable directory.
-                    Path(data).mkdir(parents=True, exist_ok=True)
+                    if was_open := make_data_directory(Path(data)):
+                        sys.stderr.write(f"{was_open}\n")
                     if not self._lock.enter_context(starting(data, wait_s, DATA_LOCK)):
                         raise ConfigError(f"another launch on {data} has not formed its cluster within {wait_s:g} s")
             holder = _notice_in_data_directory(data) if data else None
             if holder is not None and _is_running(holder, self._files[0], wait_s):
                 raise ConfigError(
-                    f"{data} is in use {holder.where}. Connect to its cluster with AGI_DHT_CONNECT={holder.connect}"
+                    f"{data} is in use {holder.where}. Connect to its cluster with "
+                    f"AGI_DHT_CONNECT={system.quote(holder.connect)}"
                 )
             self._lock = self._lock.pop_all()
 
@@ -130,8 +134,8 @@ class LaunchClaim:
         ]
         # A directory on the hosts' own disks has its notice only on the first job's host.
         if self._data and self._data != found.path and _notice_in_data_directory(self._data) != found:
-            unmet = f"--path {self._data}"
-            actual = f"with --path {found.path}" if found.path else "without that --path"
+            unmet = f"--path {system.quote(self._data)}"
+            actual = f"with --path {system.quote(found.path)}" if found.path else "without that --path"
         elif essential and found.options is not None:
             unmet = ", ".join(essential)  # A value may hold a password.
             actual = "with other options"

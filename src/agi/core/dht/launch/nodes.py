@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import math
 import os
-import shlex
 import signal
 import subprocess
 import sys
@@ -244,7 +243,7 @@ class LaunchedNodes:
                     if starter.poll() is not None:
                         raise DHTError(
                             f"the command that starts the nodes exited with code {starter.returncode}: "
-                            f"{shlex.join(command)}"
+                            f"{system.quote(*command)}"
                         ) from None
                 continue
             if not line:

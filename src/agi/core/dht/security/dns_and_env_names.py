@@ -20,8 +20,8 @@ OUTSIDE_VARIABLE = "AGI_DHT_IDENTITY_OUTSIDE"
 """The environment variable that keeps the path of the user's own identity file during a batch job, in which
 AGI_DHT_IDENTITY points to the job's. Clients use it for clusters other than the job's."""
 PLAINTEXT_NODES_VARIABLE = "AGI_DHT_OPEN_NODES"
-"""The environment variable that lists the addresses of a batch job's nodes if they use no certificates. Clients do not
-present AGI_DHT_IDENTITY to them, because it is meant for another cluster."""
+"""The environment variable that lists the addresses of a batch job's nodes if they use no certificates. Clients use
+plaintext with them, and do not present AGI_DHT_IDENTITY, which is meant for another cluster."""
 
 
 def server_name(cluster: str) -> str:

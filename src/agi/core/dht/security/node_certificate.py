@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from agi.core.dht.errors import ConfigError
-from agi.core.dht.protocol.access import NODE, Principal
+from agi.core.dht import system
+from agi.core.dht.errors import ConfigError, DHTError
+from agi.core.dht.protocol.access import ADMIN, NODE, Principal
+from agi.core.dht.security import personal
 from agi.core.dht.security.authority import (
     CA_CERTIFICATES,
+    CA_DAYS,
     CA_KEY,
     EARLY,
     NODE_DAYS,
@@ -17,11 +21,14 @@ from agi.core.dht.security.authority import (
     has_authority,
     open_authority,
     read_authority,
+    renewed_admin,
+    throwaway_authority,
 )
 from agi.core.dht.security.certificates import authorities_in, split_identity
 from agi.core.dht.security.files import read_secret
 from agi.core.dht.security.identity import Identity
 from agi.core.dht.security.pem import certificates_in, certificates_to_pem, key_to_pem, keys_in, may_sign
+from agi.core.dht.security.revoked import MARK_SUFFIX
 
 RENEW_AFTER_S = NODE_DAYS * 86400 / 3
 ANY_NODE = "node.pem"
@@ -36,10 +43,48 @@ def node_identity(directory: Path, cluster: str, node_id: str, hosts: Sequence[s
         plain: whether to accept plaintext connections too, and to fall back to plaintext if TLS fails.
     """
     principal = Principal(cluster, NODE, node_id)
+    _open(directory, cluster, node_id)
+    identity = Identity(_reader(directory, principal, hosts), str(directory), names=principal, plain=plain)
+    identity.directory = directory
+    return identity
+
+
+def personal_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+    """Like `node_identity`, from the personal CA. The node also renews the admin's file, for the clients that cannot
+    do so themselves."""
+    directory = personal.directory()
+    principal = Principal(personal.CLUSTER, NODE, node_id)
+    _open(directory, personal.CLUSTER, node_id)
+    read_own = _reader(directory, principal, hosts)
+    admin_files: object = None
+
+    def read() -> bytes | None:
+        nonlocal admin_files
+        packed = read_own()
+        now = _state(directory / f"{ADMIN}{MARK_SUFFIX}")
+        if packed is not None or now != admin_files:
+            admin_files = now
+            with contextlib.suppress(DHTError):  # This host does not have the CA's key.
+                renewed_admin(directory, personal.CLUSTER)
+        return packed
+
+    identity = Identity(read, str(directory), names=principal, plain=plain)
+    identity.directory = directory
+    return identity
+
+
+def throwaway_node_identity(node_id: str, hosts: Sequence[str], *, plain: bool) -> Identity:
+    """Returns an identity that nobody trusts, for a node that has no place for a CA and serves only its own user."""
+    principal = Principal(personal.CLUSTER, NODE, node_id)
+    issued = iter([throwaway_authority().issue(principal, hosts, CA_DAYS)])
+    return Identity(lambda: next(issued, None), "memory", names=principal, plain=plain)
+
+
+def _open(directory: Path, cluster: str, node_id: str) -> None:
+    """Creates the CA, unless the directory has it or is meant for certificates that were issued in advance."""
     given = CA_CERTIFICATES, f"{file_name(node_id)}.pem", ANY_NODE
     if has_authority(directory) or not any((directory / name).exists() for name in given):
         open_authority(directory, cluster)
-    return Identity(_reader(directory, principal, hosts), str(directory), names=principal, plain=plain)
 
 
 def _reader(directory: Path, principal: Principal, hosts: Sequence[str]) -> Callable[[], bytes | None]:
@@ -78,8 +123,9 @@ def _given(path: Path, trusted: Path, principal: Principal) -> bytes:
         known = trusted.read_bytes()
     except FileNotFoundError:
         raise ConfigError(
-            f"{trusted.parent} has no certificate for {principal}: run `agi-dht certs node {principal.name}` where "
-            f"{CA_KEY} is kept, and copy {file_name(principal.name)}.pem and {CA_CERTIFICATES} here"
+            f"{trusted.parent} has no certificate for {principal}: run "
+            f"`agi-dht certs node {system.quote(principal.name)}` where {CA_KEY} is kept, and copy "
+            f"{file_name(principal.name)}.pem and {CA_CERTIFICATES} here"
         ) from None
     except OSError as error:
         raise ConfigError(f"{error.filename}: {error.strerror or error}") from None

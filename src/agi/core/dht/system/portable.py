@@ -13,8 +13,9 @@ if TYPE_CHECKING:
     import asyncio
 
 LINUX_ONLY: Mapping[str, str] = dict.fromkeys(
-    ("agi-dht launch", "dht.node.numa", "dht.shared.prefixes", "the UCX transport"), "Linux"
+    ("agi-dht launch", "dht.node.numa", "dht.redis.allow_users", "dht.shared.prefixes", "the UCX transport"), "Linux"
 )
+NAMES_TCP_USERS = False
 _LOOPBACK = "127.0.0.1"
 
 
@@ -90,6 +91,23 @@ def moved_bytes(sock: socket.socket | None) -> int:
 
 def add_inner_port(add_port: Callable[[str], int]) -> str:
     return str(add_port(f"{_LOOPBACK}:0"))
+
+
+@contextlib.contextmanager
+def private_inner_port(add_port: Callable[[str], int]) -> Iterator[str]:
+    yield ""
+
+
+def client_user_id(sock: socket.socket) -> int | None:
+    return None
+
+
+def server_user_id(sock: socket.socket) -> int | None:
+    return None
+
+
+def user_id_of(name: str) -> int | None:
+    return None
 
 
 def inner_socket() -> tuple[socket.socket, str]:

@@ -3,18 +3,39 @@
 from __future__ import annotations
 
 import logging
+import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 from agi.core.dht import system
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.security.identity import Identity
+from agi.core.dht.security import personal
+from agi.core.dht.security.identity import Identity, own_identity
+from agi.core.dht.security.job_certificates import are_plaintext_nodes
 from agi.core.dht.transport.native import NativeTransport
 from agi.core.dht.transport.port_mux import PortMux
+from agi.core.dht.transport.trust import Trust
 
 _log = logging.getLogger("agi.core.dht.transport")
 
 TRANSPORTS = ("tcp", "ucx")
+
+
+def client_transport(
+    addresses: Collection[str], name: str = "tcp", identity_file: str | os.PathLike[str] | None = None
+) -> NativeTransport:
+    """Returns the transport for a client of the nodes at `addresses`. Without an identity (`own_identity`), it trusts
+    only this user's processes and personal CA. Raises ConfigError, IdentityRefused."""
+    if (identity := own_identity(identity_file, addresses)) is not None:
+        return create_transport(name, identity)
+    is_insecure = personal.is_insecure() or are_plaintext_nodes(addresses)
+    if name == "ucx":
+        if not is_insecure:
+            raise ConfigError(f"UCX cannot keep other users out: set {personal.INSECURE_VARIABLE}=1, or use tcp")
+        return create_transport(name)
+    transport = create_transport(name)
+    transport.trust = Trust.of_client(is_insecure=is_insecure)
+    return transport
 
 
 def create_transport(

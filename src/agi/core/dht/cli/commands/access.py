@@ -12,6 +12,7 @@ import msgspec
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import addresses, cluster_options, connection_options
 from agi.core.dht.errors import OutcomeUnknown, Unavailable
+from agi.core.dht.security import personal
 from agi.core.dht.security.dns_and_env_names import IDENTITY_VARIABLE
 
 if TYPE_CHECKING:
@@ -82,6 +83,8 @@ def revoke(user: str) -> None:
     The user's connections are closed within 2 seconds, or when a node that is down reconnects. A Redis connection
     without a subscription stays open, but has no access to keys. To restore access, issue a new identity.
 
+    The nodes also save the revocation in their certificate directory, so it holds in every cluster that uses that.
+
     If the CA is in the same directory as your own identity, and that directory is writable, revocation works regardless
     of clock skew. Otherwise an unused identity from a machine whose clock was ahead stays valid until you revoke the
     user again, and a new one from a machine whose clock is behind needs `certs user --after`.
@@ -96,7 +99,8 @@ def revoke(user: str) -> None:
     from agi.core.dht.security.authority import file_name, has_authority
     from agi.core.dht.security.revoked import latest_issue_time, remember
 
-    directory = Path(os.environ.get(IDENTITY_VARIABLE, "")).parent
+    own = os.environ.get(IDENTITY_VARIABLE)
+    directory = Path(own).parent if own else personal.directory()
     identity = directory / f"{file_name(user)}.pem"
     if not has_authority(directory):
         _send_command(RoleCommand("revoke", user))

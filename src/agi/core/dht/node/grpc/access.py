@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 from agi.core.dht.errors import DHTError, IdentityRefused, to_wire
+from agi.core.dht.node.auth.audit import Auditor
 from agi.core.dht.node.auth.guard import Guard
 from agi.core.dht.node.grpc.messages import Context, ServiceCall, Stage
 from agi.core.dht.node.node import ClusterNode
@@ -28,27 +29,31 @@ def identify(node: ClusterNode, context: Context) -> None:
         admission.who = caller_of(context)
 
 
-def admit(node: ClusterNode, who: Principal | None, peer: str) -> None:
-    """Authenticates a call, and logs a connection's first call as its login. Raises IdentityRefused.
+def authenticate(node: ClusterNode, guard: Guard, who: Principal | None, peer: str) -> None:
+    """Authenticates a call over TLS. Raises IdentityRefused.
 
     gRPC performs the TLS handshake, so a connection's user is known only from its calls.
     """
     connection = connection_of(peer)
     admission = connection.admission
-    if node.guard is not None:
-        try:
-            node.guard.check(who)
-            if admission is not None:
-                admission.who = who
-                node.guard.identity.recheck(who, admission.ca_removals)
-        except IdentityRefused as error:
-            node.refusals.add("call_refused", str(error), peer=connection.address, name=author_of(who, "gRPC"))
-            if admission is not None:
-                admission.end(error)
-            raise
-    if node.auditor is not None and not connection.has_called:
+    try:
+        guard.check(who)
+        if admission is not None:
+            admission.who = who
+            guard.identity.recheck(who, admission.ca_removals)
+    except IdentityRefused as error:
+        node.refusals.add("call_refused", str(error), peer=connection.address, name=author_of(who, "gRPC"))
+        if admission is not None:
+            admission.end(error)
+        raise
+
+
+def audit_login(auditor: Auditor, who: Principal | None, peer: str) -> None:
+    """Logs a connection's first call as its login."""
+    connection = connection_of(peer)
+    if not connection.has_called:
         connection.has_called = True
-        node.auditor.greeted(author_of(who, "gRPC"), connection.address)
+        auditor.greeted(author_of(who, "gRPC"), connection.address)
 
 
 def audit(node: ClusterNode, call: ServiceCall, level: int, event: str, keys: Callable[[], Iterable[str]]) -> None:

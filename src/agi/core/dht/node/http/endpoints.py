@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 
 import msgspec
@@ -54,7 +54,8 @@ def decommissioned_server(reason: str, identity: Identity | None = None) -> Http
     async def readyz() -> Answer:
         return _json({"ready": False, "reason": reason, "node_id": "", "replication": []}, 503)
 
-    return HttpServer({"/healthz": healthz, "/readyz": readyz}, identity, open_pages=OPEN_PAGES)
+    routes = {"/healthz": healthz, "/readyz": readyz}
+    return HttpServer(routes, identity, known=lambda who: who is not None, open_pages=OPEN_PAGES)
 
 
 def _routes(node: ClusterNode) -> dict[str, Route]:
@@ -93,5 +94,7 @@ async def _metrics(node: ClusterNode, request: PageRequest) -> Answer:
     return Answer(generate_latest(samples), METRICS_TYPE)
 
 
-def _json(body: object, status: int) -> Answer:
-    return Answer(msgspec.json.encode(body) + b"\n", status=status)
+def _json(body: Mapping[str, object], status: int) -> Answer:
+    """Returns a probe's response."""
+    brief = {name: body[name] for name in ("status", "ready") if name in body}
+    return Answer(msgspec.json.encode(body) + b"\n", status=status, brief=msgspec.json.encode(brief) + b"\n")

@@ -1,0 +1,65 @@
+"""A client's identity from the personal CA (security/personal.py). It renews itself wherever the CA's key is."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from pathlib import Path
+
+from agi.core.dht.errors import ConfigError, DHTError
+from agi.core.dht.protocol.access import ADMIN
+from agi.core.dht.security import personal
+from agi.core.dht.security.expiry import ADMIN_RENEWAL_S
+from agi.core.dht.security.identity import Identity, file_reader
+
+RETRY_S = 3600.0
+"""How long an identity that is still valid stays in use after its renewal was attempted."""
+
+
+class PersonalIdentity(Identity):
+    """The admin identity in the personal CA's directory. Raises ConfigError, IdentityRefused."""
+
+    is_personal = True
+
+    def __init__(self, directory: Path) -> None:
+        path = directory / f"{ADMIN}.pem"
+        self._directory = directory
+        self._read_file = file_reader(path)
+        self._renewed: bytes | None = None
+        self._retry_at = 0.0
+        super().__init__(self._newest, str(path))
+
+    def _newest(self) -> bytes | None:
+        renewed, self._renewed = self._renewed, None
+        return renewed or self._read_file()
+
+    def refresh(self) -> bool:
+        try:
+            changed = super().refresh()
+        except DHTError:
+            if not self._renew():
+                raise
+            return super().refresh()
+        if time.time() > max(self.principal.until - ADMIN_RENEWAL_S, self._retry_at) and self._renew():
+            return super().refresh()
+        return changed
+
+    def _renew(self) -> bool:
+        from agi.core.dht.security.authority import renewed_admin  # Slow to import, and needed once in months.
+
+        self._retry_at = time.time() + RETRY_S
+        with contextlib.suppress(DHTError):  # This host has only a copy of the identity.
+            self._renewed = renewed_admin(self._directory, personal.CLUSTER)
+        return self._renewed is not None
+
+
+def personal_identity() -> Identity | None:
+    """Returns this user's personal identity, or None if no node has created the CA. Raises ConfigError,
+    IdentityRefused."""
+    try:
+        directory = personal.directory()
+    except ConfigError:
+        return None
+    exists = any(os.access(directory / name, os.F_OK) for name in (f"{ADMIN}.pem", "ca.key"))
+    return PersonalIdentity(directory) if exists else None
