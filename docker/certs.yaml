@@ -1,4 +1,4 @@
-# Enables TLS for the nodes in docker-compose.dht.yaml, which generate their own certificates:
+# Runs the nodes in docker-compose.dht.yaml with --certs, which adds the audit log and logins on the Redis port:
 #   docker compose -f docker-compose.dht.yaml -f docker/certs.yaml up -d --build
 # To get an admin identity for clients on this machine:
 #   (umask 077; docker compose -f docker-compose.dht.yaml exec -T dht-node-1 cat /var/lib/agi/certs/admin.pem >admin.pem)

@@ -14,14 +14,16 @@ services:
       DHT_NODE_ID: node-4
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-2:7000,dht-node-3:7000
-    volumes: ["dht-data-4:/var/lib/agi/dht"]
+      AGI_DHT_HOME: /var/lib/agi/home
+    volumes: ["dht-data-4:/var/lib/agi/dht", "dht-home:/var/lib/agi/home"]
   dht-node-5:
     <<: *node
     environment:
       DHT_NODE_ID: node-5
       DHT_PORT: 7000
       DHT_PEERS: dht-node-1:7000,dht-node-2:7000,dht-node-3:7000
-    volumes: ["dht-data-5:/var/lib/agi/dht"]
+      AGI_DHT_HOME: /var/lib/agi/home
+    volumes: ["dht-data-5:/var/lib/agi/dht", "dht-home:/var/lib/agi/home"]
 
 volumes:
   dht-data-4:

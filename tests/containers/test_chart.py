@@ -4,6 +4,7 @@ untested."""
 
 from __future__ import annotations
 
+import base64
 import copy
 import os
 import shutil
@@ -16,6 +17,8 @@ from typing import Any
 import pytest
 import yaml
 from engine import REPOSITORY, Engine
+
+from agi.core.dht.errors import IdentityRefused
 
 CHART = REPOSITORY / "deploy" / "helm" / "agi-dht"
 RELEASE = "mydht"
@@ -86,6 +89,18 @@ def test_a_schedule_adds_a_backup_job_to_which_no_service_routes(tools: Tools) -
     assert pod["spec"]["containers"][0]["resources"] == node["resources"]
 
 
+def test_the_backup_job_uses_the_generated_ca(tools: Tools) -> None:
+    resources = tools.helm("template", RELEASE, CHART, "--set", "backup.schedule=@daily,backup.claim=backups")
+    tools.check(resources)
+    kinds = {each["kind"]: each for each in yaml.safe_load_all(resources) if each}
+    pod = kinds["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+    [container] = pod["containers"]
+    [volume] = [each for each in pod["volumes"] if "secret" in each]
+    [mount] = [each for each in container["volumeMounts"] if each["name"] == volume["name"]]
+    assert volume["secret"]["secretName"] == kinds["Secret"]["metadata"]["name"]
+    assert {"name": "AGI_DHT_HOME", "value": mount["mountPath"].removesuffix("/certs")} in container["env"]
+
+
 def test_numbers_in_a_values_file_reach_the_node_unchanged(tools: Tools, tmp_path: Path) -> None:
     """Helm parses these numbers as floats, as it does with the values of an earlier release (`--reuse-values`)."""
     given = {"DHT_BYTES": 134217728, "DHT_MANY": 10**15, "DHT_NONE": 0, "DHT_LESS": -3000000, "DHT_PART": 0.25}
@@ -115,14 +130,18 @@ def test_the_chart_refuses_fewer_nodes_than_it_waits_for(tools: Tools) -> None:
 @pytest.fixture
 def pods(engine: Engine, image: str, tools: Tools, tmp_path: Path) -> Iterator[list[str]]:
     """The pods of three nodes, started in sequence. The last one runs as an arbitrary user, as on OpenShift."""
-    nodes = stateful_set(tools.helm("template", RELEASE, CHART, "--set", f"image={image}"))
+    rendered = tools.helm("template", RELEASE, CHART, "--set", f"image={image}")
+    nodes = stateful_set(rendered)
+    [secret] = [each for each in yaml.safe_load_all(rendered) if each["kind"] == "Secret"]
     engine.run("podman", "network", "create", "kube")
     names = [f"{RELEASE}-{number}" for number in range(nodes["spec"]["replicas"])]
     try:
         for number, name in enumerate(names):
             if name == names[-1]:
                 nodes["spec"]["template"]["spec"]["securityContext"] = {"runAsUser": 1000680000, "runAsGroup": 0}
-            (tmp_path / name).write_text(yaml.safe_dump_all(pod_of(nodes, number)))
+            *claims, pod = pod_of(nodes, number)
+            mount_secret(pod, secret, tmp_path / f"{name}-secret")
+            (tmp_path / name).write_text(yaml.safe_dump_all([*claims, pod]))
             alias = f"{name}.{nodes['spec']['serviceName']}.default.svc"
             engine.run("podman", "kube", "play", "--network", f"kube:alias={alias}", tmp_path / name)
         yield names
@@ -138,10 +157,15 @@ def test_its_pods_form_a_cluster(engine: Engine, pods: list[str]) -> None:
     engine.run("podman", "exec", first, "agi-dht", "put", "greeting", "hello")
     assert engine.run("podman", "exec", last, "agi-dht", "get", "greeting") == "hello"
     assert engine.run("podman", "exec", last, "id", "-u") == "1000680000"
+    new_identity = "agi-dht", "certs", "user", "app", "--role", "writer", "--print"
+    assert "PRIVATE KEY" in engine.run("podman", "exec", first, *new_identity)
+    stranger = "podman", "exec", "-e", "AGI_DHT_HOME=/tmp/other", last, "agi-dht", "get", "greeting", "--connect"
+    refused = engine.try_out(*stranger, f"{pods[0]}.{RELEASE}-nodes.default.svc:7000")
+    assert refused.returncode == IdentityRefused.exit_code, refused.stdout + refused.stderr
 
 
 def test_the_directories_of_the_image_are_open_to_any_user(engine: Engine, image: str) -> None:
-    folders = ("/var/lib/agi", "/var/lib/agi/dht", "/var/lib/agi/certs")
+    folders = ("/var/lib/agi", "/var/lib/agi/dht", "/var/lib/agi/certs", "/var/lib/agi/home")
     anybody = ("podman", "run", "--rm", "--user", "1000680000:0", "--entrypoint", "touch")
     engine.run(*anybody, image, *(f"{folder}/x" for folder in folders))
 
@@ -149,6 +173,19 @@ def test_the_directories_of_the_image_are_open_to_any_user(engine: Engine, image
 def stateful_set(rendered: str) -> dict[str, Any]:
     [nodes] = [found for found in yaml.safe_load_all(rendered) if found["kind"] == "StatefulSet"]
     return nodes
+
+
+def mount_secret(pod: dict[str, Any], secret: dict[str, Any], folder: Path) -> None:
+    """Replaces a pod's Secret with files that have the owner and mode that the kubelet gives them, unlike podman."""
+    [volume] = [each for each in pod["spec"]["volumes"] if "secret" in each]
+    mounted = volume.pop("secret")
+    assert mounted["secretName"] == secret["metadata"]["name"]
+    folder.mkdir(mode=0o755)
+    for name, encoded in secret["data"].items():
+        (folder / name).write_bytes(base64.b64decode(encoded))
+        (folder / name).chmod(mounted["defaultMode"])
+        os.chown(folder / name, 0, pod["spec"]["securityContext"]["runAsGroup"])
+    volume["hostPath"] = {"path": str(folder)}
 
 
 def pod_of(nodes: dict[str, Any], number: int) -> list[dict[str, Any]]:

@@ -8,7 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from engine import AGI_DHT, Engine
+import yaml
+from engine import AGI_DHT, REPOSITORY, Engine
+from waiting import blocking_until
+
+from agi.core.dht.errors import IdentityRefused
 
 PROJECT = "t"
 FILE = "docker-compose.dht.yaml"
@@ -21,8 +25,9 @@ IMAGE_BYTES_MAX = 300_000_000
 class Stack:
     """The containers of the compose file."""
 
-    def __init__(self, engine: Engine) -> None:
+    def __init__(self, engine: Engine, identity: Path) -> None:
         self._engine = engine
+        self.identity = identity
 
     def compose(self, *arguments: str, files: tuple[str, ...] = (FILE,)) -> str:
         named = [word for file in files for word in ("-f", file)]
@@ -30,11 +35,14 @@ class Stack:
 
     def up(self, *more: str) -> None:
         self.compose("up", "-d", "--no-build", files=(FILE, *more))
+        self.inside(1, "agi-dht", "wait-healthy", "--wait", "100")
+        self.identity.touch(mode=0o600)
+        self.identity.write_text(self.inside(1, "agi-dht", "certs", "user", "me", "--role", "admin", "--print") + "\n")
         self.dht("wait-healthy", "--wait", "100")
 
     def dht(self, *arguments: str) -> str:
         """Runs a command of agi-dht outside the containers."""
-        return self._engine.run(AGI_DHT, *arguments, "--connect", PUBLISHED)
+        return self._engine.run(AGI_DHT, "--identity", self.identity, *arguments, "--connect", PUBLISHED)
 
     def inside(self, number: int, *command: str) -> str:
         return self._engine.run("podman", "exec", f"{PROJECT}_dht-node-{number}_1", *command)
@@ -44,10 +52,10 @@ class Stack:
 
 
 @pytest.fixture(scope="module")
-def stack(engine: Engine, image: str) -> Iterator[Stack]:
+def stack(engine: Engine, image: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
     for number in range(1, 6):  # `compose build` would need its secrets in the compose file.
         engine.run("podman", "tag", image, f"{PROJECT}_dht-node-{number}")
-    started = Stack(engine)
+    started = Stack(engine, tmp_path_factory.mktemp("client") / "me.pem")
     started.up()
     yield started
     started.compose("down", "-v", files=(FILE, MORE, CERTS))
@@ -75,6 +83,16 @@ def test_external_clients_need_only_the_published_ports(engine: Engine, stack: S
         assert stack.dht("incr", "visits") == "1"
     finally:
         engine.run("iptables", "-D", *rule)
+
+
+def test_strangers_get_only_the_probes(engine: Engine, stack: Stack) -> None:
+    """The node's own user inside the container is a stranger too, because a port forwarder may run as that user."""
+    refused = engine.try_out(AGI_DHT, "put", "k", "v", "--connect", PUBLISHED)
+    assert refused.returncode == IdentityRefused.exit_code, refused.stderr
+    assert engine.try_out("env", "AGI_DHT_INSECURE=1", AGI_DHT, "put", "k", "v", "--connect", PUBLISHED).returncode
+    outside = engine.run(sys.executable, "-c", READ_PAGES, "7001")
+    assert outside == stack.inside(1, "python3", "-c", READ_PAGES, "7000")
+    assert json.loads(outside) == {"/healthz": 200, "/readyz": 200, "/metrics": 403, "/console": 403}
 
 
 def test_killed_node_restarts_with_its_data(stack: Stack) -> None:
@@ -129,7 +147,8 @@ def test_small_nodes_survive_a_flood_of_large_values(engine: Engine, stack: Stac
     (tmp_path / "small.yaml").write_text(json.dumps({"services": services}))
     stack.compose("down", "-v", files=(FILE, MORE))
     stack.up(str(tmp_path / "small.yaml"))
-    results = json.loads(engine.run(sys.executable, Path(__file__).parent / "flood.py", PUBLISHED, "10"))
+    flood = sys.executable, Path(__file__).parent / "flood.py", PUBLISHED, "10"
+    results = json.loads(engine.run("env", f"AGI_DHT_IDENTITY={stack.identity}", *flood))
     print(results)
     for number in (1, 2, 3):
         name = f"{PROJECT}_dht-node-{number}_1"
@@ -159,10 +178,41 @@ def test_nodes_make_certificates_for_each_other_and_their_clients(engine: Engine
         stack.compose("down", "-v", files=(FILE, CERTS))
 
 
+def test_nodes_without_a_shared_volume_name_the_command_that_joins_them(
+    engine: Engine, stack: Stack, tmp_path: Path
+) -> None:
+    """Each container has its own CA, as with the image on several machines, or the specification's Compose file."""
+    services = yaml.safe_load((REPOSITORY / FILE).read_text())["services"]
+    own_home = {"environment": {"AGI_DHT_HOME": "/var/lib/agi/dht/.agi-dht"}}
+    (tmp_path / "apart.yaml").write_text(json.dumps({"services": dict.fromkeys(services, own_home)}))
+    files = FILE, str(tmp_path / "apart.yaml")
+    stack.compose("down", "-v", files=(FILE, MORE))
+    stack.compose("up", "-d", "--no-build", files=files)
+    try:
+        blocking_until(lambda: "agi-dht certs copy dht-node-2 dht-node-3" in stack.compose("logs", "dht-node-1"))
+        on_this_host = "env", f"AGI_DHT_HOME={tmp_path / 'home'}", AGI_DHT
+        engine.run(*on_this_host, "certs", "copy", *services, "--rsh", f"docker-compose -p {PROJECT} -f {FILE} exec -T")
+        engine.run(*on_this_host, "wait-healthy", "--wait", "100", "--connect", PUBLISHED)
+        stack.inside(3, "agi-dht", "put", "greeting", "hello")
+        assert engine.run(*on_this_host, "get", "greeting", "--connect", PUBLISHED) == "hello"
+    finally:
+        stack.compose("down", "-v", files=files)
+
+
+READ_PAGES = """
+import http.client, json, sys
+def status(path):
+    page = http.client.HTTPConnection("localhost", int(sys.argv[1]), timeout=30)
+    page.request("GET", path)
+    return page.getresponse().status
+print(json.dumps({path: status(path) for path in ("/healthz", "/readyz", "/metrics", "/console")}))
+"""
 READ_READY = """
-import http.client, time
+import http.client, ssl, time
+context = ssl.create_default_context(cafile="/var/lib/agi/home/certs/ca.crt")
+context.load_cert_chain("/var/lib/agi/home/certs/admin.pem")
 for _ in range(120):  # The node is still starting.
-    page = http.client.HTTPConnection("127.0.0.1", 7000, timeout=5)
+    page = http.client.HTTPSConnection("localhost", 7000, timeout=5, context=context)
     try:
         page.request("GET", "/readyz")
         reason = page.getresponse().read().decode()

@@ -64,15 +64,19 @@ def start(command: str) -> None:
         subprocess.Popen(command.split(), stdout=log, stderr=log)
 
 
-def main() -> None:
+def start_api_server() -> None:
     assert os.getpid() == 1
-    given = json.load(sys.stdin)
     subprocess.run(["sh", "-ec", "ip link set lo up; openssl genrsa -out key 2048"], check=True)
     Path("tokens").write_text(f"{TOKEN},lab,1,system:masters\n")
     Path("config").write_text(json.dumps(CONFIG))
     start("etcd --unsafe-no-fsync")
     start(API_SERVER)
     retry(lambda: call("namespaces/default"))
+
+
+def main() -> None:
+    given = json.load(sys.stdin)
+    start_api_server()
     for name, zone in given["machines"].items():
         labels = {"kubernetes.io/hostname": name} | ({"topology.kubernetes.io/zone": zone} if zone else {})
         capacity = {"cpu": "16", "memory": "64Gi", "pods": "110"}

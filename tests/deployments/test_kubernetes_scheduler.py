@@ -1,4 +1,4 @@
-"""Where the real Kubernetes scheduler puts the chart's pods."""
+"""The chart on a real API server, and where the real Kubernetes scheduler puts its pods."""
 
 from __future__ import annotations
 
@@ -31,6 +31,12 @@ def test_pods_are_spread_over_machines_and_zones(tmp_path: Path, zones: str, cou
     assert max(Counter(chosen).values()) == max(1, count // len(machines)), chosen
     if "-" not in zones:
         assert {*Counter(map(machines.get, chosen)).values()} == {count // len({*zones})}, chosen
+
+
+def test_an_upgrade_keeps_the_generated_ca(tmp_path: Path) -> None:
+    chart = HERE.parents[1] / "deploy/helm/agi-dht"
+    installed, upgraded, other = run_privately(tmp_path, sys.executable, HERE / "helm_lab.py", chart).split()
+    assert installed == upgraded != other
 
 
 def test_a_pod_has_no_rack_unless_one_is_set() -> None:

@@ -8,6 +8,8 @@ import json
 import re
 import runpy
 import shutil
+import subprocess
+import sys
 import time
 import urllib.error
 import urllib.parse
@@ -23,6 +25,7 @@ from waiting import result_of, until
 from agi.core.dht.client import DHTClient
 from agi.core.dht.errors import DHTError
 from agi.core.dht.local import LocalCluster
+from agi.core.dht.security import personal
 
 ROOT = Path(__file__).parents[2]
 MONITORING = ROOT / "configs/monitoring"
@@ -86,6 +89,9 @@ async def prometheus(folder: Path, targets: list[str]) -> AsyncIterator[Promethe
     config["rule_files"] = [str(MONITORING / name) for name in config["rule_files"]]
     config["scrape_configs"][0]["static_configs"][0]["targets"] = targets
     (folder / "prometheus.yml").write_text(yaml.safe_dump(config))
+    shutil.copy(personal.directory() / "ca.crt", folder)
+    issue = sys.executable, "-m", "agi.core.dht.cli", "certs", "user", "prometheus", "--role", "reader", "--print"
+    (folder / "prometheus.pem").write_bytes(await asyncio.to_thread(subprocess.check_output, issue, cwd=folder))
     process = await asyncio.create_subprocess_exec(
         "prometheus", f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/samples",
         "--web.listen-address=127.0.0.1:0", stderr=asyncio.subprocess.PIPE,

@@ -11,7 +11,8 @@ storage:
 resources:
   requests: {cpu: 250m, memory: 512Mi}
   limits: {memory: 1Gi}
-# A Secret with ca.key and ca.crt (docs/security.md). Enables TLS on every port and requires client certificates.
+# A Secret of your own with ca.key and ca.crt (docs/security.md). Empty: the chart generates a CA, in the Secret RELEASE-ca.
+# Set this if you install through `helm template`, as Argo CD does, which would generate another CA each time.
 certs: ""
 # Scheduled backups (docs/backup.md).
 backup:

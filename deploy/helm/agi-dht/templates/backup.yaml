@@ -41,12 +41,16 @@ spec:
                 - {name: AGI_DHT_CONNECT, value: "{{ .Release.Name }}.{{ .Release.Namespace }}.svc:7000"}
                 {{- if .Values.certs }}
                 - {name: AGI_DHT_IDENTITY, value: /etc/agi-dht/identity/identity.pem}
+                {{- else }}
+                - {name: AGI_DHT_HOME, value: /etc/agi-dht}
                 {{- end }}
               volumeMounts:
                 - {name: backup, mountPath: /backup}
                 - {name: tmp, mountPath: /tmp}
                 {{- if .Values.certs }}
                 - {name: identity, mountPath: /etc/agi-dht/identity, readOnly: true}
+                {{- else }}
+                - {name: certs, mountPath: /etc/agi-dht/certs, readOnly: true}
                 {{- end }}
           volumes:
             - {name: tmp, emptyDir: {}}
@@ -55,5 +59,7 @@ spec:
             {{- if .Values.certs }}
             - name: identity
               secret: {secretName: {{ required "with certs, backup.identity must name a Secret" .Values.backup.identity }}, defaultMode: 0440}
+            {{- else }}
+            - {name: certs, secret: {secretName: {{ .Release.Name }}-ca, defaultMode: 0440}}
             {{- end }}
 {{- end }}

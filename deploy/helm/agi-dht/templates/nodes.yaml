@@ -94,6 +94,8 @@ spec:
             - {name: DHT_CLUSTER_NAME, value: {{ $name }}}
             {{- if .Values.certs }}
             - {name: DHT_SECURITY_CERTS, value: /etc/agi-dht/certs}
+            {{- else }}
+            - {name: AGI_DHT_HOME, value: /etc/agi-dht}
             {{- end }}
             {{- if .Values.backup.schedule }}
             - {name: DHT_STORAGE_SNAPSHOTS_EXPECTED, value: "true"}
@@ -115,14 +117,10 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/agi/dht}
             - {name: tmp, mountPath: /tmp}
-            {{- if .Values.certs }}
             - {name: certs, mountPath: /etc/agi-dht/certs, readOnly: true}
-            {{- end }}
       volumes:
         - {name: tmp, emptyDir: {}}
-        {{- if .Values.certs }}
-        - {name: certs, secret: {secretName: {{ .Values.certs }}, defaultMode: 0440}}
-        {{- end }}
+        - {name: certs, secret: {secretName: {{ .Values.certs | default (printf "%s-ca" $name) }}, defaultMode: 0440}}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:

@@ -32,6 +32,7 @@ def test_systemd_accepts_the_units(tmp_path: Path) -> None:
 def test_unit_settings_and_exit_codes_match_the_node() -> None:
     text = UNIT.read_text()
     given = dict(word.split("=", 1) for line in re.findall("^Environment=(.*)", text, re.M) for word in line.split())
+    assert Path(given.pop("AGI_DHT_HOME")) in Path(given["DHT_STORAGE_PATH"]).parents
     config = load_config(None, given, {})
     assert set(given) == {source.removeprefix("environment variable ") for source in config.sources.values()}
     assert f"RestartPreventExitStatus=2 {ConfigError.exit_code} {KeyFileUnusable.exit_code}\n" in text

@@ -1,7 +1,7 @@
 """Writes `VERSION/dump.tar.xz`: that version's dump of each kind of value that it had, and a list of those kinds.
 
-    env PYTHONPATH=PACKAGE:tests/core/dht python tests/core/dht/upgrades/write_dump.py DIRECTORY
-    tar -C DIRECTORY -c dump.jsonl kinds.txt | xz -9e > tests/core/dht/upgrades/VERSION/dump.tar.xz
+env PYTHONPATH=PACKAGE:tests/core/dht python tests/core/dht/upgrades/write_dump.py DIRECTORY
+tar -C DIRECTORY -c dump.jsonl kinds.txt | xz -9e > tests/core/dht/upgrades/VERSION/dump.tar.xz
 """
 
 from __future__ import annotations
