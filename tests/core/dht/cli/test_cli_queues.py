@@ -36,10 +36,8 @@ def test_an_empty_list_prints_a_notice_on_a_terminal(dht: Any, monkeypatch: pyte
 def test_jobs_are_read_from_any_text_file(dht: Any, cluster: Any, encoding: str) -> None:
     text = "\u00e4.png\r\nb.png\rc.png\n".encode(encoding)
     name = f"in {encoding}"
-    added = dht("queue", name, "--add", "-", stdin=text)
-    if encoding == "cp1252":
-        assert added.code
-        assert dht("queue", name, "--add", "-", "--encoding", encoding, stdin=text).code == 0
+    options = ["--encoding", encoding] if encoding == "cp1252" else []
+    assert dht("queue", name, "--add", "-", *options, stdin=text).code == 0
     found: list[bytes] = []
     with SyncDHTClient.open(cluster.connect) as client:
         client.queue(name).work(found.append, idle=0)

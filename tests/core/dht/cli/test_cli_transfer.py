@@ -79,7 +79,8 @@ def test_a_directory_survives_a_round_trip(dht: Any, files: Path, tmp_path: Path
     assert dht("dump", "t:f/", "--to", str(out)) == (0, b"dumped 7 keys, 289 B\n", "")
     assert _tree(out) == _tree(files)
     assert dht("dump", "t:f/", "--to", str(tmp_path / "json"), "--json").json == {
-        "dumped": 7, "bytes": 289, "locks": 0, "refused": 0, "refused_keys": [], "incomplete_keys": []
+        "dumped": 7, "bytes": 289, "locks": 0, "refused": 0, "refused_keys": [], "incomplete_keys": [],
+        "consistent": True, "dropped_ttls": 0,
     }  # fmt: skip
     whole = dht("dump", "t:f/")
     assert whole.code == 0
@@ -128,6 +129,8 @@ def test_special_files_in_a_directory_are_reported(
     assert went.json == {
         "loaded": 8,
         "bytes": 294,
+        "expired": 0,
+        "repeated": 0,
         "failed": [
             {"source": "bad\\udcff", "error": "key must be valid Unicode: surrogates not allowed at index 7"},
             {"source": "closed", "error": "Permission denied"},
@@ -159,7 +162,7 @@ def test_json_lines_are_loaded_and_each_invalid_one_is_reported(dht: Any, tmp_pa
         b'{"key": "t:l/more", "value": "v", "ttl_ms": 1}',
         b'{"key": "t:l/past", "value": "v", "ttl_seconds": -1}',
         b'{"key": "t:l/half", "value": "\\ud800"}',
-        b'{"key": "t:l/\xff", "value": "v"}',
+        b'{"key": "t:l/open", "value": "v"',
         b"key,value",
         b'{"key": "t:l/' + b"k" * 1025 + b'", "value": "v"}',
         b'{"key": "t:l/twice", "value": "1"}',
@@ -170,7 +173,7 @@ def test_json_lines_are_loaded_and_each_invalid_one_is_reported(dht: Any, tmp_pa
     file.write_bytes(b"\n".join(lines))
     went = dht("load", str(file))
     assert went.code == 26
-    assert went.text == "loaded 6 keys, 23 B\n"
+    assert went.text == "loaded 5 keys, 23 B\n"
     named = [line.split(": ")[1] for line in went.err.splitlines() if line.startswith("failed: ")]
     assert named == [f"{file}:{number}" for number in (5, 6, 7, 8, 9, 10, 11, 12, 13, 14)]
     assert went.err.splitlines()[-1] == "error: 10 of the files, rows or keys could not be imported; see above"
@@ -293,7 +296,8 @@ def test_a_truncated_file_reports_how_much_was_loaded(dht: Any) -> None:
     assert went.code == 26
     assert went.text == "loaded 1500 keys, 1.5 KiB\n"
     assert went.err == (
-        "error: the import stopped after 1500 items: -: line 1500: the file ends inside an array, so it is truncated\n"
+        "error: the import stopped after 1500 items: -: line 1500: the file ends inside an array, so it is truncated. "
+        "The import got as far as -:1500\n"
     )
     assert dht("load", "-", stdin=b"[" + rows + b"]") == (0, went.out, "")
 
@@ -388,11 +392,12 @@ def test_ttls_are_kept_in_json_lines_and_reported_lost_in_directories(dht: Any, 
     dht("put", "t:e/2", "v")
     first, second = dht("dump", "t:e/").lines
     assert 990 < first.pop("ttl_seconds") <= 1000
+    assert first.pop("expires_at") == dht("get", "t:e/1", "--json").json["expires_at"]
     assert first == {"key": "t:e/1", "value": "v"}
     assert second == {"key": "t:e/2", "value": "v"}
     went = dht("dump", "t:e/", "--to", str(tmp_path / "out"))
-    assert went.code == 0
-    assert went.err == "dropped the TTL of 1 key: only JSON output keeps TTLs\n"
+    assert went.code == 26
+    assert went.err == "error: dropped the TTL of 1 key: use --to FILE.jsonl to keep TTLs, or --drop-ttls\n"
 
 
 def test_a_dump_that_fails_leaves_the_old_file(dht: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ def test_hosts_are_named_as_for_mpirun(tmp_path: Path) -> None:
             hosts_named(wrong)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize(
     "text",
     [

@@ -9,7 +9,7 @@ import sys
 from pathlib import Path
 
 from agi.core.dht.errors import ConfigError
-from agi.core.dht.runtime.byte_order_mark import without_byte_order_mark
+from agi.core.dht.runtime.text import decode_text
 
 _HOST = re.compile(r"\w[\w.-]*")
 _SLOTS = re.compile(r"^\d+\*|:\d+$")
@@ -23,8 +23,8 @@ _RANGES = re.compile(r"\[(\d{1,18}(?:-\d{1,18})?(?:,\d{1,18}(?:-\d{1,18})?)*)\]"
 def hosts_named(text: str) -> list[str]:
     """Parses the value of --hosts, which is a list or the path of a host file. Raises ConfigError."""
     try:
-        lines = without_byte_order_mark(Path(text).read_bytes()).splitlines()
-        names = [name for line in lines for name in _hosts_in_row(line.partition(b"#")[0].decode(errors="replace"))]
+        lines = decode_text(Path(text).read_bytes(), f"--hosts: {text}").splitlines()
+        names = [name for line in lines for name in _hosts_in_row(line.partition("#")[0])]
     except OSError as error:
         if "/" in text or isinstance(error, PermissionError):
             raise ConfigError(f"--hosts: cannot read {text}: {error.strerror}") from None

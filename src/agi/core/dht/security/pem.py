@@ -15,7 +15,9 @@ from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 
+from agi.core.dht import system
 from agi.core.dht.errors import ConfigError
+from agi.core.dht.runtime.text import decode_text
 
 UNREADABLE = (
     ValueError,
@@ -27,7 +29,6 @@ UNREADABLE = (
 )
 """The errors that `cryptography` raises for unparsable keys and certificates."""
 _BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----(.*?)-----END \1-----", re.DOTALL)
-_UTF16 = (b"\xff\xfe", b"\xfe\xff")
 
 
 def certificates_in(packed: bytes, source: str) -> list[x509.Certificate]:
@@ -54,7 +55,7 @@ def keys_in(packed: bytes, source: str) -> list[PrivateKeyTypes]:
         if kind.startswith(b"ENCRYPTED") or b"ENCRYPTED" in content:
             raise ConfigError(
                 f"{source}: its private key is encrypted, and passphrases are not supported: replace it with "
-                f"what `openssl pkey -in {source}` prints"
+                f"what `openssl pkey -in {system.quote(source)}` prints"
             )
         try:
             found.append(serialization.load_der_private_key(_decoded(content), None))
@@ -90,8 +91,7 @@ def may_sign(certificate: x509.Certificate) -> bool:
 
 def _blocks(packed: bytes, source: str) -> Iterator[tuple[bytes, bytes]]:
     """Yields the label and content of each PEM block."""
-    if packed.startswith(_UTF16):  # Some Windows shells write UTF-16 when concatenating files.
-        packed = packed.decode("utf-16", "replace").encode()
+    packed = decode_text(packed, source).encode()
     found = _BLOCK.findall(packed)
     if len(found) != packed.count(b"-----BEGIN "):
         raise ConfigError(f"{source} is truncated: the end of a key or certificate is missing")

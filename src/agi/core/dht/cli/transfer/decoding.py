@@ -1,25 +1,21 @@
-"""Decodes an input file to text, decompressing gzip and detecting Unicode encodings.
-
-Legacy code pages cannot be detected reliably, so the user must specify them; they are never guessed.
-"""
+"""Opens an input file as bytes or text, and decompresses gzip. A code page is never guessed."""
 
 from __future__ import annotations
 
-import codecs
 import gzip
 import io
-import json
 import zlib
-from typing import Any, BinaryIO, TextIO
+from typing import BinaryIO
 
 from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.runtime.text import codec_of
 
-SNIFF_BYTES = 1 << 16
-"""How much of a file is inspected to check its encoding."""
+PEEK_BYTES = 1 << 16
 GZIP = b"\x1f\x8b"
 BROKEN = (UnicodeError, EOFError, gzip.BadGzipFile, zlib.error)
 """The errors raised when a file turns out to be truncated or corrupt partway through."""
-NOT_UTF8 = "this is not UTF-8: specify the file's encoding, as in --encoding cp1252"
+_MARKED = ("utf-8-sig", "utf-16", "utf-32")
+"""The codecs of the files that start with a byte order mark."""
 _UNSUPPORTED_FORMATS = {
     b"PK\x03\x04": "is a zip archive or Excel workbook: save the sheet as CSV UTF-8, or unpack it",
     b"\x28\xb5\x2f\xfd": "is compressed: zstd -dc FILE | agi-dht load -",
@@ -30,96 +26,80 @@ _UNSUPPORTED_FORMATS = {
 }
 
 
-class _Stream(io.RawIOBase):
-    """Replays bytes that were already read, then continues with the stream. Reads may be short, so data from a slow
-    pipe is not held back."""
+class Content(io.BufferedIOBase):
+    """A stream whose first bytes are known. Reads may be short, so data from a slow pipe is not held back.
 
-    def __init__(self, begun: bytes, rest: BinaryIO) -> None:
-        self._begun = begun
-        self._rest = rest
+    Attributes:
+        start: at least 16 bytes, unless the stream is shorter.
+    """
+
+    name = ""
+
+    def __init__(self, stream: BinaryIO | gzip.GzipFile) -> None:
+        self._read = getattr(stream, "read1", stream.read)
+        self.start = b""
+        while len(self.start) < 16 and (more := self._read(PEEK_BYTES)):
+            self.start += more
+        self._unread = io.BytesIO(self.start)
+        self._line_ends = {b"\n": 0, b"\r": 0}
 
     def readable(self) -> bool:
         return True
 
-    def readinto(self, buffer: Any, /) -> int:
-        data = self._begun[: len(buffer)] or _read_available(self._rest, len(buffer))
-        self._begun = self._begun[len(data) :]
-        buffer[: len(data)] = data
-        return len(data)
+    def read1(self, size: int = -1, /) -> bytes:
+        data: bytes = self._unread.read(size) or self._read(size if size > 0 else PEEK_BYTES)
+        for end in self._line_ends:
+            self._line_ends[end] += data.count(end)
+        return data
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if size is None or size < 0:
+            return b"".join(iter(self.read1, b""))
+        data = b""
+        while len(data) < size and (more := self.read1(size - len(data))):
+            data += more
+        return data
+
+    def describe(self, error: Exception) -> str:
+        """Explains one of the errors in `BROKEN` that the latest read has caused."""
+        if not isinstance(error, UnicodeError):
+            return str(error)
+        advice = "name the file's encoding with --encoding, or save it as UTF-8"
+        if not isinstance(error, UnicodeDecodeError):
+            return f"{error}: {advice}"
+        line = 1 + max(count - error.object.count(end, error.start) for end, count in self._line_ends.items())
+        where = "the text" if error.encoding.startswith(("utf-16", "utf-32")) else f"line {line}"
+        codec = error.encoding.upper() if error.encoding.startswith("utf") else "in that encoding"
+        return f"{where} is not {codec} (byte 0x{error.object[error.start]:02x}): {advice}"
 
 
-def _read_available(stream: BinaryIO, count: int) -> bytes:
-    read1 = getattr(stream, "read1", stream.read)
-    data: bytes = read1(count)
-    return data
-
-
-def _peek(stream: BinaryIO) -> tuple[bytes, BinaryIO]:
-    """Returns the first bytes of a stream, and a stream that still includes them."""
-    begun = b""
-    while len(begun) < 16:
-        more = _read_available(stream, SNIFF_BYTES)
-        if not more:
-            break
-        begun += more
-    return begun, io.BufferedReader(_Stream(begun, stream), SNIFF_BYTES)
-
-
-def text_of(stream: BinaryIO, encoding: str | None = None) -> TextIO:
-    """Opens a file as text, preserving its line endings.
-
-    Invalid UTF-8 bytes become lone surrogates, so one bad line does not affect the others. Reading may raise the errors
-    in `BROKEN`.
-
-    Args:
-        encoding: a Python codec name, or None to detect the Unicode encoding.
-
-    Raises InvalidRequest if the file is not text or its encoding cannot be determined.
-    """
-    begun, whole = _peek(stream)
-    if begun.startswith(GZIP):
+def content_of(stream: BinaryIO) -> Content:
+    """Returns a file's decompressed bytes. Raises InvalidRequest if it has a known format that is not text."""
+    content = Content(stream)
+    if content.start.startswith(GZIP):
         try:
-            begun, whole = _peek(gzip.GzipFile(fileobj=whole))  # type: ignore[arg-type]  # it only reads
+            content = Content(gzip.GzipFile(fileobj=content, mode="rb"))
         except BROKEN as error:
             raise InvalidRequest(f"is an incomplete or broken gzip file: {error}") from None
     for magic, what in _UNSUPPORTED_FORMATS.items():
-        if begun.startswith(magic):
+        if content.start.startswith(magic):
             raise InvalidRequest(what)
-    if begun.startswith((b"ustar\x0000", b"ustar  \x00"), 257):
+    if content.start.startswith((b"ustar\x0000", b"ustar  \x00"), 257):
         raise InvalidRequest("is a tar archive: unpack it first. If it holds a backup, use `agi-dht restore`")
-    if encoding is None:
-        encoding = json.detect_encoding(begun)
-        if encoding.startswith("utf-8"):
-            _check_utf8(begun)
-    else:
-        encoding = _codec_name(encoding, begun)
-    errors = "surrogateescape" if encoding.startswith("utf-8") else "strict"
-    return io.TextIOWrapper(whole, encoding, errors, newline="")
+    return content
 
 
-def _codec_name(encoding: str, begun: bytes) -> str:
-    """Returns the canonical codec name, choosing one that strips a UTF-8 byte order mark if there is one."""
+def has_byte_order_mark(content: Content) -> bool:
+    return codec_of(content.start) in _MARKED
+
+
+def text_of(content: Content, encoding: str | None = None) -> io.TextIOWrapper:
+    """Decodes strictly, and preserves line endings. Reading may raise the errors in `BROKEN`.
+
+    `encoding` is the codec for a file without a byte order mark. Raises InvalidRequest if it is unknown.
+    """
+    codec = encoding if encoding and not has_byte_order_mark(content) else codec_of(content.start)
     try:
-        name = codecs.lookup(encoding).name
-        "".encode(name)  # Rejects bytes-to-bytes codecs.
+        return io.TextIOWrapper(content, codec, newline="")
     except LookupError:
-        raise InvalidRequest(
-            f"unknown encoding {encoding!r}: use utf-8, utf-16, cp1252, latin-1, shift_jis, ..."
-        ) from None
-    return "utf-8-sig" if name == "utf-8" and begun.startswith(codecs.BOM_UTF8) else name
-
-
-def _check_utf8(begun: bytes) -> None:
-    """Raises InvalidRequest if none of the non-ASCII bytes are valid UTF-8. If some are, the file is taken to be UTF-8
-    with a few bad lines."""
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    try:
-        decoder.decode(begun)  # The last character may be truncated.
-    except UnicodeDecodeError as error:
-        others = begun.decode("utf-8", "ignore")
-        if others.isascii():
-            line = begun.count(b"\n", 0, error.start) + 1
-            raise InvalidRequest(
-                f"line {line} is not UTF-8 (byte 0x{begun[error.start]:02x}): specify the encoding, "
-                "as in --encoding cp1252 (Windows, western Europe)"
-            ) from None
+        raise InvalidRequest(f"unknown encoding {encoding!r}: --encoding takes the name of a Python codec") from None

@@ -10,6 +10,7 @@ from typing import Any, NoReturn, TextIO
 
 WHITESPACE = "\ufeff \t\r\n"
 """Whitespace, plus the byte order marks that appear inside concatenated files."""
+TOO_DEEP = "the JSON is nested too deeply: pass such a value as a string"
 READ_SIZE = 1 << 16
 _BETWEEN = re.compile(f"[,{WHITESPACE}]*")
 _TAIL = 16
@@ -25,7 +26,20 @@ def _refuse(name: str) -> NoReturn:
     raise ValueError(f"{name} is not valid JSON")
 
 
-_DECODER = json.JSONDecoder(parse_float=Decimal, parse_constant=_refuse)
+class RepeatingObject(dict[str, Any]):
+    """A JSON object that has a name more than once. `members` has all of them."""
+
+    def __init__(self, members: list[tuple[str, Any]]) -> None:
+        super().__init__(members)
+        self.members = members
+
+
+def object_of(members: list[tuple[str, Any]]) -> dict[str, Any]:
+    found = dict(members)
+    return found if len(found) == len(members) else RepeatingObject(members)
+
+
+_DECODER = json.JSONDecoder(parse_float=Decimal, parse_constant=_refuse, object_pairs_hook=object_of)
 
 
 class JsonCursor:
@@ -93,8 +107,9 @@ class JsonCursor:
                 if not (cut and self._more()):
                     line = self.line + _ends(self._buffer, self._at, error.pos)
                     raise Broken(f"line {line}: invalid JSON: {error.msg}") from None
-            # The value is a number with thousands of digits, or is nested thousands of levels deep.
-            except (ValueError, RecursionError) as error:
+            except RecursionError:
+                raise Broken(f"line {self.line}: {TOO_DEEP}") from None
+            except ValueError as error:  # The value is a number with thousands of digits.
                 raise Broken(f"line {self.line}: {error}") from None
             else:
                 if end + _TAIL <= len(self._buffer) or not self._more():
