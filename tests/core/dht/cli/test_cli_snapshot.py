@@ -174,7 +174,8 @@ async def test_backup_restores_into_a_directory_and_into_clusters_of_other_sizes
         await check(await alone.client(timeout=30))
     async with Cluster(5, loopback=True) as target:
         await (await target.client()).put_many({"resp:port:n0": b"address", "resp:port-knows-pieces:n0": b"trees"})
-        assert (await command("restore", tmp_path / "backup", on=target)).code == 0
+        run = await command("restore", tmp_path / "backup", on=target)
+        assert (run.code, "repeat them with `agi-dht access revoke`" in run.err) == (0, True)
         await check(await target.client(timeout=30))
         refused(await command("restore", tmp_path / "backup", on=target), errors.FolderUnusable, "needs a new cluster")
     assert contents(tmp_path / "backup") == before

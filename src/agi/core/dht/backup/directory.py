@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import Collection, Iterator
 from pathlib import Path
-from typing import Annotated, Self
+from typing import Annotated, NamedTuple, Self
 
 import msgspec
 import xxhash
@@ -49,10 +49,12 @@ class BackupFile(msgspec.Struct, frozen=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True):
-    """A snapshot in a backup. `files` has each node's files by name."""
+    """A snapshot in a backup. `files` has each node's files by name, and `locations` identifies the nodes' data
+    directories, as far as the nodes reported them."""
 
     info: SnapshotInfo
     files: dict[str, dict[FileName, BackupFile]]
+    locations: dict[str, str] = {}
 
     @property
     def size(self) -> int:
@@ -62,6 +64,34 @@ class BackupManifest(msgspec.Struct, frozen=True):
     def origin(self) -> str:
         """Identifies the cluster of which the snapshot was taken."""
         return unpack(self.info.topology).origin
+
+
+def of_same_store(manifests: list[BackupManifest], latest: BackupManifest) -> set[str]:
+    """Returns the names of the snapshots that were certainly taken of the same store as `latest`.
+
+    A copy of a store has the same origin, so they must also share a data directory with `latest`, or with another such
+    snapshot, as after the replacement of nodes. `manifests` is sorted oldest first.
+    """
+    names = {latest.info.name}
+    known = set(latest.locations.items())
+    for each in reversed(manifests):
+        if each.origin == latest.origin and not known.isdisjoint(each.locations.items()):
+            names.add(each.info.name)
+            known.update(each.locations.items())
+    return names
+
+
+class Pruned(NamedTuple):
+    """The names of the snapshots that `prune` has deleted, and of those that it has left alone.
+
+    Attributes:
+        damaged: the reason for each damaged manifest.
+        unattributed: they may be of this store, or of a copy.
+    """
+
+    deleted: list[str]
+    damaged: dict[str, str]
+    unattributed: list[str]
 
 
 class _ManifestFile(msgspec.Struct):
@@ -255,6 +285,12 @@ class BackupDirectory:
             raise InvalidRequest(f"{self.path} has no complete snapshot")
         if len({manifest.origin for manifest in manifests}) > 1:  # The latest may be of an empty replacement.
             raise InvalidRequest(f"{self.path} has snapshots of several clusters: choose one with --snapshot")
+        own = of_same_store(manifests, manifests[-1])
+        if manifests[-1].locations and any(each.locations and each.info.name not in own for each in manifests):
+            raise InvalidRequest(
+                f"{self.path} has snapshots from several locations of a store, which was copied or moved: choose one "
+                "with --snapshot"
+            )
         if is_ahead and len(manifests) > 1 and not manifests[-1].info.order_ms:
             raise InvalidRequest(
                 f"snapshot {manifests[-1].info.name} is dated in the future, so it may not be the latest: choose one "
@@ -339,14 +375,15 @@ class BackupDirectory:
             for name in self.unreferenced_files().keys() - spared:
                 (self._files / name).unlink()
 
-    def prune(self, added: BackupManifest, keep: int | None) -> tuple[list[str], dict[str, str]]:
-        """Deletes the snapshots of the cluster of `added`, except for that one and the latest `keep`. Returns their
-        names, and the damaged manifests, which neither count nor are deleted."""
+    def prune(self, added: BackupManifest, keep: int | None) -> Pruned:
+        """Deletes the snapshots of the store of `added`, except for that one and the latest `keep`."""
         try:
             manifests, damaged = self.survey()
-            own = [each.info.name for each in manifests if each.origin == added.origin]
-            expired = [] if keep is None else [name for name in own[:-keep] if name != added.info.name]
+            own = of_same_store(manifests, added)
+            related = [] if keep is None else [each.info.name for each in manifests if each.origin == added.origin]
+            older = [name for name in related if name in own][: -(keep or 0)]
+            expired = [name for name in older if name != added.info.name]
             self.delete(expired)
         except StorageError as error:
             raise type(error)(f"snapshot {added.info.name} is complete, but cleaning up failed: {error}") from error
-        return expired, damaged
+        return Pruned(expired, damaged, [name for name in related if name not in own])

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agi.core.dht import system
 from agi.core.dht.backup.directory import BackupDirectory, BackupFile
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
@@ -67,12 +68,13 @@ def snapshot(
     it is a copy, which must finish within a minute.
 
     --keep, --list and --delete apply to the same place as the snapshot. --keep neither counts nor deletes the snapshots
-    of another cluster, or one whose manifest is damaged. --max-pause may be at most 5 s, and a pause over 0.1 s may
-    make open transactions retry.
+    of another store, or one whose manifest is damaged. It lists those that may be of a copy of this store, such as the
+    ones from before a move. --max-pause may be at most 5 s, and a pause over 0.1 s may make open transactions retry.
 
     --json prints {"name", "taken_ms", "nodes", "absent": {node: reason}, "pause_ms", "deleted", and "folders" or, with
-    --to, "bytes", "transferred" and "damaged": {older snapshot: reason}}. With --list it prints {"snapshots": [{"name",
-    "taken_ms", "nodes", "complete", "bytes"}]}. --list and --delete exit with code 26 if a node did not reply.
+    --to, "bytes", "transferred", "damaged": {older snapshot: reason} and "unattributed": [name]}. With --list it prints
+    {"snapshots": [{"name", "taken_ms", "nodes", "complete", "bytes"}]}. --list and --delete exit with code 26 if a node
+    did not reply.
 
     Examples:
 
@@ -125,7 +127,14 @@ def _report(taken: SnapshotSummary, to: Path | None) -> None:
     for node, reason in taken["absent"].items():
         output.note(f"the snapshot is complete without {node}: {reason}")
     for name, reason in taken.get("damaged", {}).items():
-        output.note(f"warning: {reason}; remove it with --delete {name}")
+        output.note(f"warning: {reason}; remove it with `{_delete_command(name, to)}`")
+    if unattributed := taken.get("unattributed"):
+        output.note(
+            f"--keep has spared {output.count_text(len(unattributed), 'snapshot')} that may be of a copy of this "
+            "store, or from before it was moved or upgraded. Delete those that you no longer need:"
+        )
+        for name in unattributed:
+            output.note(f"    {_delete_command(name, to)}")
     if output.as_json():
         output.document(taken)
         return
@@ -138,6 +147,10 @@ def _report(taken: SnapshotSummary, to: Path | None) -> None:
         output.line(f"{size} in {to}, of which {transferred} were new")
     if taken["deleted"]:
         output.line(f"deleted {', '.join(taken['deleted'])}")
+
+
+def _delete_command(name: str, backup: Path | None) -> str:
+    return system.quote("agi-dht", "snapshot", "--to", backup, "--delete", name)
 
 
 def _list(to: Path | None) -> None:
@@ -274,7 +287,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
 
     The target must be empty, so nothing is ever overwritten. A cluster may have any size, but no keys, deleted keys or
     roles, and all of its nodes must be up. It serves no data until the restore has finished; after an interruption, run
-    the same command again. If the backup has snapshots of several clusters, --snapshot is required.
+    the same command again. If the backup has snapshots of several stores, --snapshot is required.
 
     Keys keep their versions and expiry times. Locks, fences, queues, collections and roles are restored. Settings,
     certificates and audit logs are not.
@@ -317,6 +330,11 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
                 restore_directory(opened, into, next(iter(key_files), None), show)
     for node, reason in opened.damaged.items():
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
+    if into is None and directory_of(connection_options().connect) is None:
+        output.note(
+            "revocations made after the snapshot hold only where the nodes have kept their certificate directory: "
+            "otherwise repeat them with `agi-dht access revoke`"
+        )
     info = manifest.info
     count = opened.merge.count
     text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {output.count_text(count, 'record')}"
