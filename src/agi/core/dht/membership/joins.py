@@ -12,6 +12,7 @@ from typing import NamedTuple
 import msgspec
 import structlog
 
+from agi.core.dht import system
 from agi.core.dht.errors import ChangeRefused, DHTError, HelloRefused, InvalidRequest, TransportError
 from agi.core.dht.protocol.hlc import node_hash
 from agi.core.dht.protocol.wire.messages import Hello
@@ -79,7 +80,7 @@ def plan_join(base: Topology, joiners: Sequence[Joiner], is_down: Callable[[str]
         elif member.address == members[replaces].address:
             raise ChangeRefused(
                 f"{name} cannot replace {replaces} at the same address, {member.address}: use another port, or start "
-                f"it on an empty data directory with `--node-id {replaces}`"
+                f"it on an empty data directory with `--node-id {system.quote(replaces)}`"
             )
         else:
             members[replaces] = msgspec.structs.replace(members[replaces], state=LEAVING)

@@ -8,13 +8,13 @@ and is used by `agi-dht status` and `wait-healthy`. `stats` returns the load and
 from __future__ import annotations
 
 import re
-import shlex
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
 
+from agi.core.dht import system
 from agi.core.dht.observability.humanize import count_text, left_text, rebuild_text, repair_text, size_text, span_text
 from agi.core.dht.observability.latencies import in_ms, latencies, quantile
 from agi.core.dht.ring import TOKENS, Ring
@@ -103,7 +103,7 @@ class ClusterState:
         self, topology: Mapping[str, Any], states: Answers, silent: Mapping[str, str], connect: str | None = None
     ) -> None:
         self.topology = topology
-        self._options = f" --connect {shlex.quote(connect)}" if connect else ""
+        self._options = f" --connect {system.quote(connect)}" if connect else ""
         where = {member["node_id"]: member["address"] for member in topology.get("members", ())}
         self.nodes: list[dict[str, Any]] = [
             {"node_id": name, "address": where.get(name, ""), "reachable": "error" not in state, "error": None, **state}
@@ -355,7 +355,7 @@ class ClusterState:
         for node in self.nodes:
             directory = node.get("data_folder")
             if node["address"] == NOWHERE and directory:
-                serve = f"agi-dht serve --path {shlex.quote(directory)}"
+                serve = f"agi-dht serve --path {system.quote(directory)}"
                 yield f"if this disk fails, all data is lost. Serve the directory, and start two more nodes: {serve}"
 
     def _open_or_unchecked(self) -> Iterator[str]:
@@ -364,7 +364,7 @@ class ClusterState:
         for name in sorted(
             {name for node in self.nodes for name in node.get("sealed", {}).get("plaintext_snapshots", ())}
         ):
-            yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {name}{self._options}"
+            yield f"snapshot {name} still has plaintext: agi-dht snapshot --delete {system.quote(name)}{self._options}"
         for node in self.nodes:
             for path in node.get("sealed", {}).get("plaintext_directories", ()):
                 yield f"the retired data of {node['node_id']} still has plaintext: delete {path}"
@@ -748,7 +748,7 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
     full = [each["node_id"] for each in topology["members"] if each["state"] != "joining" and each["node_id"] in heard]
     ready = [name for name in full if heard[name].get("ready")]
     at = next((members[name] for name in (*ready, *full)), "")
-    where = f" --connect {shlex.quote(at)}" if at else ""
+    where = f" --connect {system.quote(at)}" if at else ""
     if at == NOWHERE:
         return [{"why": "One local-mode node holds all data. Serve it, and start two more nodes:", "command": _SERVED}]
 
@@ -765,7 +765,9 @@ def remedies(topology: Mapping[str, Any], answers: Answers) -> list[dict[str, st
             found.append(("A membership change is in progress. To cancel it:", f"agi-dht {CANCEL}{where}"))
     elif len(members) < topology["factor"]:
         more = count_text(topology["factor"] - len(members), "more node")
-        found.append((f"For {topology['factor']} copies of each key start {more}:", f"agi-dht serve --peers {at}"))
+        found.append(
+            (f"For {topology['factor']} copies of each key start {more}:", f"agi-dht serve --peers {system.quote(at)}")
+        )
 
     is_behind = any("compared" in why for answer in heard.values() for why in answer.get("missing", ()))
     if is_behind and len(heard) == len(members):

@@ -6,13 +6,13 @@ which membership/changes.py would refuse another command.
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection
 from typing import NamedTuple
 
 from agi.core.dht.ring.hosts import by_host, hosts_down
 from agi.core.dht.ring.topology import JOINING, LEAVING, Topology
 from agi.core.dht.ring.transition import has_all_quorums, has_quorum
+from agi.core.dht.system.shell import quote
 
 CANCEL = "cancel"
 
@@ -40,16 +40,16 @@ def remedy_for(topology: Topology, dead: Collection[str]) -> Remedy:
     up = frozenset(topology.by_id.keys() - dead)
     if topology.voters and not has_quorum(topology.voters, up):
         lost = ",".join(member.node_id for member in members if member.state != JOINING)
-        return Remedy((f"topology recover --lost {shlex.quote(lost)}",), loses_data=True)
+        return Remedy((f"topology recover --lost {quote(lost)}",), loses_data=True)
     if topology.in_transition and not topology.recovering:
         return _remedy_during_change(topology, dead)
 
-    names = shlex.join(member.node_id for member in members)
+    names = quote(*(member.node_id for member in members))
     force = " --force" if len(up) < topology.factor else ""
     if topology.recovering or not has_all_quorums(topology.ring(), up):
         return Remedy((f"remove {names} --lose-data{force}",), loses_data=True)
     if host := only_dead_host(topology, dead):
-        return Remedy((f"replace --host {shlex.quote(host)}",))
+        return Remedy((f"replace --host {quote(host)}",))
     if force and len(members) == 1:
         return Remedy((f"replace {names}",))
     return Remedy((f"remove {names}{force}",))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 import threading
 import time
 from collections.abc import Callable
@@ -11,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agi.core.dht import system
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.argument import argument
 from agi.core.dht.cli.connection import addresses, cluster_options, connected, connection_options, with_early_fallback
@@ -247,9 +247,9 @@ def replace(node: str, wait: float, dry_run: bool, host: bool = False) -> None:
                 return
             show_plan(plan)
             output.line("start the new node, with its own port and data directory:")
-            output.line(f"    {shlex.join(command)}")
+            output.line(f"    {system.quote(*command)}")
             return
-        output.note(f"waiting for {shlex.join(command)}")
+        output.note(f"waiting for {system.quote(*command)}")
         end = time.monotonic() + wait
         left = wait
         for member in dead:

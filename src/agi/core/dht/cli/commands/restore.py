@@ -9,6 +9,7 @@ from pathlib import Path
 
 import click
 
+from agi.core.dht import system
 from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
 from agi.core.dht.errors import FolderMismatch
@@ -51,7 +52,7 @@ def restore_folder(folder: Path) -> None:
     from agi.core.dht.storage.rocksdb.store import RocksStore
 
     check_directory(folder, Purpose.NODE)
-    advice = DUMP_ADVICE.format(path=folder)
+    advice = DUMP_ADVICE.format(word=system.quote(folder))
     if not folder.exists():
         raise click.BadParameter(f"Directory '{folder}' does not exist.", param_hint="'FOLDER'")
     if not folder.is_dir():
@@ -74,6 +75,7 @@ def restore_folder(folder: Path) -> None:
     members = [member.node_id for member in topology.members]
     output.result(
         {"folder": str(folder), "node_id": name, "nodes": members},
-        f"{folder} is ready: start it with --node-id {name}. The new cluster needs all of {', '.join(members)}. "
+        f"{folder} is ready: start it with --node-id {system.quote(name)}. "
+        f"The new cluster needs all of {', '.join(members)}. "
         "If a copy is lost, start that node on an empty directory with --replace and its own id",
     )

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from agi.core.dht import system
 from agi.core.dht.cli import options, output
 from agi.core.dht.cli.commands.membership import (
     WHILE_PROGRESSING,
@@ -133,7 +134,7 @@ def recover(lost: str, confirm: str | None, wait: float | None) -> None:
         output.document(plan)
     else:
         _show_recovery(plan)
-    output.note(f"nothing was changed. To begin the recovery, add --confirm {plan['cluster']}")
+    output.note(f"nothing was changed. To begin the recovery, add --confirm {system.quote(plan['cluster'])}")
 
 
 def _show_recovery(plan: ChangePlan) -> None:

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import structlog
 
+from agi.core.dht import system
 from agi.core.dht.config import Config, path_name
 from agi.core.dht.errors import FolderMismatch, StorageError
 from agi.core.dht.node.lifecycle.addresses import is_here
@@ -99,7 +100,10 @@ async def find_data(config: Config, *, warn: bool = True) -> Config:
         ways = f"rename these keys to {named}:*. If this node is new, give it a --node-id"
     else:
         named = str(config.storage_path())
-        ways = f"start it once with --path {place}. If this node is new, start it once with --path {named}"
+        ways = (
+            f"start it once with --path {system.quote(place)}. "
+            f"If this node is new, start it once with --path {system.quote(named)}"
+        )
     raise FolderMismatch(f"{named} holds no data, but {found}. If that was this node under another name, {ways}")
 
 
