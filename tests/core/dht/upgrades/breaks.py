@@ -22,6 +22,10 @@ class Break(NamedTuple):
 
 
 BREAKS = (
+    Break("A node admits only its own user, or a certificate."),
+    Break("UCX requires `--insecure`"),
+    Break("`certs user`, `show` and `rotate` use your personal CA"),
+    Break("Data directories, dumps and logs are private."),
     Break(
         "A node has one port.", r"(?i)(data|http)_port|data_address|Exchange|Frame is|also_listening|no_further_port"
     ),
