@@ -13,21 +13,24 @@ from agi.core.dht.types import Consistency, encode_key
 
 
 class Definitions(DefinitionStore):
-    def __init__(self, client: KeyValueClient, timeout: float | None) -> None:
+    """The definitions, as one client call reads and writes them. Only a search may lower the `level` of its reads."""
+
+    def __init__(self, client: KeyValueClient, timeout: float | None, level: Consistency = Consistency.QUORUM) -> None:
+        self._level = level
         self._client = client
         self._timeout = timeout
 
     async def read(self, prefixes: Sequence[str]) -> list[bytes | None]:
         keys = [*map(definition_key, prefixes)]
         try:
-            found = await self._client.get_many(keys, consistency=Consistency.QUORUM, timeout=self._timeout)
+            found = await self._client.get_many(keys, consistency=self._level, timeout=self._timeout)
         except BatchError as error:
             raise next(iter(error.failed.values())) from None
         return [found[key] for key in keys]
 
     async def scan(self, prefix: str) -> AsyncIterator[tuple[str, bytes]]:
         core = core_of(self._client)
-        cursor = start_scan(core, definition_key(prefix), consistency=Consistency.QUORUM, timeout=self._timeout)
+        cursor = start_scan(core, definition_key(prefix), consistency=self._level, timeout=self._timeout)
         while not cursor.over:
             for entry in await next_entries(core, cursor):
                 yield entry.key[len(DEFINITIONS) :], entry.value

@@ -270,7 +270,7 @@ class Upload:
     async def _store_chunks(self, data: bytearray) -> None:
         head = self._head
         if self._start or (not head.size and data.startswith(vectors.MARK)):
-            self._start += data[: large.INDEXED_BYTES_MAX - len(self._start)]
+            self._start += data[: vectors.INDEXED_BYTES_MAX - len(self._start)]
         if not head.id:
             if self._op.kind == EDIT and not large.is_collectable(self._key):
                 raise InvalidRequest("this key is too long for keep_ttl with a value over 1 MiB: set ttl_ms instead")

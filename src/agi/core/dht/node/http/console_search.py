@@ -17,8 +17,10 @@ from agi.core.dht.protocol.formats.record import HEADER
 from agi.core.dht.protocol.formats.vectors import DEFINITIONS, definition_of, item_of
 from agi.core.dht.protocol.wire.messages import Scan
 from agi.core.dht.protocol.wire.search_messages import Nearest
+from agi.core.dht.search.definitions import is_definition
+from agi.core.dht.search.nested import NestedCollections
 from agi.core.dht.search.queries import set_query
-from agi.core.dht.types import Consistency
+from agi.core.dht.types import SCAN_LIMIT_MAX, Consistency
 
 HITS = 20
 EXCERPT_CHARACTERS = 200
@@ -31,13 +33,14 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
     """Returns the best items of a collection, each with the start of its value. Raises DHTError."""
     key = DEFINITIONS + prefix
     level = Consistency.QUORUM
-    page = await source.scan(Scan(0, level, TIMEOUT_MS, key, key + b"\0", 1))
-    if not page.records:
+    stored = await _definitions_under(source, key)
+    if key not in stored:
         raise NotFound(f"there is no collection {prefix.decode()!r:.80}")
-    found = definition_of(page.records[0][HEADER:])
+    found = definition_of(stored.pop(key))
+    nested = (name[len(DEFINITIONS) :].decode(errors="replace") for name in stored if is_definition(stored[name]))
     request = Nearest(0, level, TIMEOUT_MS, prefix, found.dims, found.metric, prefix, prefix_end(prefix), b"", HITS)
     await set_query(request, found, None, text, None)
-    reply = await source.search(request)
+    reply = await NestedCollections(nested).ask(request, source.search)
     hits = []
     for key, record, score in zip(reply.keys, reply.records, reply.scores, strict=True):
         item = item_of(inline_part(record, HEADER) or record[HEADER:])
@@ -45,6 +48,16 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
         await asyncio.sleep(0)  # Decoding many long values would stall the node.
         hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt})
     return hits
+
+
+async def _definitions_under(source: Source, prefix: bytes) -> dict[bytes, bytes]:
+    values: dict[bytes, bytes] = {}
+    start = prefix
+    while start:
+        page = await source.scan(Scan(0, Consistency.QUORUM, TIMEOUT_MS, start, prefix_end(prefix), SCAN_LIMIT_MAX))
+        values |= {key: record[HEADER:] for key, record in zip(page.keys, page.records, strict=True)}
+        start = page.next
+    return values
 
 
 def excerpt_of(value: bytes) -> str:
