@@ -158,8 +158,8 @@ def test_jobs_without_an_id_are_isolated(nodes, prefix, monkeypatch, caplog):
     assert keys[0] == keys[1] != keys[2]
     assert not caplog.records
     monkeypatch.delenv("SLURM_JOB_ID")
-    handler(2)
-    assert "give each an --rdzv-id" in caplog.text
+    with pytest.raises(ValueError, match="needs an --rdzv-id"):
+        handler(2)
 
 
 def test_an_agent_that_never_got_a_slot_reports_it(nodes, prefix):
