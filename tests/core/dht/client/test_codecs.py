@@ -11,7 +11,6 @@ import warnings
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
-from fractions import Fraction
 from typing import Any
 from uuid import UUID
 
@@ -322,18 +321,9 @@ def test_the_errors_for_an_array_name_its_codec() -> None:
             codec.encode(numpy.arange(3))
 
 
-def test_messagepack_warns_of_keys_that_only_a_type_can_read_back() -> None:
+def test_messagepack_refuses_keys_that_only_a_type_can_read_back() -> None:
     cell: Any = make_dataclass("Cell", [("x", int)], frozen=True)
-    with pytest.warns(UserWarning, match="needs a `type`"):
-        stored = MessagePack().encode({cell(1): 2})
-    assert MessagePack(dict[cell, int]).decode(stored) == {cell(1): 2}
-
-
-@pytest.mark.filterwarnings("ignore:The .generic. unit")  # Newer NumPy, when the duration is compared with its number.
-def test_json_warns_if_a_time_or_a_fraction_becomes_a_plain_number() -> None:
-    numpy = pytest.importorskip("numpy")
-    for value in (numpy.datetime64("2027-01-01T12:00", "ns"), numpy.timedelta64(5, "M"), Fraction(1, 2)):
-        with pytest.warns(UserWarning, match="as a plain number"):
-            Json().encode({"value": value})
-    with warnings.catch_warnings(action="error"):
-        Json().encode([numpy.int64(1), numpy.float32(0.5), numpy.datetime64("2027-01-01T12:00", "s")])
+    with pytest.raises(InvalidValue, match="needs a `type`"):
+        MessagePack().encode({cell(1): 2})
+    typed = MessagePack(dict[cell, int])
+    assert typed.decode(typed.encode({cell(1): 2})) == {cell(1): 2}

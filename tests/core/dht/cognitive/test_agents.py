@@ -120,9 +120,9 @@ async def test_update_checks_numbers_as_put_does(client: DHTClient, kind: Any) -
     assert dict(record.data.items()) == {**data, **exact}
     for number in (1234567890123456789, -(2**53) - 1, 2**128 - 1, 6.02e23):
         for place, new in (("data.n", {"n": number}), ("data.l.n", {"l": [1, {"n": number * 3}]})):
-            with pytest.warns(UserWarning, match=f"{place} is stored as the float"):
-                record = await service.update("a", lambda record, new=new: record.data.update(new))
-        assert record.data["n"] == float(number)
+            with pytest.raises(InvalidValue, match=f"{place} is .* may be an integer"):
+                await service.update("a", lambda record, new=new: record.data.update(new))
+    assert (await service.update("a", lambda _: None)).data == record.data
 
 
 async def test_update_stores_a_returned_record(client: DHTClient) -> None:

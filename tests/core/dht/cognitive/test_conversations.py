@@ -347,11 +347,11 @@ async def test_a_repeated_append_loads_its_older_turns_together(client: DHTClien
     assert load.call_count <= 2
 
 
-@pytest.mark.parametrize("count", [10, 11])
-def test_an_append_that_is_too_long_to_deduplicate_warns(count, monkeypatch, caplog) -> None:
+def test_an_append_that_is_too_long_to_deduplicate_is_refused(monkeypatch) -> None:
     monkeypatch.setattr(known_turns, "DEDUPLICATED_TURNS", 10)
-    assert len(known_turns.checked_turns(said(0, count))) == count
-    assert ("safe to retry only with at most 10 turns" in caplog.text) == (count > 10)
+    assert len(known_turns.checked_turns(said(0, 10))) == 10
+    with pytest.raises(InvalidValue, match="at most 10 turns; got 11"):
+        known_turns.checked_turns(said(0, 11))
 
 
 async def test_unreferenced_chunks_are_deleted_by_their_writer(cluster: Cluster, client: DHTClient) -> None:

@@ -6,13 +6,14 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import TypeVar
 
 from google.protobuf.message import Message
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.errors import ClientClosed, DHTError, InvalidKey, InvalidRequest
+from agi.core.dht.errors import BatchError, ClientClosed, DHTError, InvalidKey, InvalidRequest
 from agi.core.dht.runtime.clock import SystemClock
 from agi.core.dht.runtime.retry import TRY_S, exempt_from_load_shedding
 
@@ -69,6 +70,20 @@ def apply(change: Callable[[M], object], record: M) -> None:
     if inspect.iscoroutine(result):
         result.close()
         raise InvalidRequest("`change` must not be async: it is re-run after each conflicting write")
+
+
+@contextmanager
+def unbatched_errors() -> Iterator[None]:
+    """Replaces a BatchError with the error of its first key, because a service's keys mean nothing to its caller."""
+    try:
+        yield
+    except BatchError as error:
+        raise next(iter(error.failed.values())) from None
+
+
+async def read_all(client: DHTClient, keys: Iterable[str]) -> dict[str, bytes | None]:
+    with unbatched_errors():
+        return await client.get_many(keys)
 
 
 async def wait_for_key(client: DHTClient, key: str, until: float, *, held: bool = True) -> bool:

@@ -35,7 +35,7 @@ class AgentStatesForwarders(SyncWrapper[AgentStates]):
         """Replaces an agent's state, and returns the new version. The last writer wins.
 
         With `if_version`, raises VersionConflict unless the stored version matches; 0 requires that the agent has no
-        state. Also raises InvalidKey, InvalidValue, and the errors of `SyncDHTClient.put`.
+        state. Also raises InvalidKey, InvalidValue as `update` does, and the errors of `SyncDHTClient.put`.
         """
         return self._call(self._inner.put(state, if_version=if_version, ttl_seconds=ttl_seconds))
 
@@ -54,8 +54,8 @@ class AgentStatesForwarders(SyncWrapper[AgentStates]):
         `keep_ttl`, the update removes the state's expiry.
 
         Concurrent writes are never lost: `change` is re-run after a conflict, so it must have no side effects. Raises
-        InvalidValue for a number that `data` cannot hold exactly, and the errors of `change` and
-        `SyncDHTClient.update`.
+        InvalidValue if `data` is nested too deeply or gains a number from 2^53 to 2^256, which may be a rounded
+        integer. Also raises the errors of `change` and `SyncDHTClient.update`.
         """
         return self._call(self._inner.update(agent_id, change, ttl_seconds=ttl_seconds, keep_ttl=keep_ttl))
 
@@ -210,16 +210,16 @@ class SessionsForwarders(SyncWrapper[Sessions]):
         lost: `change` is re-run after a conflict, so it must have no side effects. It may modify its argument, or
         return a changed copy.
 
-        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
-        hold exactly, and the errors of `SyncDHTClient.update`.
+        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue as `AgentStates.update` does, and
+        the errors of `SyncDHTClient.update`.
         """
         return self._call(self._inner.update(session_id, change))
 
     def append(self, session_id: str, turns: Sequence[Turn | Mapping[str, Any]], *, timeout: float = TIMEOUT_S) -> int:
         """Appends turns atomically, and returns the session's total number of turns.
 
-        Turns are deduplicated by `turn_id`, so a failed call of up to 10,000 turns is safe to retry. A missing id is
-        generated, and `at_ms` defaults to the current time.
+        A call has at most 10,000 turns. They are deduplicated by `turn_id`, so a failed call is safe to retry. A
+        missing id is generated, and `at_ms` defaults to the current time.
 
         Raises NotFound, AlreadyExists if the session has a different turn with the same id, InvalidValue, and
         OutcomeUnknown or Unavailable if the cluster does not respond within `timeout` seconds.

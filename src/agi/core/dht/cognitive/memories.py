@@ -18,7 +18,7 @@ from agi.core.dht.client.api.search import check_dims, checked_k, lease_of, open
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
+from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms, read_all
 from agi.core.dht.errors import AccessDenied, InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.parts.escaping import part
 from agi.core.dht.parts.memories import HEAD_PREFIX, TIME_DIGITS, TIME_MAX, descending, entries, entries_under, labels
@@ -122,7 +122,7 @@ class MemoryIndex:
         if isinstance(keys, str) or not isinstance(keys, Iterable):
             raise InvalidRequest(f"keys must be a list of strings; got {keys!r:.40}")
         names = {key: _key(memory_type, key) for key in keys}
-        found = await self._client.get_many(names.values())
+        found = await read_all(self._client, names.values())
         values = {key: found[name] for key, name in names.items()}
         return {key: None if data is None else _REF.decode(data) for key, data in values.items()}
 

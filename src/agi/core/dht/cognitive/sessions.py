@@ -19,11 +19,21 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
+from google.protobuf.struct_pb2 import Struct
+
 from agi.core.dht.client import DHTClient
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
-from agi.core.dht.cognitive.codec import Proto, check_changed_data
-from agi.core.dht.cognitive.common import apply, boottime, checked_client, checked_id, now_ms
+from agi.core.dht.cognitive.codec import Proto, check_changed_data, serialized
+from agi.core.dht.cognitive.common import (
+    apply,
+    boottime,
+    checked_client,
+    checked_id,
+    now_ms,
+    read_all,
+    unbatched_errors,
+)
 from agi.core.dht.cognitive.turns import (
     HASH_BYTES,
     KNOWN_TURNS,
@@ -112,7 +122,9 @@ class Sessions:
         session = SESSION.message({"session_id": session_id, "user_id": user_id, "data": data or {}})
         session.created_ms = now_ms()
         session.incarnation = secrets.randbits(63) + 1
-        value = check_value(session.SerializeToString())
+        if isinstance(data, Struct):  # Unlike a dict, it has already rounded its integers.
+            check_changed_data(session, Struct())
+        value = check_value(serialized(session))
 
         async def attempt(timeout: float) -> Session:
             try:
@@ -144,15 +156,15 @@ class Sessions:
         lost: `change` is re-run after a conflict, so it must have no side effects. It may modify its argument, or
         return a changed copy.
 
-        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue for a number that `data` cannot
-        hold exactly, and the errors of `DHTClient.update`.
+        Raises NotFound, InvalidRequest if `change` modifies the turns, InvalidValue as `AgentStates.update`
+        does, and the errors of `DHTClient.update`.
         """
 
         def changed(value: bytes | None) -> bytes:
             session = opened(value, session_id)
             apply(change, session)
             kept = SESSION.decode(value or b"")
-            check_changed_data(session.data, kept.data)
+            check_changed_data(session, kept.data)
             for field in ("session_id", "incarnation", "turns", "parts", "indexed", "recent"):
                 if getattr(session, field) != getattr(kept, field):
                     raise InvalidRequest(
@@ -171,8 +183,8 @@ class Sessions:
     ) -> int:
         """Appends turns atomically, and returns the session's total number of turns.
 
-        Turns are deduplicated by `turn_id`, so a failed call of up to 10,000 turns is safe to retry. A missing id is
-        generated, and `at_ms` defaults to the current time.
+        A call has at most 10,000 turns. They are deduplicated by `turn_id`, so a failed call is safe to retry. A
+        missing id is generated, and `at_ms` defaults to the current time.
 
         Raises NotFound, AlreadyExists if the session has a different turn with the same id, InvalidValue, and
         OutcomeUnknown or Unavailable if the cluster does not respond within `timeout` seconds.
@@ -299,7 +311,8 @@ class Sessions:
         self._older.pop(session_id, None)
         rest = [] if atomic else named(last)
         if rest:  # If this call is interrupted, nodes delete them within a day.
-            await retry_until_known(lambda timeout: self._client.delete_many(rest, timeout=timeout))
+            with unbatched_errors():
+                await retry_until_known(lambda timeout: self._client.delete_many(rest, timeout=timeout))
         return True
 
     # --- older turns
@@ -327,7 +340,7 @@ class Sessions:
         ]
         for number in range(0, len(lacking), READ_CHUNKS):
             some = lacking[number : number + READ_CHUNKS]
-            values = await self._client.get_many([name for _, _, name in some])
+            values = await read_all(self._client, [name for _, _, name in some])
             for first, end, name in some:
                 value = values[name]
                 turns = [] if value is None else _TURNS.decode(value).turns
@@ -364,7 +377,7 @@ class Sessions:
         chunk is skipped instead, because versions up to 0.8.0 let chunks expire before their session.
         """
         wanted = [(begin, name) for begin, end, name in chunk_names(session) if end > first]
-        values = await self._client.get_many([name for _, name in wanted])
+        values = await read_all(self._client, [name for _, name in wanted])
         if missing := [name for name, value in values.items() if value is None]:
             reread = await self._head(session.session_id)
             if reread is None or reread.incarnation != session.incarnation:
@@ -416,12 +429,14 @@ class Sessions:
 
         self._moving.add(session.session_id)
         try:
-            await self._client.put_many(items)
+            with unbatched_errors():
+                await self._client.put_many(items)
             try:
                 await self._client.update(_key(session.session_id), shortened, ttl_seconds=self._ttl)
             except (_NothingNew, NotFound):
                 replaced = [] if needed else list(items)  # Safe to delete: no later head can reference them.
-            await self._client.delete_many(replaced)
+            with unbatched_errors():
+                await self._client.delete_many(replaced)
         finally:
             self._moving.discard(session.session_id)
 

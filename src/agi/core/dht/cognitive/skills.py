@@ -20,7 +20,7 @@ from agi.core.dht.client import DHTClient, LiveCopy
 from agi.core.dht.client.api.transactions import Transaction
 from agi.core.dht.cognitive.atomic import transact_with_retries
 from agi.core.dht.cognitive.codec import Proto
-from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms
+from agi.core.dht.cognitive.common import checked_client, checked_id, now_ms, read_all
 from agi.core.dht.errors import ClientClosed, DHTError, InvalidRequest, InvalidValue, NotFound
 from agi.core.dht.proto.dht_cognitive_pb2 import SkillDefinition, SkillStats, SkillVersions
 from agi.core.dht.runtime.retry import TRY_S
@@ -192,7 +192,7 @@ class SkillRegistry:
                 key.removeprefix(_STATS_PREFIX): _STATS.decode(value)
                 async for key, value in self._client.iterate(_STATS_PREFIX)
             }
-        missing = await self._client.get_many(_key(name) for name in current.values() if name not in self._skills)
+        missing = await read_all(self._client, [_key(name) for name in current.values() if name not in self._skills])
         skills = {name: self._skills[name] for name in current.values() if name in self._skills}
         for key, data in missing.items():
             if data is not None:

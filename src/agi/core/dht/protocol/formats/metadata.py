@@ -63,12 +63,17 @@ def _with_extensions(value: Any) -> Any:
 
 
 def from_numpy(value: Any) -> Any:
-    """Converts a numpy scalar or array to Python values, and returns anything else unchanged."""
+    """Converts a numpy scalar or array to Python values. Returns anything else unchanged, and also durations, and times
+    that no date or datetime holds exactly."""
     if not hasattr(value, "dtype") or not hasattr(value, "tolist"):
         return value
-    if value.dtype.str.endswith(("M8[ns]", "M8[ps]", "M8[fs]", "M8[as]")):  # These would become integers.
-        value = value.astype("M8[us]")
-    return value.tolist()
+    if value.dtype.kind not in "mM":
+        return value.tolist()
+    if value.shape:
+        return [*map(from_numpy, value)]
+    is_fine = value.dtype.str.endswith(("M8[ns]", "M8[ps]", "M8[fs]", "M8[as]"))  # These would become integers.
+    time = value.astype("M8[us]") if is_fine else value
+    return time.item() if isinstance(time.item(), date) and time == value else value
 
 
 def field_of(value: Any, name: str, depth: int = 0) -> Field:
@@ -88,7 +93,7 @@ def field_of(value: Any, name: str, depth: int = 0) -> Field:
         if math.isfinite(value):
             return float(value)
     elif isinstance(value, date):
-        if value == value:  # pandas' NaT is a datetime.
+        if value == value and not getattr(value, "nanosecond", 0):  # pandas' NaT and Timestamp are datetimes.
             return _date_of(value.isoformat())
     elif isinstance(value, list | tuple | Mapping):
         if depth >= DEPTH_MAX:
@@ -99,8 +104,8 @@ def field_of(value: Any, name: str, depth: int = 0) -> Field:
 
     shown = "a larger integer" if isinstance(value, int) else f"{value!r:.40}"
     raise InvalidRequest(
-        f"the field {name!r:.40} must be valid Unicode, a finite 64-bit number, a bool, a date, None, or a list or "
-        f"dict of these; got {shown}"
+        f"the field {name!r:.40} must be valid Unicode, a finite 64-bit number, a bool, a date, a time in whole "
+        f"microseconds, None, or a list or dict of these; got {shown}"
     )
 
 
