@@ -12,11 +12,16 @@ import msgspec
 
 from agi.core.dht.errors import Overloaded
 from agi.core.dht.protocol.registers.queues import AddJobs, QueueAnswer, QueueCommand
-from agi.core.dht.protocol.registers.slot_table import Slot
+from agi.core.dht.protocol.registers.slot_table import RESEND_S, Slot
 
 SLOTS_MAX = 512
 """How many additions to one queue may be in flight. Further ones wait, so that one process cannot fill the queue's slot
 table."""
+
+
+def resend_limit_s(command: QueueCommand) -> float:
+    """Returns for how long the head record recognizes a copy of a command (Q2)."""
+    return RESEND_S if isinstance(command, AddJobs) else math.inf
 
 
 class SlotPool:

@@ -18,6 +18,8 @@ TICK_S = 10
 GAP_S_MAX = 20
 """The table notes the time at most every TICK_S, and a longer gap than GAP_S_MAX counts as that long. It may be a clock
 step, which must not make the table forget the additions in flight."""
+RESEND_S = IDLE_S - GAP_S_MAX
+"""How long a producer may resend an addition, even if a clock steps meanwhile."""
 REMEMBERED_SLOTS_MAX = 8192
 """The number of slots beyond which the least recently used one is forgotten early."""
 _ENTRY = struct.Struct(">QQI")
