@@ -331,3 +331,19 @@ async def test_a_thread_that_is_imported_again_stays_whole(chat: Chat) -> None:
     await chat.say("expires again")
     await chat.wait(1.6)
     assert await chat.keys() == []
+
+
+@pytest.mark.parametrize("factor", [1.2, 10, 0.5, 0.01])
+async def test_a_thread_adopts_a_new_ttl_at_its_next_checkpoint(chat: Chat, factor: float) -> None:
+    await chat.say("first", allergy="peanuts")
+    await chat.wait(0.2)
+    chat.saver = DHTSaver(chat.client, ttl_seconds=factor * TTL_S)
+    chat.build(Plain)
+    for _ in range(3):
+        await chat.say("more")
+        whole = await chat.seen()
+        await chat.wait(0.99 * factor)
+        assert await chat.seen() == whole
+    assert whole[0] == {"allergy": "peanuts", "said": ["first", "answer", *["more", "answer"] * 3]}
+    await chat.wait(0.4 * factor)
+    assert await chat.seen() == ({}, [])

@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import random
+from functools import partial
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 from agents import Agent, Runner, SQLiteSession, function_tool, set_tracing_disabled
+from agents.extensions.memory import EncryptedSession
 from agents.memory import OpenAIResponsesCompactionSession, Session
 from agents.testing import ScriptedModel, assistant_message, function_call
+from cryptography.fernet import InvalidToken
 
-from agi.core.dht import InvalidRequest
+from agi.core.dht import InvalidRequest, VersionConflict
 from agi.core.dht.integrations.openai_agents import DHTSession
+
+HISTORY = [{"role": ("user", "assistant")[number % 2], "content": f"message {number}"} for number in range(30)]
+SUMMARY = {"type": "compaction", "encrypted_content": "the summary"}
+OTHER = {"role": "user", "content": "from another writer"}
 
 
 @pytest.mark.parametrize("limit", [None, 3])
@@ -81,3 +89,82 @@ async def test_a_limit_behind_a_wrapper_sends_no_output_without_its_call(client,
         Agent("guide", model=ScriptedModel([[assistant_message("Bye.")]])), "Thanks", session=session
     )
     assert [item.get("content") for item in result.input] == ["It rains.", "Thanks"]
+
+
+def compacting(session, meanwhile=None):
+    async def compact(**_):
+        if meanwhile:
+            await meanwhile()
+        return SimpleNamespace(output=[SUMMARY], usage=None)
+
+    client = SimpleNamespace(responses=SimpleNamespace(compact=compact))
+    return OpenAIResponsesCompactionSession(
+        "ada", session, client=client, compaction_mode="input", should_trigger_compaction=lambda _: True
+    )
+
+
+def encrypted(session, key="key"):
+    return EncryptedSession("ada", session, key)
+
+
+async def run_a_turn(session):
+    set_tracing_disabled(True)
+    await Runner.run(Agent("guide", model=ScriptedModel([[assistant_message("Bye.")]])), "Thanks", session=session)
+
+
+@pytest.mark.parametrize("limit", [None, 5])
+@pytest.mark.parametrize("encryption", ["none", "outer", "inner"])
+@pytest.mark.parametrize("how", ["automatic", "beside a writer", "after an expiry", "manual"])
+async def test_compaction_ends_as_with_the_sqlite_session(client, prefix, limit, encryption, how) -> None:
+    async def outcome(session):
+        plain = session if encryption == "none" else encrypted(session)
+        meanwhile = (lambda: plain.add_items([OTHER])) if how == "beside a writer" else None
+        wrapper = encrypted(compacting(session, meanwhile)) if encryption == "outer" else compacting(plain, meanwhile)
+        if how == "after an expiry":
+            expired = encrypted(session)
+            expired.cipher = SimpleNamespace(encrypt=partial(expired.cipher.encrypt_at_time, current_time=1))
+            await (session if encryption == "none" else expired).add_items(HISTORY)
+        await plain.add_items(HISTORY)
+        await (wrapper.run_compaction({"force": True}) if how == "manual" else run_a_turn(wrapper))
+        return await plain.get_items(1000), len(await session.get_items(1000))
+
+    ours = DHTSession(client, "ada", prefix=prefix, session_settings={"limit": limit})
+    if (how, encryption) != ("manual", "inner"):
+        ours.clear_session = None  # A kill after it would leave nothing.
+    theirs = SQLiteSession("ada", session_settings={"limit": limit})
+    items, stored = await outcome(ours)
+    assert (items, stored) == await outcome(theirs)
+    assert items[-1] == (OTHER if how == "beside a writer" else SUMMARY)
+    theirs.close()
+
+
+async def test_a_manual_compaction_keeps_what_another_writer_does(client, prefix) -> None:
+    session, other = (DHTSession(client, "ada", prefix=prefix) for _ in range(2))
+    await session.add_items(HISTORY)
+    await compacting(session, lambda: other.add_items([OTHER])).run_compaction({"force": True})
+    assert await other.get_items() == [SUMMARY, OTHER]
+    with pytest.raises(VersionConflict, match="nothing was written"):
+        await compacting(session, other.pop_item).run_compaction({"force": True})
+    assert await other.get_items() == [SUMMARY]
+
+
+async def test_compaction_does_not_bypass_a_subclass(client, prefix) -> None:
+    added = []
+
+    class Logged(DHTSession):
+        async def add_items(self, items):
+            added.extend(items)
+            await super().add_items(items)
+
+    session = Logged(client, "ada", prefix=prefix)
+    await run_a_turn(compacting(session))
+    assert await session.get_items() == added[-1:] == [SUMMARY]
+
+
+async def test_a_pop_with_the_wrong_key_removes_nothing(client, prefix) -> None:
+    session = DHTSession(client, "ada", prefix=prefix)
+    await encrypted(session).add_items(HISTORY)
+    with pytest.raises(InvalidToken):
+        await encrypted(session, "another key").pop_item()
+    assert await encrypted(session).pop_item() == HISTORY[-1]
+    assert await encrypted(session).get_items() == HISTORY[:-1]

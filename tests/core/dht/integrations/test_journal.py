@@ -275,3 +275,59 @@ async def test_few_of_many_concurrent_writers_compact(tiny: None) -> None:
             await asyncio.gather(*(each.append([b"%d" % number]) for number, each in enumerate(journals)))
         assert 1 <= compact.call_count <= 4
         assert sorted(map(int, await journals[0].since(0))) == list(range(40))
+
+
+@pytest.mark.parametrize("seed", range(4))
+async def test_replacements_match_a_list_model_and_leave_no_chunks(tiny: None, seed: int) -> None:
+    rng = random.Random(seed)
+
+    def some(least: int) -> list[bytes]:
+        return [rng.randbytes(rng.choice((1, 3, 30, 70, 330))) for _ in range(rng.randint(least, 4))]
+
+    async with Cluster(1) as cluster:
+        client = await cluster.client()
+        held = Journal(client, "j", small_bytes=20)
+        model = list[bytes]()
+
+        async def append(times: int) -> None:
+            for _ in range(times):
+                model.extend(new := some(1))
+                await held.append(new)
+
+        for _ in range(12):
+            await append(rng.choice((1, 12)))
+            tail = await held.tail(rng.randint(1, len(model) + 1))
+            assert tail.records == model[tail.start :]
+            end = len(model)
+            if rng.random() < 0.2:
+                assert await held.pop() == model.pop()
+            await append(rng.choice((0, 0, 3)))
+            if_last = rng.random() < 0.5
+            is_valid = model[tail.start : None if if_last else end] == tail.records
+            new = some(0)
+            assert await held.replace(tail, new, if_last=if_last) == is_valid
+            if is_valid:
+                model[tail.start : end] = new
+            assert await held.newest() == model
+        await held.clear()
+        assert await client.scan() == []
+
+
+async def test_replacements_beside_writers_lose_no_record(tiny: None) -> None:
+    """Each replacement joins its records, so the concatenation must not change."""
+    async with Cluster(3) as cluster:
+        journals = [Journal(await cluster.client(), "j", small_bytes=20) for _ in range(3)]
+        replaced = 0
+
+        async def write(name: int) -> None:
+            nonlocal replaced
+            for number in range(20):
+                await journals[name].append([b"%d:%02d," % (name, number)])
+                tail = await journals[name].tail(3)
+                was_replaced = await journals[name].replace(tail, [b"".join(tail.records)], if_last=bool(number % 2))
+                replaced += was_replaced
+
+        await asyncio.gather(*map(write, range(3)))
+        written = b"".join(await journals[0].newest() or ()).split(b",")[:-1]
+        assert sorted(written, key=lambda each: each[0]) == [b"%d:%02d" % (w, n) for w in range(3) for n in range(20)]
+        assert 0 < replaced < 60

@@ -14,6 +14,7 @@ import time
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from itertools import groupby
+from typing import NamedTuple
 
 import msgspec
 
@@ -62,6 +63,16 @@ _idle_writers: list[bytes] = []
 system.at_fork(after_in_child=_idle_writers.clear)
 
 
+class Tail(NamedTuple):
+    """A journal's records from the zero-based index `start` to its end, as they were when they were read."""
+
+    start: int
+    records: list[bytes]
+
+    def since(self, offset: int) -> Tail:
+        return Tail(self.start + offset, self.records[offset:])
+
+
 class Journal:
     """An ordered log of records, of any length. Its key holds a manifest with the newest records and references to
     chunks of older ones.
@@ -89,11 +100,7 @@ class Journal:
     async def append(self, records: Sequence[bytes], note: Callable[[bytes], bytes] | None = None) -> int:
         """Appends records atomically, and returns the journal's new length. `note` is a function that updates the
         metadata stored with the journal in the same write."""
-        if sum(map(len, records)) <= self._small_bytes:
-            runs = [RecordRun(len(records), sum(map(len, records)), records=tuple(records))]
-        else:
-            runs = await self._store(records)
-
+        runs = await self._new_runs(records)
         attempts = 0
 
         def added(head: JournalHead) -> None:
@@ -115,13 +122,19 @@ class Journal:
 
     async def since(self, number: int) -> list[bytes]:
         """Returns the records from this zero-based index on, in order."""
-        return await self._last(lambda length: length - number) or []
+        tail = await self._last(lambda length: length - number)
+        return [] if tail is None else tail.records
 
     async def newest(self, count: int | None = None) -> list[bytes] | None:
         """Returns the newest `count` records (default: all) in order, or None if the journal does not exist."""
-        return await self._last(lambda length: length if count is None else count)
+        tail = await self._last(lambda length: length if count is None else count)
+        return None if tail is None else tail.records
 
-    async def _last(self, wanted: Callable[[int], int]) -> list[bytes] | None:
+    async def tail(self, count: int | None = None) -> Tail:
+        """Like `newest`, but also returns where the records start, for `replace`."""
+        return await self._last(lambda length: length if count is None else count) or Tail(0, [])
+
+    async def _last(self, wanted: Callable[[int], int]) -> Tail | None:
         """Returns the newest records, or None if the journal does not exist. `wanted` maps the journal's length to the
         number of records to return."""
         retries = _Retries(self._key)
@@ -131,7 +144,8 @@ class Journal:
             last = await self._last_runs(runs, count)
             records = None if last is None else await self._read(last)
             if records is not None:
-                return records[max(0, len(records) - count) :]
+                records = records[max(0, len(records) - count) :]
+                return Tail(_count(runs) - len(records), records)
             retries.missed([run for run in runs if run.is_index] if last is None else last)
         return None
 
@@ -151,8 +165,55 @@ class Journal:
                 return None
         return last[::-1]
 
-    async def pop(self) -> bytes | None:
-        """Removes and returns the newest record, or returns None if the journal is empty."""
+    async def replace(self, old: Tail, records: Sequence[bytes], *, if_last: bool) -> bool:
+        """Atomically replaces records that were read earlier, and keeps those that were appended since. Returns False,
+        and changes nothing, if they are no longer in their place or, with `if_last`, no longer the newest."""
+        retries = _Retries(self._key)
+        while True:
+            head = opened(await self._dht.get(self._key))
+            appended = _count(head.runs) - old.start - len(old.records)
+            if appended < 0 or (appended and if_last):
+                return False
+            cut = await self._cut(head.runs, old.start)
+            if cut is None:
+                retries.missed(head.runs)
+                continue
+            if cut.records[: len(old.records)] != old.records:
+                return False
+            after = [*records, *cut.records[len(old.records) :]]
+            new = await self._new_runs(after) if after else []
+            if await self._replace(head, [slice(0, len(head.runs))], [cut.kept + new], if_last=if_last):
+                await self._delete(cut.unused)
+                return True
+            await self._delete(new)
+            retries.conflicted()
+
+    async def _cut(self, runs: Sequence[RecordRun], count: int) -> _Cut | None:
+        """Splits these segments after `count` records. Returns None if a chunk or an index is missing."""
+        kept = [*runs]
+        indexes = list[RecordRun]()
+        removed = list[RecordRun]()
+        length = _count(kept)
+        while length > count:
+            run = kept.pop()
+            if not run.is_index:
+                removed.append(run)
+                length -= run.count
+            elif (index := await self._dht.get(chunk_key(self._key, run.id))) is not None:
+                indexes.append(run)
+                kept += opened(index).runs
+            else:
+                return None
+        if (records := await self._read(removed[::-1])) is None:
+            return None
+        if rest := count - length:  # The split is inside a segment, whose first records stay.
+            run = removed.pop()
+            kept.append(RecordRun(rest, sum(map(len, records[:rest])), run.id, run.records[:rest]))
+        return _Cut(kept, records[rest:], indexes + removed)
+
+    async def pop(self, check: Callable[[bytes], object] = bool) -> bytes | None:
+        """Removes and returns the newest record, or returns None if the journal is empty. If `check` raises for that
+        record, it stays."""
         last: bytes | None = None
         retries = _Retries(self._key)
         while True:
@@ -171,6 +232,7 @@ class Journal:
             if records is None:
                 retries.missed(seen[-1:])
                 continue
+            check(records[-1])
 
             def shortened(head: JournalHead, seen: list[RecordRun] = seen, records: list[bytes] = records) -> None:
                 nonlocal last
@@ -240,6 +302,13 @@ class Journal:
             _idle_writers.append(writer)
         return opened(value)
 
+    async def _new_runs(self, records: Sequence[bytes]) -> list[RecordRun]:
+        """Returns segments for new records, after storing them as chunks unless they are small."""
+        size = sum(map(len, records))
+        if size <= self._small_bytes:
+            return [RecordRun(len(records), size, records=tuple(records))]
+        return await self._store(records)
+
     async def _store(self, records: Sequence[bytes]) -> list[RecordRun]:
         """Writes records to separate chunk keys, and returns the manifest entries (segments) that reference them."""
         groups: list[list[bytes]] = []
@@ -298,9 +367,12 @@ class Journal:
         if not await self._replace(head, [span], [[index]]):
             await self._delete([index])
 
-    async def _replace(self, head: JournalHead, spans: Sequence[slice], new: Sequence[list[RecordRun]]) -> bool:
-        """Replaces these spans of a stored manifest's segments. Returns False if another writer has changed them."""
-        end = spans[-1].stop
+    async def _replace(
+        self, head: JournalHead, spans: Sequence[slice], new: Sequence[list[RecordRun]], *, if_last: bool = False
+    ) -> bool:
+        """Replaces these spans of a stored manifest's segments. Returns False if another writer has changed them or,
+        with `if_last`, has appended."""
+        end = None if if_last else spans[-1].stop
 
         def replaced(now: JournalHead) -> None:
             if now.runs[:end] != head.runs[:end]:
@@ -317,6 +389,15 @@ class Journal:
     async def _delete(self, runs: list[RecordRun]) -> None:
         """Deletes the keys that these segments reference directly."""
         await self._dht.delete_many(named(self._key, JournalHead(runs)), whole=False)
+
+
+class _Cut(NamedTuple):
+    """A journal split in two: the segments of its first part, the records of its second, and the segments whose keys
+    only the second needs."""
+
+    kept: list[RecordRun]
+    records: list[bytes]
+    unused: list[RecordRun]
 
 
 class _Retries:

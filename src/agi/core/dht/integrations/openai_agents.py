@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
 from datetime import timedelta
+from itertools import takewhile
 from typing import Any, TypeVar
 
 from agi.core.dht.client import DHTClient, SyncDHTClient
-from agi.core.dht.errors import InvalidRequest
+from agi.core.dht.errors import InvalidRequest, VersionConflict
 from agi.core.dht.integrations.cache_base import KeepsValues
 from agi.core.dht.integrations.frameworks import needs
-from agi.core.dht.integrations.journal import Journal
+from agi.core.dht.integrations.journal import Journal, Tail
 from agi.core.dht.parts.escaping import part
 
 with needs("openai-agents"):
@@ -28,6 +30,9 @@ __all__ = ["DHTSession"]
 
 
 T = TypeVar("T")
+
+_summarized: ContextVar[tuple[DHTSession, Tail] | None] = ContextVar("the history being compacted", default=None)
+"""What this task's manual compaction has read, which the SDK does not pass along with the summary."""
 
 
 class DHTSession(KeepsValues, SessionABC):
@@ -69,21 +74,102 @@ class DHTSession(KeepsValues, SessionABC):
         # off. The hook is private to the SDK, so a later version may lack it.
         if (window := getattr(self, "_take_history_window", lambda: None)()) is not None:
             window.limit = limit
-        return [json.loads(record) for record in await self._do(lambda journal: journal.newest(limit)) or ()]
+        return _items((await self._tail(limit)).records)
 
     _windowed_get_items = get_items
 
     async def add_items(self, items: list[TResponseInputItem]) -> None:
         if items:
-            records = [json.dumps(item).encode() for item in items]
-            await await_session_mutation(self._do(lambda journal: journal.append(records)))
+            records = _records(items)
+            await self._write(lambda journal: journal.append(records))
 
     async def pop_item(self) -> TResponseInputItem | None:
-        record = await await_session_mutation(self._do(lambda journal: journal.pop()))
-        return None if record is None else json.loads(record)
+        return await self._pop_item_with_validation(bool)
 
     async def clear_session(self) -> None:
-        await await_session_mutation(self._do(lambda journal: journal.clear()))
+        await self._write(lambda journal: journal.clear())
+
+    # --- the private hooks that the SDK's wrappers look for
+
+    _validatable_pop = pop_item
+
+    async def _pop_item_with_validation(
+        self, validate: Callable[[TResponseInputItem], object]
+    ) -> TResponseInputItem | None:
+        """Lets `EncryptedSession` leave an item that it cannot decrypt."""
+        record = await self._write(lambda journal: journal.pop(lambda record: validate(json.loads(record))))
+        return None if record is None else json.loads(record)
+
+    async def _get_compaction_snapshot(
+        self, limit: int, *, prune_prefix: Callable[[TResponseInputItem], bool] | None = None
+    ) -> Any:
+        """Returns the newest items for an automatic compaction, with a function that replaces a suffix of them unless
+        the history has changed. That also deletes the oldest items for as long as `prune_prefix` holds."""
+        from agents.memory.session import _CompactionSnapshot  # Only a version that calls this hook need have it.
+
+        if self._is_customized:
+            return None
+        tail = await self._tail(limit)
+
+        async def replace_suffix(start: int, summary: list[TResponseInputItem]) -> bool:
+            old = tail.since(start)
+            new = _records(summary)
+            if not old.records:
+                return False
+            if prune_prefix is not None and old.start:
+                older = (await self._tail(None)).records[: old.start]
+                if expired := len([*takewhile(prune_prefix, map(json.loads, older))]):
+                    old = Tail(0, older + old.records)
+                    new = older[expired:] + new
+            return await self._write(lambda journal: journal.replace(old, new, if_last=True))
+
+        return _CompactionSnapshot(_items(tail.records), not tail.start, replace_suffix)
+
+    async def _read_compaction_items(self, limit: int | None) -> tuple[list[TResponseInputItem], bool]:
+        """Returns the newest items, and whether they are all. A manual compaction passes a limit just before it
+        requests the summary."""
+        _summarized.set(None)
+        if limit is None or self._is_customized:
+            items = await self.get_items(limit)
+            return items, limit is not None and len(items) < limit
+        tail = await self._tail(limit)
+        _summarized.set((self, tail))
+        return _items(tail.records), not tail.start
+
+    async def _atomic_replace_items(self, items: list[TResponseInputItem]) -> bool:
+        """Stores the summary of a manual compaction, before any items that were added meanwhile. Returning
+        False would make the SDK clear the session, so a conflict raises VersionConflict."""
+        if self._is_customized:
+            return False
+        summarized = _summarized.get()
+        old = summarized[1] if summarized and summarized[0] is self else await self._tail(None)
+        new = _records(items)
+        if not await self._write(lambda journal: journal.replace(old, new, if_last=False)):
+            raise VersionConflict(
+                "another writer removed or compacted items during the compaction; nothing was written"
+            )
+        return True
+
+    @property
+    def _is_customized(self) -> bool:
+        """Whether a subclass reads or writes items in its own way, which the hooks must not bypass."""
+        kind = type(self)
+        return kind.get_items is not DHTSession.get_items or kind.add_items is not DHTSession.add_items
+
+    async def _tail(self, limit: int | None) -> Tail:
+        return await self._do(lambda journal: journal.tail(limit))
+
+    async def _write(self, call: Callable[[Journal], Awaitable[T]]) -> T:
+        result: T = await await_session_mutation(self._do(call))
+        return result
 
     async def _do(self, call: Callable[[Journal], Awaitable[T]]) -> T:
         return await self._run(self._in_journal(part(self.session_id), call))
+
+
+def _records(items: list[TResponseInputItem]) -> list[bytes]:
+    return [json.dumps(item).encode() for item in items]
+
+
+def _items(records: list[bytes]) -> list[TResponseInputItem]:
+    return [json.loads(record) for record in records]
