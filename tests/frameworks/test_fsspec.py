@@ -368,6 +368,30 @@ log.write("start, ")
     assert fs.cat("log") == b"start, end"
 
 
+@pytest.mark.parametrize(("given", "code"), [(0, 1), (None, 1), (3, 3)])
+def test_an_exit_that_drops_a_file_is_no_success(fs, options, given, code):
+    blocks = [
+        lambda stack: [stack.enter_context(fs.open("a", "wb"))],
+        lambda stack: [stack.enter_context(fs.open("a", "w"))],
+        lambda stack: [stack.enter_context(fsspec.open("dht://a", "w", compression="gzip", **options))],
+        lambda stack: stack.enter_context(fsspec.open_files(["dht://a", "dht://b"], "wb", **options)),
+        lambda stack: [stack.enter_context(fs.transaction), fs.open("a", "wb")],
+    ]
+    old = {"a": b"old", "b": b"old"}
+    fs.pipe(old)
+    for block in blocks:
+        with pytest.raises(SystemExit) as raised, contextlib.ExitStack() as stack:
+            assert block(stack)
+            sys.exit(given)
+        assert raised.value.code == code
+        assert fs.cat([*old]) == old
+
+    with pytest.raises(SystemExit) as raised, fs.open("a", "wb") as file:
+        file.discard()
+        sys.exit(given)
+    assert raised.value.code == given
+
+
 def test_a_collected_file_that_cannot_be_stored_is_logged(fs, caplog):
     file = fs.open("f", "xb")
     fs.pipe("f", b"first")

@@ -204,3 +204,13 @@ async def test_concurrent_calls_may_outnumber_the_connections(store: StorageBack
     puts = (store.put(DHTEntry(f"k{number}", b"")) for number in range(calls))
     assert await asyncio.gather(*puts, return_exceptions=True) == [True] * calls
     assert await store.count() == calls
+
+
+async def test_a_write_to_rocksdb_returns_after_its_sync(tmp_path):
+    backend = RocksDBBackend(tmp_path / "entries")
+    await backend.open()
+    for write in (backend.put(DHTEntry("key", b"value")), backend.delete("key")):
+        before = backend._store.stats().syncs
+        await write
+        assert backend._store.stats().syncs > before
+    await backend.close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import pickle
@@ -206,6 +207,35 @@ def test_a_store_without_write_permission_opens_read_only(
         assert client.get("k:plain") == b"1"
         with pytest.raises(ReadOnly, match="may not write"):
             client.put("k:plain", b"2")
+
+
+@pytest.mark.parametrize("writer_was_open", [False, True])
+def test_only_a_reader_that_asked_for_a_snapshot_ignores_a_later_write(store: Path, writer_was_open: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        writer = stack.enter_context(SyncDHTClient.open(store)) if writer_was_open else None
+        with mock.patch("agi.core.dht.client.cluster.local_mode.is_read_only", return_value=True):
+            reader = stack.enter_context(SyncDHTClient.open(store))
+        snapshot = stack.enter_context(SyncDHTClient.open(store, read_only=True))
+        notes = reader.collection("notes:")
+        watch = stack.enter_context(reader.watch("k:plain"))
+        assert next(watch).value == reader.get("k:plain") == b"1"
+
+        (writer or stack.enter_context(SyncDHTClient.open(store))).put("k:plain", b"2")
+        with pytest.raises(FolderUnusable, match="open it again"):
+            list(watch)
+        for read in (
+            lambda: reader.get("k:plain"),
+            lambda: reader.get("k:plain", consistency="linearizable"),
+            lambda: reader.get_many(["k:plain"]),
+            lambda: reader.get_entry("k:plain"),
+            lambda: reader.exists("k:plain"),
+            lambda: reader.scan("k:"),
+            lambda: reader.transact(lambda tx: tx.get("k:plain")),
+            lambda: notes.search([1, 0]),
+        ):
+            with pytest.raises(FolderUnusable, match="open it again"):
+                read()
+        assert snapshot.get("k:plain") == b"1"
 
 
 def test_a_broken_link_is_reported(tmp_path: Path) -> None:

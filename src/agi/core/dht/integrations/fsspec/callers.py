@@ -34,8 +34,12 @@ class Usage:
         error = _error_passed_to_exit()
         return None if error is None or error is self._earlier_error else type(error)
 
+    def new_error(self) -> BaseException | None:
+        """Returns the exception that is being handled, unless it already was when the file was opened."""
+        return None if sys.exception() is self._handled_error else sys.exception()
+
     def ending(self, event: Event, block_error: type[BaseException] | None, *, autocommit: bool) -> Ending:
-        error = None if sys.exception() is self._handled_error else sys.exception()
+        error = self.new_error()
         return Ending(
             event,
             self._opener,
