@@ -136,7 +136,7 @@ def test_bytes_text_and_arrays_are_kept() -> None:
     for _ in range(100):
         data = rng.randbytes(16 * rng.randint(0, 4))
         text = random_text(rng)
-        array = np.frombuffer(data, rng.choice((">u8", "<f2", "c16", "M8[ns]", "m8[M]", "S4"))).reshape(-1, 1)
+        array = np.frombuffer(data, rng.choice((">u8", "<f2", "c16", "M8[ns]", "m8[M]", (bytes, 4)))).reshape(-1, 1)
         back = Arrays().decode(Arrays().encode(array))
         assert (RAW.decode(RAW.encode(data)), TEXT.decode(TEXT.encode(text))) == (data, text)
         assert (back.dtype, back.shape, back.tobytes()) == (array.dtype, array.shape, data)

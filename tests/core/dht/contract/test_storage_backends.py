@@ -16,6 +16,7 @@ from agi.core.dht.errors import DHTError, FolderMismatch, InvalidKey, InvalidReq
 from agi.core.dht.node.lifecycle.process import _store
 from agi.core.dht.replica.identity import Ledger
 from agi.core.dht.storage import DHTEntry, MemoryBackend, RedisBackend, RocksDBBackend, StorageBackend
+from agi.core.dht.storage.rocksdb.wal_syncer import WalSyncer
 
 pytestmark = pytest.mark.real_time
 
@@ -206,11 +207,14 @@ async def test_concurrent_calls_may_outnumber_the_connections(store: StorageBack
     assert await store.count() == calls
 
 
-async def test_a_write_to_rocksdb_returns_after_its_sync(tmp_path):
+async def test_a_write_to_rocksdb_returns_after_its_sync(tmp_path, monkeypatch):
+    flush_wal = WalSyncer.flush_wal
+    syncs = []
+    monkeypatch.setattr(WalSyncer, "flush_wal", lambda *arguments: syncs.append(flush_wal(*arguments)))
     backend = RocksDBBackend(tmp_path / "entries")
     await backend.open()
-    for write in (backend.put(DHTEntry("key", b"value")), backend.delete("key")):
-        before = backend._store.stats().syncs
-        await write
-        assert backend._store.stats().syncs > before
+    for write in (lambda: backend.put(DHTEntry("key", b"value")), lambda: backend.delete("key")):
+        syncs.clear()
+        await write()
+        assert syncs
     await backend.close()
