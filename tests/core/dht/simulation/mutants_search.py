@@ -10,8 +10,7 @@ from unittest import mock
 
 from agi.core.dht.client.api.search import Collection
 from agi.core.dht.coordinator import search
-from agi.core.dht.protocol.formats.vectors import Definition
-from agi.core.dht.search import index
+from agi.core.dht.search import definitions, index
 from agi.core.dht.search.dense import DenseVectors
 from agi.core.dht.search.manager import Indexes, ManagedIndex
 from agi.core.dht.testing.scenario import Profile
@@ -106,7 +105,7 @@ def failing_writes() -> AbstractContextManager[Any]:
 
 def any_model() -> AbstractContextManager[Any]:
     """M10: all clients use the first client's model. Here any model is accepted."""
-    return mock.patch.object(Definition, "_fits", lambda *_: True)
+    return mock.patch.object(definitions, "are_compatible", lambda *_: True)
 
 
 def ties_cut_anywhere() -> AbstractContextManager[Any]:

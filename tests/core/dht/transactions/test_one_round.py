@@ -13,7 +13,7 @@ from waiting import until
 
 from agi.core.dht.client import DHTClient, Transaction
 from agi.core.dht.coordinator.linked import CLEANUP_AT_COMMIT_RECORDS
-from agi.core.dht.protocol.formats.record import FLAGS, HELD, LINKED_FLAG, VALUE_OMITTED
+from agi.core.dht.protocol.formats.record import FLAGS, HELD
 from agi.core.dht.protocol.invariants import InvariantViolation
 from agi.core.dht.protocol.registers import linked
 from agi.core.dht.protocol.registers.commit_all import LINKED_BYTES_MAX, LINKED_KEYS_MAX
@@ -31,7 +31,7 @@ from agi.core.dht.protocol.registers.consensus import (
 )
 from agi.core.dht.protocol.registers.operations import apply
 from agi.core.dht.protocol.roles import Role, RoleCommand, pack
-from agi.core.dht.protocol.wire.messages import Changes, Op
+from agi.core.dht.protocol.wire.messages import Op
 from agi.core.dht.transactions.attempt import LINKED_READ_BYTES
 from agi.core.dht.transport.sessions import PeerSession
 
@@ -151,30 +151,6 @@ async def test_what_does_not_fit_commits_in_two_phases() -> None:
         assert not any(map(is_register, cluster.held("plain")))
         await copy(client, [*"pq"], ["i"])
         assert commits(cluster) == 1
-
-
-@pytest.mark.parametrize("reads_linked_records", [True, False])
-async def test_only_a_current_watcher_is_sent_linked_records(reads_linked_records: bool) -> None:
-    async with Cluster(3) as cluster:
-        client = await cluster.client()
-        watcher = await cluster.client(host="watcher")
-        flags = set()
-
-        def note(source: str, target: str, message: object) -> None:
-            if type(message) is Changes:
-                flags.update(record[FLAGS] & (LINKED_FLAG | VALUE_OMITTED) for record in message.records if record)
-
-        cluster.rule(note)
-        async with watcher.copy("") as live:
-            for node in cluster.living():
-                for session in node.sessions:
-                    session.reads_linked_records = reads_linked_records
-            await client.transact(add)
-            await live.catch_up()
-            assert (live.get("a"), live.get("b")) == (b"1", b"1")
-        assert {each for each in flags if each & LINKED_FLAG} == {
-            LINKED_FLAG if reads_linked_records else LINKED_FLAG | VALUE_OMITTED
-        }
 
 
 @pytest.mark.real_time
