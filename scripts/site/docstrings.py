@@ -29,7 +29,7 @@ def _linked(mention: re.Match[str]) -> str:
 
 
 class Links(griffe.Extension):
-    """Links the errors and pages that a docstring names, and hides aliases and undocumented attributes."""
+    """Links the errors and pages that a docstring names, and hides undocumented attributes."""
 
     def on_instance(self, *, obj: griffe.Object, **_: object) -> None:
         if obj.docstring is not None:
@@ -37,9 +37,7 @@ class Links(griffe.Extension):
 
     def on_class_members(self, *, cls: griffe.Class, **_: object) -> None:
         for name, member in list(cls.members.items()):
-            if not member.is_alias and member.is_attribute and str(member.value) == f"_{name}":  # A released name.
-                cls.del_member(name)
-            elif not member.is_alias and member.labels == {"instance-attribute"} and "__init__" in cls.members:
+            if not member.is_alias and member.labels == {"instance-attribute"} and "__init__" in cls.members:
                 if member.docstring is None:
                     cls.del_member(name)
                 else:

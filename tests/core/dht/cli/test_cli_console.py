@@ -49,6 +49,14 @@ def test_console_is_served_behind_a_secret_url(cluster: Any, helpers: Any) -> No
         assert process.wait(HANG_S) == 0
 
 
+def test_console_names_its_option_if_the_port_is_in_use(cluster: Any, helpers: Any) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        command = helpers.command("console", "--port", str(taken.getsockname()[1]))
+        environment = helpers.unmeasured(cluster.connect)
+        ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert "set --port to a free one" in " ".join(ended.stderr.split())
+
+
 @pytest.mark.posix
 def test_console_can_be_stopped_while_it_connects(helpers: Any) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:

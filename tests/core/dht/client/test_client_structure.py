@@ -10,11 +10,8 @@ from agi.core.dht import DHTClient
 from agi.core.dht.client.api.base import CallGroup
 
 PACKAGE = Path(agi.core.dht.__file__).parent
-SHARED = {
-    *("DHTConfig._of", "self._config._compare", "ring._follow", "self._ring._follow", "lock._acquire"),
-    *("new._encode", "ticked._encode", "wanted._check", "definition._check", "self.definition._check"),
-}
-"""These have an underscore only because their classes are public."""
+SHARED = {"lock._acquire"}
+"""This has an underscore only because its class is public."""
 
 
 def _private(name: str) -> bool:

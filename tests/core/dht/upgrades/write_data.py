@@ -1,7 +1,7 @@
 """Writes the content of `VERSION/data.tar.xz`: the folders of three nodes with keys of every kind, and `expected.json`,
 which has all acknowledged data.
 
-It was run with each released package (`packages.tar.xz`). The clocks showed the past, so that no machine takes the data
+It was run with each released package. The clocks showed the past, so that no machine takes the data
 for the future's:
 
     NO_FAKE_STAT=1 FAKETIME_DONT_FAKE_MONOTONIC=1 faketime -f -700d \\
