@@ -99,7 +99,7 @@ they are tested, and for limits that only a failure can reach.
 | Metadata filter | {filters.CONDITIONS_MAX} conditions, {filters.VALUES_MAX:,} values in lists, {filters.DEPTH_MAX} levels, {filters.FILTER_BYTES_MAX >> 20} MiB. **In practice** 25 different fields, or the search needs a longer timeout | `InvalidRequest` |
 | Vectors per item | {vectors.VECTORS_MAX:,}, of up to {vectors.DIMS_MAX:,} dimensions each, within the size of an item. **In practice** 100 of 384 dimensions, or ten hits do not fit one reply | `InvalidRequest` |
 | Text of an item or a query | {analysis.TEXT_CHARACTERS_MAX:,} characters, and {analysis.TERMS_MAX:,} different terms. **In practice** 50,000 terms in a query, or it needs a longer timeout | `InvalidRequest` |
-| Metadata, vectors and terms of an item | {size(types.VALUE_BYTES_MAX)}. Inside lists and dicts, numbers and non-ASCII text may take twice their size. **In practice** 0.8 MiB of metadata, or the first filter on a long list needs a longer timeout | searches omit the item, and the client logs a warning |
+| Metadata, vectors and terms of an item | {size(types.VALUE_BYTES_MAX)}. Inside lists and dicts, numbers and non-ASCII text may take twice their size. **In practice** 0.8 MiB of metadata, or the first filter on a long list needs a longer timeout | `InvalidRequest` |
 | Hits of one page of a search | what fits in one reply | `InvalidRequest`; request smaller pages |
 | Timeout of a call, including a transaction, but not of a wait for a lock or a job | above 0, at most {types.TIMEOUT_S_MAX:g} s | `InvalidRequest` |
 | Lease of a lock (`ttl`) | {locks.LEASE_MS_MIN / 1000:g} s to {locks.LEASE_MS_MAX // HOUR_MS} hours | `InvalidTTL` |
@@ -150,7 +150,7 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 | Jobs in flight per queue | {queues.IN_FLIGHT_MAX:,} | the others wait |
 | Additions in flight per queue and client | {slots.SLOTS_MAX} | the others wait; `Overloaded` at their timeout |
 | Transactions whose jobs a client is moving into queues | {worker.CONCURRENT_RELAYS} | further calls commit, and then wait within their timeout |
-| Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED_SLOTS_MAX:,} others are in flight or come from new clients | a call with a longer `timeout` may add its jobs twice, even with a `key` |
+| Recognition of a retransmitted addition | {slot_table.IDLE_S} s, or until {slot_table.REMEMBERED_SLOTS_MAX:,} others are in flight or come from new clients | a call stops resending after {slot_table.RESEND_S} s, and raises `OutcomeUnknown`. Beyond that many others, it may add its jobs twice |
 
 ## Agent state
 
@@ -158,11 +158,11 @@ A queue can be of any length. Each is coordinated through one key, so use severa
 |---|---|---|
 | Length of an id | {common.ID_BYTES_MAX} bytes | `InvalidKey` |
 | Size of a turn | {size(turns.TURN_BYTES_MAX)} | `InvalidValue` |
-| Size of one append | {size(turns.APPEND_BYTES_MAX)} | `InvalidValue` |
+| Size of one append | {size(turns.APPEND_BYTES_MAX)}, and {turns.DEDUPLICATED_TURNS:,} turns | `InvalidValue` |
 | Size of a skill, a memory reference, or a plan that is stored with its request | {size(attempt.BYTES_MAX)} | `InvalidRequest` |
 | Size of any other record | {size(types.VALUE_BYTES_MAX)} | `InvalidValue` |
-| Turns that are checked for duplicates | at least the newest {turns.DEDUPLICATED_TURNS:,} | an older turn is appended again. A longer append logs a warning, because it is not safe to retry |
-| Integers in `data` | 2^{codec.EXACT_INT_MAX.bit_length() - 1} | `InvalidValue` in a dict. A message has already rounded the number, and `update` warns of that. |
+| Turns that are checked for duplicates | at least the newest {turns.DEDUPLICATED_TURNS:,} | an older turn is appended again |
+| Integers in `data` | 2^{codec.EXACT_INT_MAX.bit_length() - 1} | `InvalidValue`. A message cannot tell them from floats, so it may not gain any number from there to 2^{codec.ROUNDED_INT_MAX.bit_length() - 1} |
 | Versions listed per skill | {skills.VERSIONS_MAX:,} | older ones can be read only by hash |
 | Tags per memory reference | {memories.TAGS_MAX} | `InvalidValue` |
 

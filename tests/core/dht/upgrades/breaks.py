@@ -41,6 +41,25 @@ BREAKS = (
     Break(
         "Aliases and old import paths are gone", r"Backend: made by: \S+ is gone|SimStore: (short|voting_refusal) is"
     ),
+    Break("The Redis port refuses a `MULTI` or `MSET`", r"transaction_not_atomic is gone"),
+    Break("`MSET` is [slower]"),
+    Break("A Redis pipeline with several writes gets `ERR` in an outage"),
+    Break("Oversized requests are [refused]"),
+    Break("`storage.redis_url` ignores client options"),
+    Break("A new node without peers holds Python clients"),
+    Break("A new collection cannot overlap another"),
+    Break("An item with over 8 MiB of metadata, vectors and terms is refused."),
+    Break("Barriers belong to their launcher's job"),
+    Break("A torchrun job with several hosts needs an `--rdzv-id`"),
+    Break("Values that would change raise an error."),
+    Break("Reading a job's result raises `InvalidValue`"),
+    Break("An append takes at most 10,000 turns."),
+    Break("`take` raises `TimedOut` in an outage"),
+    Break("`add` raises `OutcomeUnknown` sooner"),
+    Break("`sys.exit(0)` inside a file's `with` block exits with 1"),
+    Break("A store that opened read-only by itself raises `FolderUnusable`"),
+    Break("The agent services raise the underlying error"),
+    Break("`RocksDBBackend` syncs every write"),
 )
 
 
