@@ -707,6 +707,8 @@ async def test_a_full_or_read_only_store_is_backed_up_without_writing_to_it(tmp_
             await client.snapshot(tmp_path / "full", max_pause=5)
             assert set(folder.iterdir()) == before
             assert cluster.node(0).snapshots.confirmed_ms
+            dumped = (await command("dump", "--to", tmp_path / "keys.jsonl", "--json", on=cluster)).json
+            assert (dumped["dumped"], dumped["consistent"]) == (len(DATA), True)
         (folder / "snapshots").unlink()
         with mock.patch.object(Path, "mkdir", autospec=True, side_effect=Path.mkdir) as mkdir:
             async with DHTClient.open(folder, read_only=True) as reader:

@@ -91,7 +91,10 @@ def may_sign(certificate: x509.Certificate) -> bool:
 
 def _blocks(packed: bytes, source: str) -> Iterator[tuple[bytes, bytes]]:
     """Yields the label and content of each PEM block."""
-    packed = decode_text(packed, source).encode()
+    try:
+        packed = decode_text(packed, source).encode()
+    except ConfigError as error:
+        raise ConfigError(f"{error.message}. If it is a DER or PKCS #12 file, convert it to PEM") from None
     found = _BLOCK.findall(packed)
     if len(found) != packed.count(b"-----BEGIN "):
         raise ConfigError(f"{source} is truncated: the end of a key or certificate is missing")
