@@ -34,7 +34,11 @@ def test_words_are_quoted_for_windows(word: str, quoted: str) -> None:
 @pytest.mark.parametrize("name", AWKWARD)
 @pytest.mark.parametrize(
     ("marker", "purpose"),
-    [(kinds.BACKUP_MARKER, kinds.Purpose.FILES), (kinds.BACKUP_MARKER, kinds.Purpose.NODE), ("x", kinds.Purpose.BACKUP)],
+    [
+        (kinds.BACKUP_MARKER, kinds.Purpose.FILES),
+        (kinds.BACKUP_MARKER, kinds.Purpose.NODE),
+        ("x", kinds.Purpose.BACKUP),
+    ],
 )
 def test_a_refused_directory_is_one_word(name: str, marker: str, purpose: kinds.Purpose, tmp_path: Path) -> None:
     directory = tmp_path / name

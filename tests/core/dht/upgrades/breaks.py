@@ -60,6 +60,12 @@ BREAKS = (
     Break("A store that opened read-only by itself raises `FolderUnusable`"),
     Break("The agent services raise the underlying error"),
     Break("`RocksDBBackend` syncs every write"),
+    Break("`load` exits with 26 if rows repeat a key"),
+    Break("`dump` exits with 26 if its keys changed meanwhile."),
+    Break("A dump keeps expiry times"),
+    Break("Text files are decoded strictly."),
+    Break("`load` stops at a table with [two readings]"),
+    Break("`snapshot --keep` spares the snapshots of earlier versions"),
 )
 
 
