@@ -383,11 +383,12 @@ class Cluster:
         self._doors[:] = [self._doors[i] for i in others]
 
     async def connected(self) -> None:
-        """Waits until every node that is up is connected to all others that are up."""
+        """Waits until every node that is up is connected to all others that are up, and has their roles."""
         living = len(self.living())
         await until(
             lambda: all(node.formed.is_set() and len(node.peers.connected) == living - 1 for node in self.living())
         )
+        await until(lambda: not any(node.roles and node.roles.delays_readiness for node in self.living()))
 
     def living(self) -> list[ClusterNode]:
         return [node for node in self.nodes if node is not None]

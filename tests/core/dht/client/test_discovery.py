@@ -20,7 +20,6 @@ from agi.core.dht.client.core.topology import TopologyTracker
 from agi.core.dht.errors import ProtocolMismatch
 from agi.core.dht.transport.base import CONNECT_TIMEOUT_S, Link, LinkHandler, Listener, Transport
 from agi.core.dht.transport.native import NativeTransport
-from agi.core.dht.transport.sniff import refusal
 
 
 @asynccontextmanager
@@ -173,13 +172,10 @@ async def test_other_services_are_identified_by_their_replies(answer: bytes, fir
 
 
 @pytest.mark.real_time
-async def test_a_busy_node_without_tls_is_not_taken_for_one_that_requires_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("agi.core.dht.client.cluster.diagnose._page", mock.AsyncMock(return_value=None))
+async def test_a_node_that_tells_only_its_status_is_no_other_service(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("agi.core.dht.client.cluster.diagnose.ANSWER_S", HANG_S)
-    async with service(refusal("TLS", "this port has no TLS")) as address:
-        assert await diagnose_address(address) is None
-    async with service(b"\x16\x03\x03") as address:
-        assert "speaks TLS only" in str(await diagnose_address(address))
+    async with service(b'HTTP/1.1 503 Service Unavailable\r\n\r\n{"ready":false}') as address:
+        assert "serves HTTP for a node but no clients" in str(await diagnose_address(address))
 
 
 @pytest.mark.real_time

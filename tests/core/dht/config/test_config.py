@@ -108,7 +108,9 @@ TABLE: list[tuple[str, object, tuple[str, object], tuple[str, object], tuple[obj
     ("dht.network.drain_timeout_ms", 10000, ("0", 0), ("1", 1), (600000, 600000)),
     ("dht.security.certs", "", ("/certs", "/certs"), ("", ""), ("~/c", "~/c")),
     ("dht.security.mode", "required", ("optional", "optional"), ("required", "required"), ("optional", "optional")),
+    ("dht.security.admit_owner", True, ("false", False), ("TRUE", True), (False, False)),
     ("dht.redis.port", "off", ("6379", "6379"), ("0", "0"), ("false", "off")),
+    ("dht.redis.allow_users", (), ("[ann, bob]", ("ann", "bob")), ("cy, 7", ("cy", "7")), (["di"], ("di",))),
     ("dht.redis.unix_socket", "", ("/run/a.sock", "/run/a.sock"), ("b.sock", "b.sock"), ("c.sock", "c.sock")),
     ("dht.redis.flush", False, ("true", True), ("FALSE", False), (True, True)),
     ("dht.versions.max_clock_skew_ms", 5000, ("1", 1), ("250", 250), (3600000, 3600000)),
@@ -203,10 +205,11 @@ def test_every_setting_is_read_from_every_source_in_order_of_precedence(
 ) -> None:
     path = yaml_of(tmp_path, key, in_yaml[0])
     environ = {variable_of(key): in_environ[0], "PATH": "/bin"}
-    overrides = {key: in_overrides[0]}
+    needed = {"dht.security.mode": "off"} if key == "dht.network.transport" else {}
+    overrides = {key: in_overrides[0]} | needed
     for expected, config, source in (
         (default, load_config(None, {}, {}), "default"),
-        (in_yaml[1], load_config(path, {}, {}), f"{path}:3"),
+        (in_yaml[1], load_config(path, {}, needed), f"{path}:3"),
         (in_environ[1], load_config(None, environ, {}), f"environment variable {variable_of(key)}"),
         (in_overrides[1], load_config(None, {}, overrides), "command line"),
         (in_environ[1], load_config(path, environ, {}), f"environment variable {variable_of(key)}"),
@@ -217,7 +220,7 @@ def test_every_setting_is_read_from_every_source_in_order_of_precedence(
         assert config.value(key) == expected
         assert type(config.value(key)) is type(expected)
         assert source_of(config, key).startswith(source)
-        others = [row for row in config.describe() if row[0] != key and not row[2].startswith("default")]
+        others = [row for row in config.describe() if row[0] not in (key, *needed) and not row[2].startswith("default")]
         assert others == []
 
 
@@ -367,7 +370,7 @@ def test_unreadable_file_is_reported_with_the_reason(tmp_path: Path) -> None:
     assert refused(tmp_path / "none.yaml") == f"{tmp_path / 'none.yaml'}: cannot be read: No such file or directory"
     path = tmp_path / "latin.yaml"
     path.write_bytes(b"dht: \xe9\n")
-    assert refused(path) == f"{path}: not UTF-8 at byte 5"
+    assert refused(path) == f"{path}: line 1 is not UTF-8 text: save it as UTF-8"
 
 
 def test_errors_name_the_variable_and_the_nearest_one() -> None:

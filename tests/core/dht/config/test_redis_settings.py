@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import stat
 import tempfile
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 import redis
 from effects import effect_of
-from end_to_end.process_harness import node
+from end_to_end.process_harness import node, options
 
 from agi.core.dht.protocol.access import USER, Principal
 from agi.core.dht.security.authority import authority_for_users
@@ -33,6 +34,18 @@ async def test_redis_port_is_enabled_only_if_configured(tmp_path: Path) -> None:
     async with node(tmp_path, "--set", f"redis.port={wanted}", name="with") as running:
         assert running.announced["redis_port"] == wanted
         assert _client(wanted).ping()
+
+
+@pytest.mark.linux
+@effect_of("redis.allow_users")
+async def test_only_the_listed_users_may_use_the_port(tmp_path: Path) -> None:
+    """The owner stands in for another user. end_to_end/test_closed_by_default.py has real ones."""
+    for user, reply in ((os.geteuid(), b"+PONG"), (os.geteuid() + 1, b"-DENIED")):
+        settings = {"redis.port": "0", "security.admit_owner": "false", "redis.allow_users": str(user)}
+        async with node(tmp_path, *options(settings), name=str(user)) as running:
+            with socket.create_connection(("127.0.0.1", running.announced["redis_port"]), 20) as sock:
+                sock.sendall(b"PING\r\n")
+                assert sock.recv(100).startswith(reply)
 
 
 async def test_with_certificates_the_port_has_a_socket_to_its_node(tmp_path: Path) -> None:

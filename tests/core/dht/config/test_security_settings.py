@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import ProxyHandler, build_opener
 
 import pytest
 from effects import effect_of
+from waiting import HANG_S
 
 from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
 from agi.core.dht.client import DHTClient
@@ -49,3 +53,21 @@ async def test_an_optional_mode_takes_clients_without_certificates_too(tmp_path:
     async with _node(certs=str(tmp_path / "certs"), mode="optional") as address:
         await _ask(address, None)
         await _ask(address, tmp_path / "certs/admin.pem")
+
+
+def _plaintext_status(address: str) -> int:
+    try:
+        with build_opener(ProxyHandler({})).open(f"http://{address}/metrics", timeout=HANG_S) as response:
+            return int(response.status)
+    except HTTPError as error:
+        with error:
+            return error.code
+
+
+@pytest.mark.linux
+@effect_of("security.admit_owner")
+async def test_without_admit_owner_the_owner_uses_the_personal_certificate() -> None:
+    for value, status in (("true", 200), ("false", 403)):
+        async with _node(admit_owner=value) as address:
+            await _ask(address, None)
+            assert await asyncio.to_thread(_plaintext_status, address) == status

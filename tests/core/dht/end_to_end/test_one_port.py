@@ -34,7 +34,7 @@ HELLO = new_hello("client", "stranger")
 async def page(address: str, path: str) -> bytes:
     """Returns the response to a request that arrives in two fragments."""
     reader, writer = await asyncio.open_connection(*parse_address(address))
-    for piece in (b"G", f"ET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n".encode()):
+    for piece in (b"G", f"ET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n".encode()):
         writer.write(piece)
         await asyncio.sleep(0.02)
     async with asyncio.timeout(HANG_S):
@@ -146,7 +146,10 @@ async def test_a_partial_greeting_or_an_idle_connection_times_out(tmp_path: Path
 
 
 async def test_a_tls_mismatch_is_explained_to_the_client(tmp_path: Path) -> None:
-    async with node(tmp_path, name="clear") as clear, node(tmp_path, "--certs", tmp_path / "certs") as secured:
+    async with (
+        node(tmp_path, "--insecure", name="clear") as clear,
+        node(tmp_path, "--certs", tmp_path / "certs") as secured,
+    ):
         refused = await page(secured.address, "/readyz")
         assert refused.startswith(b"HTTP/1.1 421")
         assert HTTPS_ONLY.encode() in refused

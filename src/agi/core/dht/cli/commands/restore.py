@@ -14,6 +14,7 @@ from agi.core.dht.cli import output
 from agi.core.dht.cli.connection import json_option
 from agi.core.dht.errors import FolderMismatch
 from agi.core.dht.runtime.entry_point import FILE
+from agi.core.dht.security.revoked import REPEAT_REVOCATIONS
 
 
 @click.command()
@@ -73,6 +74,7 @@ def restore_folder(folder: Path) -> None:
 
     name, topology = asyncio.run(restore())
     members = [member.node_id for member in topology.members]
+    output.note(REPEAT_REVOCATIONS)
     output.result(
         {"folder": str(folder), "node_id": name, "nodes": members},
         f"{folder} is ready: start it with --node-id {system.quote(name)}. "

@@ -24,6 +24,7 @@ from agi.core.dht.local_mode.address import directory_of
 from agi.core.dht.protocol.wire.snapshots import SnapshotInfo
 from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.runtime.working_directory import expand_home
+from agi.core.dht.security.revoked import REPEAT_REVOCATIONS
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
 
 if TYPE_CHECKING:
@@ -331,10 +332,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
     for node, reason in opened.damaged.items():
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
     if into is None and directory_of(connection_options().connect) is None:
-        output.note(
-            "revocations made after the snapshot hold only where the nodes have kept their certificate directory: "
-            "otherwise repeat them with `agi-dht access revoke`"
-        )
+        output.note(REPEAT_REVOCATIONS)
     info = manifest.info
     count = opened.merge.count
     text = f"restored snapshot {info.name} of {output.time_text(info.taken_ms)}: {output.count_text(count, 'record')}"

@@ -62,9 +62,10 @@ def status() -> None:
     [nodes whose repair.interval_ms is 0], "nodes": [{"node_id", "address", "reachable", "error", and if reachable
     "ready", "waiting_for", "missing_peers": [configured addresses that have not responded yet], "serves", "storage",
     "data_folder", "sealed": {"key": id, "whole": no plaintext values remain} or {}, "security": {"tls": off, optional
-    or required, "exposed": whether unauthenticated remote clients can use the node, "certificate_until",
-    "authority_until": Unix time in seconds or null}, "faster": {"shared_memory": {"open", "values": served to local
-    clients}, "ucx": {"open", "bytes": sent and received}}, each only if enabled, "audit_trouble", "keys", "keys_exact",
+    or required, "exposed": whether unauthenticated remote clients can use the node, "plaintext_connections": those that
+    only optional TLS admits, "certificate_until", "authority_until": Unix time in seconds or null}, "faster":
+    {"shared_memory": {"open", "values": served to local clients}, "ucx": {"open", "bytes": sent and received}}, each
+    only if enabled, "audit_trouble", "keys", "keys_exact",
     "bytes", "generation", "epoch", "boot", "hints": {node id: hints stored for it}, "hints_lost": {node id: dropped
     hints that it has not been notified of}, "repair": {"last_round_s", "unknown_ranges", "pending_keys", "checked",
     "not_compared": [node ids], "progress": {"peer", "done": 0 to 1, "keys", "steps", "left_s"} during a long repair,

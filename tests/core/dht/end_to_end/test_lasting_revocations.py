@@ -1,0 +1,102 @@
+"""A revocation outlives a node's downtime and a cluster's data."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from waiting import HANG_S, blocking_until
+
+from agi.core.dht import Consistency, SyncDHTClient
+from agi.core.dht.errors import IdentityRefused, NotReady
+from agi.core.dht.local import LocalCluster
+
+pytestmark = [pytest.mark.long, pytest.mark.posix]
+
+
+def cli(*words: object) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "agi.core.dht.cli", *map(str, words)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=False)
+    assert done.returncode == 0, done.stderr
+    return done
+
+
+@pytest.fixture
+def certs(tmp_path: Path) -> Path:
+    for name in ("ann", "bob"):
+        cli("certs", "user", name, "--role", "writer", "--certs", tmp_path / "certs")
+    return tmp_path / "certs"
+
+
+def cluster_of(count: int, certs: Path, **options: object) -> LocalCluster:
+    settings = {"security.certs": str(certs), "redis.port": "0"}
+    return LocalCluster(count, settings=settings, identity=certs / "admin.pem", **options)
+
+
+def as_admin(cluster: LocalCluster, *words: object) -> subprocess.CompletedProcess[str]:
+    return cli(*words, "--connect", cluster.addresses[0], "--identity", cluster.identity)
+
+
+def writes_natively(address: str, identity: Path) -> bool:
+    try:
+        with SyncDHTClient.open(address, identity=identity, timeout=HANG_S) as client:
+            return client.put("k", b"v") > 0
+    except IdentityRefused:
+        return False
+
+
+def redis_reply(cluster: LocalCluster, i: int, identity: Path) -> bytes:
+    context = ssl.create_default_context(cafile=identity)
+    context.load_cert_chain(identity)
+    place = "127.0.0.1", cluster.node(i).announced["redis_port"]
+    with context.wrap_socket(socket.create_connection(place, HANG_S), server_hostname="localhost") as sock:
+        sock.sendall(b"SET k v\r\n")
+        return sock.recv(999)
+
+
+def assert_only_ann_is_refused(cluster: LocalCluster, i: int, certs: Path) -> None:
+    assert writes_natively(cluster.addresses[i], certs / "bob.pem")
+    blocking_until(lambda: redis_reply(cluster, i, certs / "bob.pem") == b"+OK\r\n")
+    assert not writes_natively(cluster.addresses[i], certs / "ann.pem")
+    assert b"revoked" in redis_reply(cluster, i, certs / "ann.pem")
+
+
+def test_a_node_that_missed_a_revocation_and_restarts_alone_serves_no_user(certs: Path, tmp_path: Path) -> None:
+    own_directory = {2: {"security.certs": str(shutil.copytree(certs, tmp_path / "copy"))}}
+    cluster = cluster_of(3, certs, per_node=own_directory)
+    with cluster as nodes:
+        nodes.stop_node(2)
+        as_admin(cluster, "access", "revoke", "ann")
+        nodes.stop_node(0)
+        nodes.stop_node(1)
+        nodes.start_node(2)
+
+        ann = SyncDHTClient.open(cluster.addresses[2], identity=certs / "ann.pem", timeout=HANG_S)
+        with ann, pytest.raises(NotReady, match="roles"):
+            ann.put("k", b"v", consistency=Consistency.ONE, timeout=1)
+        with SyncDHTClient.open(cluster.addresses[2], identity=certs / "admin.pem", timeout=HANG_S) as admin:
+            assert admin.get("k", consistency=Consistency.ONE) is None
+
+        nodes.start_node(0)
+        nodes.wait_ready()
+        assert_only_ann_is_refused(cluster, 2, certs)
+        blocking_until((tmp_path / "copy/ann.revoked").exists)
+
+
+def test_a_revocation_holds_in_a_new_or_restored_cluster_with_the_same_certificates(
+    certs: Path, tmp_path: Path
+) -> None:
+    first, second = cluster_of(1, certs), cluster_of(1, certs)
+    with first:
+        as_admin(first, "snapshot", "--to", tmp_path / "backup")
+        as_admin(first, "access", "revoke", "ann")
+    with second:
+        assert not writes_natively(second.addresses[0], certs / "ann.pem")
+        assert "repeat them with `agi-dht access revoke`" in as_admin(second, "restore", tmp_path / "backup").stderr
+        assert "ann is revoked" in as_admin(second, "access", "show").stdout
+        assert_only_ann_is_refused(second, 0, certs)

@@ -1,0 +1,100 @@
+"""The personal CA: its renewal, its copies, and clients on systems that cannot name a connection's user."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from pathlib import Path
+
+import pytest
+from waiting import HANG_S
+
+from agi.core.dht import DHTClient, cli, system
+from agi.core.dht.agi_hpc.embedded import DHTServer, DHTServerConfig
+from agi.core.dht.protocol.access import ADMIN, USER, Principal
+from agi.core.dht.security import personal
+from agi.core.dht.security.authority import issue_to_file, open_authority
+from agi.core.dht.security.identity import identity_of
+from agi.core.dht.security.node_certificate import personal_node_identity
+from agi.core.dht.security.personal_identity import personal_identity
+from agi.core.dht.security.revoked import read_marks, write_marks
+
+DAY_S = 86400
+
+
+@pytest.fixture(autouse=True)
+def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(personal.HOME_VARIABLE, str(tmp_path / "home"))
+    monkeypatch.setattr("agi.core.dht.cli.commands.certs.COPY_SETTLES_S", 0)
+    return personal.directory()
+
+
+@pytest.mark.parametrize("renewer", [personal_identity, lambda: personal_node_identity("n0", [], plain=False)])
+@pytest.mark.parametrize(("days", "expected"), [(-1, 365), (30, 365), (200, 200)])
+def test_the_admin_identity_is_renewed_before_it_expires(directory, renewer, days, expected):
+    authority, _ = open_authority(directory, personal.CLUSTER)
+    path = issue_to_file(authority, directory, Principal(personal.CLUSTER, USER, ADMIN, (ADMIN,)), (), days)
+    renewer()
+    assert round((identity_of(path).principal.until - time.time()) / DAY_S) == expected
+
+
+def test_a_client_creates_no_ca():
+    assert personal_identity() is None
+    assert not personal.home().exists()
+
+
+def test_a_printed_identity_is_usable_and_says_what_it_opens(directory, capsysbinary, tmp_path):
+    assert cli.main(["certs", "user", "ann", "--role", "reader", "--print"]) == 0
+    printed = capsysbinary.readouterr()
+    path = tmp_path / "ann.pem"
+    path.touch(0o600)
+    path.write_bytes(printed.out)
+    assert identity_of(path).principal.roles == ("reader",)
+    assert b"opens all of your clusters" in printed.err
+    assert not (directory / "ann.pem").exists()
+
+
+def copy_to(*homes: Path) -> int:
+    """Each host is a directory, which a shell takes for its home."""
+    remote_shell = shlex.join(["sh", "-c", f'{personal.HOME_VARIABLE}=$0 exec "$@"'])
+    return cli.main(["certs", "copy", *map(str, homes), "--rsh", remote_shell])
+
+
+@pytest.mark.posix
+def test_a_copy_keeps_the_hosts_earlier_key_and_later_revocations(directory, tmp_path):
+    there = tmp_path / "there/certs"
+    for each, marks in ((directory, {"ann": 5, "bob": 5}), (there, {"ann": 3, "bob": 7})):
+        open_authority(each, personal.CLUSTER)
+        write_marks(each, marks)
+    earlier = (there / "ca.key").read_bytes()
+    for _ in range(2):
+        assert copy_to(there.parent) == 0
+        for name in ("ca.key", "ca.crt", "admin.pem"):
+            assert (there / name).read_bytes() == (directory / name).read_bytes()
+        assert [path.read_bytes() for path in there.glob("ca.key.*")] == [earlier]
+        assert read_marks(there) == {"ann": 5, "bob": 7}
+    assert not any(path.stat().st_mode & 0o077 for path in (*there.glob("ca.key*"), there / "admin.pem"))
+
+
+@pytest.mark.posix
+def test_a_host_that_fails_does_not_keep_the_ca_from_the_others(tmp_path, capsys):
+    (tmp_path / "broken").touch()
+    assert copy_to(tmp_path / "broken", tmp_path / "sound") != 0
+    assert f"not copied to {tmp_path / 'broken'}" in capsys.readouterr().err
+    assert (tmp_path / "sound/certs/ca.key").exists()
+
+
+@pytest.mark.real_time
+async def test_a_client_needs_no_step_where_the_system_names_no_user(monkeypatch):
+    for name in ("client_user_id", "server_user_id"):
+        monkeypatch.setattr(system, name, lambda sock: None)
+    settings = {"storage.backend": "memory", "network.unix_socket": ""}
+    server = DHTServer(DHTServerConfig("n0", "127.0.0.1", 0, settings=settings))
+    await server.start()
+    try:
+        async with await DHTClient.open(server.address, timeout=HANG_S) as client:
+            await client.put("k", b"v")
+            assert client._core.live().connections.identity.is_personal
+    finally:
+        await server.stop()
