@@ -141,7 +141,7 @@ def test_metadata_from_loaders_is_kept_and_filtered_or_refused(client: Any, pref
         store.add_texts(["t"], [{"source": Path("a.pdf")}])
 
 
-def test_large_documents_are_searched_and_filtered(client: Any, prefix: str, caplog: Any) -> None:
+def test_large_documents_are_searched_and_filtered(client: Any, prefix: str) -> None:
     store = DHTVectorStore(client, embedding=MODEL, prefix=prefix)
     large = Document("x" * (9 << 20), id="large", metadata={"owner": "ada"})
     store.add_documents([large])
@@ -151,11 +151,9 @@ def test_large_documents_are_searched_and_filtered(client: Any, prefix: str, cap
     store.delete(filter={"owner": "ada"})
     assert not store.get_by_ids(["large"])
     assert not [*client.iterate_keys(chunks)]
-    assert not caplog.records
-    store.add_texts(["t"], [{str(n): "x" * 60_000 for n in range(150)}], ids=["wide"])
-    assert caplog.text.count("no search") == 1
-    assert store.get_by_ids(["wide"])
-    store.delete(["wide"])
+    with pytest.raises(InvalidRequest, match="metadata, vectors and terms must be at most"):
+        store.add_texts(["t"], [{str(n): "x" * 60_000 for n in range(150)}], ids=["wide"])
+    assert not store.get_by_ids(["wide"])
     escaped = Document("茶" * 1_500_000, id="1")
     repeated = Document("", id="2", metadata={"l": ["x" * (5 << 20), "y"]})
     store.add_documents([escaped, repeated])
