@@ -138,7 +138,7 @@ async def test_a_node_admits_only_its_user_and_certificates(name, folder):
 
 async def probe_with_identity(owner, holder):
     issued = await owner.run(*CLI, "certs", "user", "ann", "--role", "writer")
-    source = owner.temporary / issued.partition(": ")[0]
+    source = owner.work / issued.partition(": ")[0]
     for path in (source, source.with_name("ca.crt")):
         os.chown(shutil.copy(path, holder.home), holder.uid, holder.uid)
     host = "127.0.0.1" if holder.host is owner.host else f"{SUBNET}.1"
@@ -161,7 +161,7 @@ async def test_local_mode_needs_no_home_and_admits_no_other_user(folder):
     async with hosts(folder, 1) as (one,):
         owner, other = Account(one, OWNER, folder / "owner"), Account(one, OTHER, folder / "other")
         os.chown(owner.home, ROOT, ROOT)
-        store = owner.temporary / "store"
+        store = owner.work / "store"
         async with owner.running(sys.executable, "-c", LOCAL_MODE, store):
             assert "v" in await owner.run(*CLI, "get", "k", "--connect", store)
             assert "ermission" in (await other.attempt(*CLI, "get", "k", "--connect", store)).stderr

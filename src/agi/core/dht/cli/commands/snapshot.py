@@ -26,6 +26,7 @@ from agi.core.dht.runtime.entry_point import FILE
 from agi.core.dht.runtime.working_directory import expand_home
 from agi.core.dht.security.revoked import REPEAT_REVOCATIONS
 from agi.core.dht.storage.directory_kinds import Purpose, check_directory, has_store
+from agi.core.dht.types import NOWHERE
 
 if TYPE_CHECKING:
     from agi.core.dht.backup.reader import OpenSnapshot
@@ -331,7 +332,7 @@ def restore(backup: Path, into: Path | None, name: str | None, key_files: tuple[
                 restore_directory(opened, into, next(iter(key_files), None), show)
     for node, reason in opened.damaged.items():
         output.note(f"the restore is complete without the damaged data of {node}: {reason}")
-    if into is None and directory_of(connection_options().connect) is None:
+    if any(member.address != NOWHERE for member in opened.topology.members):  # Local mode has no users.
         output.note(REPEAT_REVOCATIONS)
     info = manifest.info
     count = opened.merge.count
