@@ -47,7 +47,7 @@ def test_exports_stream_a_value_and_restart_if_it_is_replaced(
 
     monkeypatch.setattr(large, "read_range", read_range)
     monkeypatch.setattr(dump, "IN_MEMORY_BYTES_MAX", 1 << 20)
-    assert dht("dump", "spooled:", "--to", str(tmp_path / "out")).code == 0
+    assert dht("dump", "spooled:", "--live", "--to", str(tmp_path / "out")).code == 0
     assert (tmp_path / "out/k").read_bytes() == value
     with client.lock("spooled") as lock:
         former = lock.fence.token
@@ -65,7 +65,7 @@ def test_a_manifest_is_loaded_only_with_all_of_its_chunks(name: str, dht: Any, c
 
     def load(*rows: tuple[str, bytes]) -> tuple[int, bytes | None]:
         lines = msgspec.json.encode([{"key": key, "value_base64": value} for key, value in rows])
-        return dht("load", "-", stdin=lines).code, client.get(KEY)
+        return dht("load", "-", "--allow-repeats", stdin=lines).code, client.get(KEY)
 
     client.put(KEY, b"old")
     assert load(last, manifest) == (26, b"old"), "the first chunk has been collected"

@@ -69,7 +69,7 @@ def test_threads_share_a_semaphore(tmp_path: Path) -> None:
             assert semaphore.try_acquire() is None
 
 
-@pytest.mark.parametrize(("save", "restore"), [("dump --to", "load"), ("snapshot --to", "restore")])
+@pytest.mark.parametrize(("save", "restore"), [("dump --drop-ttls --to", "load"), ("snapshot --to", "restore")])
 def test_jobs_results_and_settings_survive_a_backup(tmp_path: Path, save: str, restore: str) -> None:
     def run(*arguments: object) -> None:
         subprocess.run([sys.executable, "-m", "agi.core.dht.cli", *map(str, arguments)], check=True, timeout=2 * WAIT_S)
