@@ -24,7 +24,7 @@ class Break(NamedTuple):
 BREAKS = (
     Break("A node admits only its own user, or a certificate."),
     Break("UCX requires `--insecure`"),
-    Break("`certs user`, `show` and `rotate` use your personal CA"),
+    Break("`certs user`, `show` and `rotate` use your personal CA", r"certs (user|show|rotate): certs was 'certs'"),
     Break("Data directories, dumps and logs are private."),
     Break(
         "A node has one port.", r"(?i)(data|http)_port|data_address|Exchange|Frame is|also_listening|no_further_port"
