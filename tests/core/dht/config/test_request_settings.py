@@ -125,7 +125,7 @@ async def large_messages_by_ucx(folder: Path, *settings: str) -> tuple[int, int]
     data = create_transport("ucx")
     if not isinstance(data, UcxTransport):
         pytest.skip("libucp.so.0 is not installed (make system-packages installs it)")
-    async with node(folder, *settings) as running:
+    async with node(folder, "--insecure", *settings) as running:
         asker = Asker()
         link, hello = await greet(data, running.address, new_hello("client", "c"), asker)
         asker.link = link

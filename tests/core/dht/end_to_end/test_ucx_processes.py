@@ -15,12 +15,14 @@ from agi.core.dht.client import DHTClient
 from agi.core.dht.transport.ucx import Ucx, UcxUnusable
 
 
-async def test_no_large_value_is_lost_with_a_killed_node(tmp_path: Path) -> None:
+async def test_no_large_value_is_lost_with_a_killed_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     try:
         Ucx()
     except UcxUnusable as error:
         pytest.skip(f"{error} (make system-packages installs it)")
+    monkeypatch.setenv("AGI_DHT_INSECURE", "1")
     settings = [
+        "--insecure",
         "--set",
         "network.transport=ucx",
         "--set",

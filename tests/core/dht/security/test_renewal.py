@@ -50,7 +50,7 @@ BAD: dict[str, tuple[str, Callable[[Certificates, bytes], bytes]]] = {
     "empty": ("holds no", lambda own, good: b""),
     "half written": ("is truncated", lambda own, good: good[: len(good) // 3]),
     "encrypted": ("encrypted", lambda own, good: sealed(good)),
-    "random bytes": ("holds no", lambda own, good: bytes(range(256)) * 9),
+    "random bytes": ("convert it to PEM", lambda own, good: bytes(range(256)) * 9),
     "ended": ("expired at", lambda own, good: own.make("n0", kind=NODE, days=-0.1).read_bytes()),
     "of another node": ("identifies node n1", lambda own, good: own.make("n1", kind=NODE).read_bytes()),
     "of a user": ("identifies user n0", lambda own, good: own.make("n0", "admin").read_bytes()),
