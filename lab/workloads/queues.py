@@ -62,9 +62,9 @@ class _CrashingStore:
         found = getattr(self._store, name)
         return partial(self._step, found) if name in STEPS else found
 
-    async def _step(self, call: Callable[..., Awaitable[Any]], *arguments: Any) -> Any:
+    async def _step(self, call: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any) -> Any:
         await self._maybe_crash("deaths before a step")
-        result = await call(*arguments)
+        result = await call(*arguments, **options)
         await self._maybe_crash("deaths after a step")
         return result
 

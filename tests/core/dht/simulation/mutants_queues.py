@@ -221,15 +221,15 @@ def named_before_stored() -> AbstractContextManager[Any]:
     """Q3: a chunk is stored before the head record references it. Here it is stored a moment later."""
     put = ClientQueueStore.put
 
-    async def careless(self: ClientQueueStore, items: Any, ttl_s: float | None = None) -> None:
+    async def careless(self: ClientQueueStore, items: Any, ttl_s: float | None = None, **options: Any) -> None:
         async def later() -> None:
             await asyncio.sleep(0.1)
-            await put(self, items, ttl_s)
+            await put(self, items, ttl_s, **options)
 
         if ":piece:" in next(iter(items)):
             self.later(later())
         else:
-            await put(self, items, ttl_s)
+            await put(self, items, ttl_s, **options)
 
     return mock.patch.object(ClientQueueStore, "put", careless)
 
