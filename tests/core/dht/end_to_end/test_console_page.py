@@ -8,10 +8,12 @@ import json
 import os
 import shutil
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pytest
+from certificates import Certificates
 from cluster import CLOCK, Cluster
 from waiting import HANG_S
 
@@ -20,6 +22,7 @@ from agi.core.dht.local import LocalCluster
 from agi.core.dht.node.http import console, long_poll
 from agi.core.dht.node.http.console_source import NodeSource
 from agi.core.dht.node.http.server import HttpServer
+from agi.core.dht.protocol.access import Principal
 
 BROWSER = next(filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome"))), None)
 FLAGS = (
@@ -105,6 +108,7 @@ class Tab:
         self._process = process
         self._number = 0
         self.session = {}
+        self.server: HttpServer | None = None
 
     async def call(self, method: str, **params: Any) -> Any:
         assert self._process.stdin is not None
@@ -119,6 +123,20 @@ class Tab:
 
     async def run(self, script: str) -> Any:
         return (await self.call("Runtime.evaluate", expression=script)).get("result", {}).get("value")
+
+    async def click(self, text: str) -> None:
+        """Clicks the link or button with this text."""
+        found = f"[...document.querySelectorAll('a, button')].find((each) => each.innerText === {json.dumps(text)})"
+        assert await self.run(f"window.confirm = () => true; {found}.click(); true"), text
+
+    async def enter(self, text: str) -> None:
+        """Types into the view's text field, and submits its form."""
+        await self.run("document.querySelector('input').select()")
+        await self.call("Input.insertText", text=text)
+        await self.run("document.querySelector('form').requestSubmit()")
+
+    async def reload(self) -> None:
+        await self.run("document.querySelector('main').remove(); location.reload()")
 
     async def shows(self, view: str | None, *texts: str) -> str:
         """Follows a link to a view, or stays for None. Returns the view's text once it contains all of `texts`."""
@@ -136,11 +154,15 @@ class Tab:
 
 
 @contextlib.asynccontextmanager
-async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
-    """Opens the console of the cluster's first node."""
+async def _tab(cluster: Cluster, profile: Path, who: Principal | None = None) -> AsyncIterator[Tab]:
+    """Opens the console of the cluster's first node, as if the browser had the certificate of `who`."""
     assert BROWSER is not None
     pages = console.Console(NodeSource(cluster.node(0)), CLOCK)
-    server = HttpServer({}, pages=pages, actions=pages.answer_post)
+    server = HttpServer(
+        {},
+        pages=lambda request: pages(replace(request, who=who)),
+        actions=lambda request: pages.answer_post(replace(request, who=who)),
+    )
     await server.listen("127.0.0.1", 0)
     more = ("--no-sandbox",) if os.geteuid() == 0 else ()
     process = await asyncio.create_subprocess_exec(
@@ -152,6 +174,7 @@ async def _tab(cluster: Cluster, profile: Path) -> AsyncIterator[Tab]:
     )
     try:
         tab = Tab(process)
+        tab.server = server
         target = await tab.call("Target.createTarget", url=f"http://127.0.0.1:{server.port}/")
         tab.session = await tab.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         await tab.call("Runtime.enable")
@@ -263,3 +286,78 @@ async def test_the_search_box_searches_the_chosen_collection_each_time(tmp_path:
             await second.put(key, text="tea")
             await tab.run("form.requestSubmit()")
             assert "wrong" not in await tab.shows(None, f"second:{key}")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_the_address_holds_the_page_the_filter_and_the_query(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(console, "KEYS_MAX", 1)
+    async with Cluster(1) as cluster, _tab(cluster, tmp_path) as tab:
+        client = await cluster.client(timeout=WAIT_S)
+        await client.put_many({f"a/b?c&{name}": number.to_bytes(8) for number, name in enumerate(("one", "two"), 1)})
+        await client.put("alone", b"")
+        await tab.shows("keys", "no colon or slash")
+        await tab.click("no colon or slash")
+        await tab.shows(None, "alone")
+        await tab.enter("a/b?")
+        await tab.shows(None, "a/b?c&one")
+        await tab.click("Next")
+        await tab.shows(None, "a/b?c&two")
+        await tab.click("a/b?c&two")
+        await tab.shows(None, "00 00 00 00 00 00 00 02")
+        for step, text in [("back", "First"), ("back", "a/b?c&one"), ("back", "alone"), ("forward", "a/b?c&one")]:
+            await tab.run(f"history.{step}()")
+            await tab.shows(None, text)
+            await tab.reload()
+            await tab.shows(None, text)
+
+        notes = await client.collection("notes:", language="simple")
+        await notes.put("a", value=b"green tea", fields={"year": 2026}, text="tea")
+        await tab.shows("search", "Keywords")
+        await tab.enter("tea")
+        await tab.reload()
+        await tab.shows(None, "green tea", "year: 2026")
+        await tab.click("notes:a")
+        await tab.shows(None, "An item of a collection", "green tea", "year: 2026")
+
+        await client.queue("q").submit(b"job")
+        await tab.shows("jobs/q", "Cancel")
+        await tab.run("list = document.querySelector('select'); list.value = 'done'")
+        await tab.run("list.dispatchEvent(new Event('change'))")
+        await tab.reload()
+        await tab.shows(None, "There are none.")
+        assert await tab.run("document.querySelector('select').value") == "done"
+        assert "Pause" not in await tab.shows("jobs/mistyped", "there is no queue 'mistyped'")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_a_refused_action_is_explained_in_its_row(tmp_path: Path) -> None:
+    reader = Principal("dht", "user", "ann", ("reader",))
+    async with Cluster(1, certificates=Certificates(tmp_path)) as cluster, _tab(cluster, tmp_path / "a", reader) as tab:
+        handle = await (await cluster.client(timeout=WAIT_S)).queue("q").submit(b"job")
+        await tab.shows("jobs/q", handle.id)
+        await tab.click("Cancel")
+        await tab.shows(None, "Not confirmed: ")
+        assert handle.id in await tab.run("document.querySelector('[role=alert]').closest('tr').innerText")
+
+
+@pytest.mark.long
+@pytest.mark.skipif(BROWSER is None, reason="there is no Chromium")
+@pytest.mark.timeout(300)
+async def test_the_page_names_its_dead_node_and_links_to_the_others(tmp_path: Path) -> None:
+    async with Cluster(3) as cluster, _tab(cluster, tmp_path) as tab:
+        await tab.shows("ring", "n2")
+        assert tab.server is not None
+        await tab.server.close()
+        await tab.shows(None, "Stale, from ")
+        until = CLOCK.monotonic() + WAIT_S
+        while "Node n0, which serves" not in await tab.run("document.querySelector('h1').innerText"):
+            assert CLOCK.monotonic() < until
+            await asyncio.sleep(0.05)
+        links = await tab.run("[...document.querySelectorAll('header a')].join(' ')")
+        assert links.split() == [f"http://{cluster.node(place).address}/#ring" for place in (1, 2)]

@@ -86,6 +86,57 @@ async def test_keys_are_counted_by_prefix(monkeypatch: pytest.MonkeyPatch) -> No
         assert (await _ask(_console(cluster), "/console/prefixes", peer="10.0.0.7"))[0] == 403
 
 
+async def test_chunks_count_under_the_prefix_of_their_value() -> None:
+    async with Cluster(1) as cluster:
+        await (await cluster.client()).put("model:7", bytes(9 << 20))
+        _, found = await _ask(_console(cluster), "/console/prefixes")
+    (row,) = found["prefixes"]
+    assert (row["prefix"], row["keys"], row["bytes"] >> 20) == ("model:", 1, 9)
+
+
+async def test_keys_without_a_prefix_are_listed_without_reading_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "KEYS_MAX", 3)
+    async with Cluster(1) as cluster:
+        others = [f"{prefix}{number}" for prefix in ("a:", "b/", "z:") for number in range(100)]
+        await (await cluster.client()).put_many(dict.fromkeys(["a", "a;", "c", *others], b""))
+        scans = cluster.node(0).metrics.operations["scan"]
+        assert await _ask(_console(cluster), "/console/keys", "plain=1") == (
+            200,
+            {"keys": ["a", "a;", "c"], "next": ""},
+        )
+        assert 0 < cluster.node(0).metrics.operations["scan"] - scans <= 4
+
+
+async def test_a_semaphore_shows_how_many_callers_wait() -> None:
+    async with Cluster(1) as cluster:
+        clients = [await cluster.client() for _ in range(3)]
+
+        async def use(client: Any) -> None:
+            async with client.semaphore("gpus", 1):
+                pass
+
+        async with clients[0].semaphore("gpus", 1):
+            waiting = asyncio.gather(*(use(client) for client in clients for _ in range(4)))
+            await asyncio.sleep(2)
+            _, found = await _ask(_console(cluster), "/console/locks")
+        await waiting
+    assert sum(lock["waiting"] for lock in found["locks"]) == 12
+
+
+@pytest.mark.real_time
+async def test_the_ssh_hint_has_the_servers_port() -> None:
+    async with Cluster(1) as cluster:
+        server = HttpServer({}, pages=_console(cluster))
+        await server.listen("127.0.0.1", 0)
+        port = server.port
+        reader, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.write(b"GET /console/keys HTTP/1.1\r\nhost: a\r\nvia: proxy\r\nconnection: close\r\n\r\n")
+        answer = await reader.read()
+        writer.close()
+        await server.close()
+    assert f"ssh -L {port}:localhost:{port} NODE" in answer.decode()
+
+
 async def test_a_dead_nodes_keys_are_counted_by_others() -> None:
     async with Cluster(3) as cluster:
         await (await cluster.client()).put_many({f"agent:{i}": b"x" for i in range(300)}, consistency="ALL")
@@ -223,7 +274,7 @@ async def test_locks_are_shown_with_holder_and_waiters() -> None:
             await until(lambda: any(node.coordinator.proposer.lock_queues.places for node in cluster.living()))
             _, found = await _ask(console, "/console/locks")
             (lock,) = found["locks"]
-            assert (lock["name"], lock["lease_s"], len(lock["waiting"])) == ("nightly", 5, 1)
+            assert (lock["name"], lock["lease_s"], lock["waiting"]) == ("nightly", 5, 1)
             assert lock["holder"]
             assert lock["renewed_s"] < 5
         await waiting

@@ -262,15 +262,40 @@ def test_the_charts_count_a_node_once_after_it_was_cut_off() -> None:
     run(scenario)
 
 
+def test_the_charts_keep_the_past_or_mark_it_as_incomplete() -> None:
+    async def scenario(cluster: Cluster, client: DHTClient) -> None:
+        async def rates(console: Console | Cluster) -> list[tuple[float, bool]]:
+            found = await panel(console, "hour")
+            return [point for point in zip(found["reads_s"], found["incomplete"], strict=True) if point[0]]
+
+        witness = Console(NodeSource(cluster.node(0)), CLOCK)
+        await asyncio.sleep(21)
+        for node in cluster.living():
+            node.client_calls.ended("get", 0.002, 50)
+        await asyncio.sleep(21)
+        assert await rates(witness) == await rates(cluster) == [(15, False)]
+        for place in (1, 2):
+            await cluster.down(place)
+            await cluster.up(place)
+        await asyncio.sleep(41)
+        assert await rates(witness) == [(15, False)]
+        assert await rates(cluster) == [(5, True)]
+        assert not (await panel(cluster, "hour"))["incomplete"][-1]
+
+    run(scenario)
+
+
 @pytest.mark.parametrize(
     ("stored", "shown"),
     [
         (b"\\xff", {"value": "\\xff"}),
-        (b"\xff", {"value": "\\xff", "escaped": True}),
+        (b"\xff", {"value": "\\xff", "hex": "ff"}),
+        (b"\0\1", {"value": "\\x00\\x01", "hex": "0001"}),
+        (b"a\t\r\n", {"value": "a\t\r\n"}),
         ("abcä".encode(), {"value": "abc"}),
     ],
 )
-def test_a_preview_says_whether_it_has_escapes(stored: bytes, shown: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_binary_value_is_shown_as_hex(stored: bytes, shown: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "PREVIEW_BYTES", 4)
 
     async def scenario(cluster: Cluster, client: DHTClient) -> None:

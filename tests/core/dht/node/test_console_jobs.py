@@ -72,6 +72,8 @@ async def test_only_a_post_of_the_consoles_own_page_cancels() -> None:
                 (403, "GET", "/console/jobs?queue=q", OWN_PAGE | {"host": "example.org"}),
                 (400, "POST", "/console/cancel?queue=q&id=7", OWN_PAGE),
                 (404, "POST", path.replace("queue=q", "queue=other"), OWN_PAGE),
+                (404, "POST", "/console/pause?queue=other", OWN_PAGE),
+                (404, "GET", "/console/jobs?queue=other", OWN_PAGE),
             ]:
                 assert await asyncio.to_thread(send, *request) == status, request
             assert (await handle.status()).state == "waiting"

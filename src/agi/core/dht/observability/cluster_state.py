@@ -58,24 +58,29 @@ def verdict(
 
     >>> verdict(copies=3, factor=3, tolerated=1, whole=True, cut_off=False).text
     'One node can fail without loss.'
+    >>> verdict(copies=3, factor=3, tolerated=1, whole=False, cut_off=False).text
+    'One node can fail without loss. Replication is incomplete.'
     """
     if tolerated is None:
         return Headline("No node serves requests.", "bad")
     if cut_off:
         return Headline("Too many nodes are missing: some keys cannot be read or written.", "bad")
+    incomplete = "" if whole else " Replication is incomplete."
     if copies <= 2:
         sentence = f"{_NUMBERS[copies].capitalize()} cop{'y' if copies == 1 else 'ies'} of each key."
         more = 3 - copies
         plural = "s" if more > 1 else ""
         advice = f" With {_NUMBERS[more]} more node{plural}, any one can fail." if factor > 2 else ""
-        return Headline(sentence + advice, "warn" if copies < factor or not whole else "good")
+        return Headline(
+            sentence + (incomplete if copies > 1 else "") + advice, "warn" if copies < factor or not whole else "good"
+        )
     if not tolerated:
         return Headline("All keys are available, but another node failure cannot be tolerated.", "warn")
     nodes = _counted(tolerated, "node").capitalize()
     if hosts == 0:
-        return Headline(f"{nodes} can fail without loss, but a host failure cannot be tolerated.", "warn")
+        return Headline(f"{nodes} can fail without loss, but a host failure cannot be tolerated.{incomplete}", "warn")
     text = nodes + (f" or {_counted(hosts, 'whole host')}" if hosts else "") + " can fail without loss."
-    return Headline(text, "good" if whole else "warn")
+    return Headline(text + incomplete, "good" if whole else "warn")
 
 
 def _counted(count: int, noun: str) -> str:

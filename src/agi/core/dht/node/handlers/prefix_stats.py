@@ -10,6 +10,7 @@ import asyncio
 import re
 from collections.abc import Collection
 
+from agi.core.dht import parts
 from agi.core.dht.protocol.formats.record import FLAGS, SHRUNK, TOMBSTONE, expires_ms_of, hlc_of, watermark_position
 from agi.core.dht.protocol.hlc import physical_ms
 from agi.core.dht.replica.node_state import NodeBase
@@ -40,7 +41,7 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
     estimates.
 
     So that the results of all nodes add up, a key is counted only by its first replica, skipping the unreachable nodes
-    listed in `down`.
+    listed in `down`. A chunk adds only its size, to the prefix of the key that it belongs to.
     """
     assert node.ring is not None
     ring = node.ring.after if isinstance(node.ring, JointRing) else node.ring
@@ -55,6 +56,7 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
     keys = 0
     found: dict[bytes, list[int]] = {}
     now_ms = node.clock.wall_ms()
+    part_prefixes = tuple(layout.prefix.encode() for layout in parts.declared())
     for part in mine:
         if keys >= KEYS_MAX:
             break
@@ -68,8 +70,9 @@ async def prefixes(node: NodeBase, down: Collection[str] = ()) -> dict[str, obje
                     if header[FLAGS] & (TOMBSTONE | SHRUNK) or 0 < expires_ms_of(header) <= now_ms:
                         continue
                     keys += 1
-                    row = found.setdefault(prefix_of(key), [0, 0, 0])
-                    row[0] += 1
+                    manifest = parts.manifest_of(key.decode()) if key.startswith(part_prefixes) else None
+                    row = found.setdefault(prefix_of(key if manifest is None else manifest.encode()), [0, 0, 0])
+                    row[0] += manifest is None
                     row[1] += size
                     row[2] = max(row[2], physical_ms(watermark_position(hlc_of(header))))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import codecs
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
@@ -30,7 +30,7 @@ TIMEOUT_MS = 5000
 
 
 async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[str, Any]]:
-    """Returns the best items of a collection, each with the start of its value. Raises DHTError."""
+    """Returns the best items of a collection, each with the start of its value and fields. Raises DHTError."""
     key = DEFINITIONS + prefix
     level = Consistency.QUORUM
     stored = await _definitions_under(source, key)
@@ -45,8 +45,9 @@ async def find_keywords(source: Source, prefix: bytes, text: str) -> list[dict[s
     for key, record, score in zip(reply.keys, reply.records, reply.scores, strict=True):
         item = item_of(inline_part(record, HEADER) or record[HEADER:])
         excerpt = excerpt_of(b"" if item is None else item.value)
+        fields = "" if item is None else _shortened(fields_text(item.fields))
         await asyncio.sleep(0)  # Decoding many long values would stall the node.
-        hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt})
+        hits.append({"key": key.decode(errors="replace"), "score": score, "value": excerpt, "fields": fields})
     return hits
 
 
@@ -69,6 +70,19 @@ def excerpt_of(value: bytes) -> str:
     if text.startswith(('{"', '["', "[[", "[{")):
         with suppress(ValueError, RecursionError):
             text = ", ".join(_phrases(_content(json.loads(text))))
+    return _shortened(text)
+
+
+def fields_text(fields: Mapping[str, object]) -> str:
+    """Returns an item's metadata as text.
+
+    >>> fields_text({"title": "Tea", "year": 2026})
+    "title: 'Tea', year: 2026"
+    """
+    return ", ".join(f"{name}: {value!r}" for name, value in fields.items())
+
+
+def _shortened(text: str) -> str:
     text = " ".join(text.split()).encode(errors="replace").decode()  # JSON can hold lone surrogates.
     return text if len(text) <= EXCERPT_CHARACTERS else f"{text[:EXCERPT_CHARACTERS]}\u2026"
 

@@ -35,6 +35,10 @@ RETRY_S = 2.0
 
 
 class Source(Protocol):
+    @property
+    def node_id(self) -> str:
+        """The node that serves the console, or an empty string if a client does."""
+
     async def topology(self) -> dict[str, Any]:
         """Returns the cluster's members, their addresses and its replication settings. Raises DHTError."""
 
@@ -86,6 +90,10 @@ class NodeSource:
         self._node = node
         self._shares: tuple[str, dict[str, tuple[float, float]]] = "", {}
         """The digest of a topology, and each node's share of the hash ring as computed for that topology."""
+
+    @property
+    def node_id(self) -> str:
+        return self._node.node_id
 
     async def topology(self) -> dict[str, Any]:
         return dict(msgspec.msgpack.decode(await self._node.queries.answer("topology", b"")))

@@ -10,6 +10,7 @@ Rule numbers such as L1 refer to docs/protocol.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from datetime import timedelta
 
 import msgspec
@@ -144,6 +145,15 @@ def holder_s(lease_ms: int) -> float:
 def group_name(waiter: str, callers: int) -> str:
     """Returns the name of a waiter that stands for several callers of a semaphore."""
     return f"{waiter}{_CALLERS_SEPARATOR}{callers}"
+
+
+def count_waiting(holder: str, waiters: Iterable[str]) -> int:
+    """Returns how many callers wait at a lock. The holder of a semaphore's waiter lock is itself waiting for a slot.
+
+    >>> count_waiting("a", ["b", "c"]), count_waiting(group_name("a", 2), [group_name("b", 5)])
+    (2, 7)
+    """
+    return sum(map(callers_of, {*waiters, holder} if _CALLERS_SEPARATOR in holder else {*waiters}))
 
 
 def callers_of(waiter: str) -> int:

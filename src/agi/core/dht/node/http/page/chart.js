@@ -23,10 +23,17 @@ function path(values, top) {
   return drawn;
 }
 
+/** Shades the points that may lack a node's calls. */
+function shade(incomplete) {
+  const step = WIDTH / Math.max(1, incomplete.length - 1);
+  const x = (place) => Math.max(0, Math.min(WIDTH, place * step)).toFixed(1);
+  return incomplete.map((is, place) => (is ? `M${x(place - 0.5)} 0H${x(place + 0.5)}V${HEIGHT}H${x(place - 0.5)}Z` : "")).join("");
+}
+
 /**
- * @param {{title: string, unit: string, at: number[], lines: {name: string, values: (number|null)[]}[], query: string}} props
+ * @param {{title: string, unit: string, at: number[], incomplete: boolean[], lines: {name: string, values: (number|null)[]}[], query: string}} props
  */
-export function Chart({ title, unit, at, lines, query }) {
+export function Chart({ title, unit, at, incomplete, lines, query }) {
   const [place, setPlace] = useState(-1);
   const last = at.length - 1;
   if (last < 1) {
@@ -53,12 +60,14 @@ export function Chart({ title, unit, at, lines, query }) {
     <div class="read" aria-live=${place >= 0 ? "polite" : "off"}>
       <span class="soft">${place >= 0 ? time(at[shown]) : "now"}</span>
       ${lines.map((line, i) => html`<span class=${i ? "two-key" : ""}><i></i>${line.name} ${say(line.values[shown])}</span>`)}
+      ${incomplete[shown] && html`<span class="warn">incomplete</span>`}
     </div>
     <div class="plot">
     <div class="scale" aria-hidden="true">${[top, top / 2, 0].map((value) => html`<span>${number(value)}</span>`)}</div>
     <svg viewBox="0 0 ${WIDTH} ${HEIGHT}" preserveAspectRatio="none" role="img" tabindex="0"
       aria-label=${`${title}, last hour. ${words.join(". ")}. Arrow keys read single values.`}
       onPointerMove=${follow} onPointerLeave=${() => setPlace(-1)} onKeyDown=${step} onBlur=${() => setPlace(-1)}>
+      <path class="incomplete" d=${shade(incomplete)} />
       ${[0, 50, 100].map((y) => html`<line class="grid" x1="0" x2=${WIDTH} y1=${y} y2=${y} />`)}
       ${lines.map((line, i) => html`<path class=${i ? "two" : "one"} d=${path(line.values, top)} />`)}
       ${place >= 0 && html`<line class="mark" x1=${x} x2=${x} y1="0" y2=${HEIGHT} />`}
@@ -68,7 +77,7 @@ export function Chart({ title, unit, at, lines, query }) {
     <details><summary>Table and Prometheus query</summary>
       <p><code>${query}</code></p>
       <table><thead><tr><th scope="col">time</th>${lines.map((line) => html`<th scope="col" class="n">${line.name}</th>`)}</tr></thead>
-        <tbody>${every(at, 30).map((i) => html`<tr><td>${time(at[i])}</td>
+        <tbody>${every(at, 30).map((i) => html`<tr><td>${time(at[i])}${incomplete[i] && ", incomplete"}</td>
           ${lines.map((line) => html`<td class="n">${say(line.values[i])}</td>`)}</tr>`)}</tbody></table>
     </details>
   </div>`;

@@ -50,6 +50,14 @@ export function indented(text) {
   });
 }
 
+/** A hex dump, with each line's offset and its printable characters. */
+export function dumped(hex) {
+  return (hex.match(/.{1,32}/g) ?? []).map((line, place) => {
+    const bytes = line.match(/../g), text = String.fromCharCode(...bytes.map((byte) => parseInt(byte, 16)));
+    return `${(place * 16).toString(16).padStart(4, "0")}  ${bytes.join(" ").padEnd(47)}  ${text.replace(/[^ -~]/g, ".")}`;
+  }).join("\n");
+}
+
 /** A short duration. */
 export function span(seconds) {
   if (seconds === null || seconds === undefined) return UNKNOWN;
