@@ -18,6 +18,7 @@ from agi.core.dht.cli.transfer.rows import LoadItem
 from agi.core.dht.client.api.snapshots import SnapshotRound
 from agi.core.dht.errors import Unavailable
 from agi.core.dht.storage.dir_lock import in_use
+from agi.core.dht.storage.files import location_of
 
 DUMPS = Path(__file__).parent / "dumps" / "0.16.0"
 """Written by that version, and never regenerated."""
@@ -333,6 +334,17 @@ def test_keep_spares_the_snapshots_of_a_copy(run_cli, tmp_path, at_the_same_path
     assert "choose one with --snapshot" in run_cli(*restore).err
     assert run_cli(*shlex.split(run.err.splitlines()[-1])[1:]).text == f"deleted {original['name']}\n"
     assert run_cli(*restore).code == 0
+
+
+def test_a_later_copy_with_the_same_path_and_inodes_has_another_location(tmp_path):
+    identity = tmp_path / "IDENTITY"
+    identity.write_text("id")
+    os.utime(identity, (1e9, 1e9))
+    first = location_of(str(tmp_path))
+    identity.chmod(0o660)  # As Kubernetes does at each mount.
+    assert location_of(str(tmp_path)) == first
+    identity.write_text("id")
+    assert location_of(str(tmp_path)) != first
 
 
 @pytest.mark.heavy
